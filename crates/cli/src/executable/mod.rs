@@ -17,7 +17,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use plurix::envelope::Format;
 use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
-use plurix_jobs::unmodified::{UnmodifiedState, make_resumable, suspension};
+use plurix_jobs::unmodified::{StreamStorage, UnmodifiedState, make_resumable, suspension};
 use plurix_jobs::{
     Job, JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
     submit,
@@ -128,8 +128,12 @@ impl JobApp {
         let Some(directory) = &self.shared_directory else {
             return Ok(());
         };
-        let is_wanted = !self.options.start.has_backups;
-        UnmodifiedState::spool(station, number, directory, is_wanted)
+        let storage = if self.options.start.has_backups {
+            StreamStorage::Heap
+        } else {
+            StreamStorage::Files
+        };
+        UnmodifiedState::spool(station, number, directory, storage)
     }
 
     /// Stores a new job in the heap, and returns its number.

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use plurix::{Station, Transaction};
 pub(crate) use plurix_companion::run_companion;
 use plurix_companion::{
-    BundleOptions, ClientError, ClientFiles, Input, Invalidation, OnConflict, OutputAccess, Policy,
+    BundleOptions, ClientError, ClientFiles, Input, Invalidation, JobHosts, OnConflict,
+    OutputAccess, Policy, ReadAhead,
 };
 use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
@@ -47,8 +48,12 @@ impl Unmodified {
     ) -> Result<Self, AppError> {
         reject_descriptor_arguments(&submission.arguments)?;
         check_mpi_rank(start.require_checkpoints)?;
-        let (input, stored) =
-            Input::open(start.is_local).map_err(AppError::file("standard input"))?;
+        let hosts = if start.is_local {
+            JobHosts::Local
+        } else {
+            JobHosts::Any
+        };
+        let (input, stored) = Input::open(hosts).map_err(AppError::file("standard input"))?;
         if let Some(executable) = executable {
             let options = bundle_options(start, is_attached);
             let bundle = plurix_companion::bundle(&submission.path, executable, &input, options);
@@ -119,7 +124,12 @@ impl Unmodified {
         number: u64,
         has_finished: bool,
     ) -> Result<[bool; 2], AppError> {
-        let attached = self.files.attach(station, number, has_finished);
+        let attached = if has_finished {
+            let is_written_by_job = self.files.attach_finished(station, number);
+            is_written_by_job.map(|streams| (streams, None))
+        } else {
+            self.files.attach(station, number)
+        };
         let (is_written_by_job, former) = attached.map_err(to_app_error)?;
         if let Some(path) = former {
             output::eprint_line(format_args!(
@@ -162,7 +172,9 @@ impl Unmodified {
             return Ok(());
         }
         self.input.close_after(station, number, self.end_delay)?;
-        let forwarded = self.input.forward(station, number, Duration::ZERO, true);
+        let forwarded = self
+            .input
+            .forward(station, number, Duration::ZERO, ReadAhead::Limited);
         forwarded.map_err(to_app_error)
     }
 
@@ -180,8 +192,12 @@ impl Unmodified {
                      none",
                 );
             }
-            self.input
-                .forward(station, number, Duration::from_millis(100), false)?;
+            self.input.forward(
+                station,
+                number,
+                Duration::from_millis(100),
+                ReadAhead::Unlimited,
+            )?;
             self.input.close_after(station, number, Duration::ZERO)?;
         }
         Ok(())

@@ -9,7 +9,9 @@ use crate::tracer_thread::TracerThread;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// Starts a thread that polls the program's pending signals until the program ends.
+/// Starts a thread that periodically makes the tracer look for a stop signal that the program has
+/// blocked. Polling is necessary, because a blocked signal causes no `ptrace` event. The thread
+/// ends with the program.
 pub(crate) fn watch(tracer: TracerThread) -> Result<()> {
     spawn("plurix-signals", move || {
         loop {

@@ -47,14 +47,17 @@ pub(crate) enum CheckpointError {
     Process(#[from] Error),
 }
 
-/// Converts a failure of the companion to an error that [`plurix_checkpointer`] can pass on.
+/// Wraps an error of the companion, the process that runs and checkpoints a program, so that
+/// [`plurix_checkpointer`] can pass it on. The result includes the companion's exit code, which
+/// determines whether its station starts another companion.
 pub(crate) fn host_error(error: impl Into<CompanionError>) -> Error {
     let error = error.into();
     let exit_code = match &error {
-        // A restart would fail in the same way.
+        // A restart would fail in the same way, so exit with an ordinary failure.
         CompanionError::Irreproducible(_)
         | CompanionError::TooMuchOutput
         | CompanionError::Unprotected(_) => 1,
+        // Some cluster errors have their own code for a restart.
         CompanionError::Cluster(cause) | CompanionError::Job(JobError::Heap(cause)) => {
             WorkerEnvironment::restart_code(cause).unwrap_or(EXIT_RETRY)
         }

@@ -60,23 +60,28 @@ fn exit_with(message: &str, code: i32) -> ! {
     std::process::exit(code)
 }
 
-/// Returns the companion's exit code after `error`. [`plurix::team::job`] explains the codes.
+/// Returns the code with which this process exits after `error`. The code makes the station restart
+/// the worker immediately (`EXIT_RESTART`), retry after a delay (`EXIT_RETRY`), or leave the job to
+/// other hosts (`EXIT_EXCLUDED`).
 fn exit_code(error: &Error, stage: Stage) -> i32 {
     match error {
         Error::Unhandled(error) => exit_code(error, stage),
+        // The program's processes have vanished, which is reported like a kill.
         Error::Gone => Namespaces::EXIT_KILLED,
         Error::NodeLost(_) => EXIT_RESTART,
         Error::Host { exit_code, .. } => *exit_code,
+        // The program has already run on this host, so the failure may be transient.
         Error::System { .. } | Error::WritesLost(_) if stage == Stage::Running => EXIT_RETRY,
         // The job remains resumable, on another host or after the user has removed the cause.
         _ => EXIT_EXCLUDED,
     }
 }
 
-/// Starts a thread whose failure ends the companion.
+/// Starts a detached thread that runs `body`. If that fails, the whole process exits, so that the
+/// station can restart the job from its checkpoint.
 pub(crate) fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
     let run = || match body() {
-        // The tracer thread handles the end of the program.
+        // `Gone` means that the program has ended, which the tracer thread handles.
         Ok(()) | Err(Error::Gone) => {}
         Err(error) => fail(&error, Stage::Running),
     };

@@ -31,19 +31,22 @@ struct Wait {
 }
 
 impl FileWatchdog {
-    /// Records that a wait for the program's files starts now, or that none is in progress.
-    pub(crate) fn set_waiting(&self, is_waiting: bool) {
-        *lock(&self.wait) = if is_waiting {
-            Some(Wait {
-                start: Instant::now(),
-                report_after: REPORT_AFTER,
-            })
-        } else {
-            None
-        };
+    /// Records that a wait for the program's files starts now.
+    pub(crate) fn start_wait(&self) {
+        *lock(&self.wait) = Some(Wait {
+            start: Instant::now(),
+            report_after: REPORT_AFTER,
+        });
     }
 
-    /// The body of the watchdog's thread. Runs until the session fails.
+    /// Records that no wait for the program's files is in progress.
+    pub(crate) fn end_wait(&self) {
+        *lock(&self.wait) = None;
+    }
+
+    /// The body of the watchdog thread. Warns in the job's output, at growing intervals, while an
+    /// operation on the program's files is blocked, so that the user knows why the job stalls.
+    /// Returns only if the heap cannot be accessed.
     pub(crate) fn run(&self, heap: &JobHeap) -> Result<()> {
         loop {
             std::thread::sleep(POLL_PERIOD);
@@ -63,7 +66,8 @@ impl FileWatchdog {
         }
     }
 
-    /// If a report is due, schedules the next one and returns the duration of the wait so far.
+    /// If an operation on the program's files has been blocked long enough for a warning, returns
+    /// for how long. The next warning is then due once the wait has lasted three times as long.
     fn take_due_report(&self) -> Option<Duration> {
         let mut wait = lock(&self.wait);
         let wait = wait.as_mut()?;
@@ -82,12 +86,13 @@ fn is_on_nfs(path: &Path, mounts: &str) -> bool {
     let mut innermost_length = 0;
     let mut is_nfs = false;
     for line in mounts.lines() {
+        // A line has the device, the mount point and the type, with blanks escaped as `\040`.
         let mut fields = line.split(' ').skip(1);
         let (Some(mount_point), Some(file_system)) = (fields.next(), fields.next()) else {
             continue;
         };
         let mount_point = mount_point.replace(r"\040", " ");
-        // A later mount hides an earlier one at the same place.
+        // The longest matching mount point counts. Among equal ones, the last hides the others.
         if path.starts_with(&mount_point) && mount_point.len() >= innermost_length {
             innermost_length = mount_point.len();
             is_nfs = matches!(file_system, "nfs" | "nfs4");

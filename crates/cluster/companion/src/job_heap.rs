@@ -46,12 +46,14 @@ impl JobHeap {
         self.transaction(|_, state| Ok(*state))
     }
 
-    /// Runs a transaction that gets the job's state, and may change other parts of the heap.
+    /// Runs `body` in a transaction, with the job's current state. Fails with `Fenced` if this
+    /// process is no longer the job's worker, so that a replaced worker cannot change the job.
     pub(crate) fn transaction<T>(
         &self,
         mut body: impl FnMut(&mut Transaction<'_>, &UnmodifiedState) -> plurix::Result<T>,
     ) -> Result<T> {
         let result = self.station().transaction(|tx| {
+            // Worker slot 0 is the one that runs the program's processes.
             if !is_registered(tx, self.number, 0)? {
                 return Err(TeamError::Fenced.into());
             }
@@ -87,22 +89,29 @@ impl JobHeap {
             .map_err(host_error)
     }
 
-    /// Fails if the job may have moved to another host. Blocks while the leader is unreachable.
+    /// Confirms that this process is still the job's worker, and may therefore change the program's
+    /// files. Fails if the job may have moved to another host, and blocks while the leading page
+    /// server is unreachable.
+    ///
+    /// A confirmation is valid for half of the failure timeout (the *lease*), because the cluster
+    /// replaces a silent worker only after the full timeout.
     pub(crate) fn check_lease(&self) -> Result<()> {
         let mut lease_start = lock(&self.lease_start);
         if lease_start.elapsed() < self.failure_timeout / 2 {
             return Ok(());
         }
 
+        // The new lease counts from before the round trip, so that it cannot last too long.
         let now = Instant::now();
-        // The page server of a run that was suspended and taken over may still answer.
+        // Another run that takes over `--dir` removes this run's lease file. The heap would not
+        // reveal that, because this run's own page server may still answer.
         if let Some(lease_file) = std::env::var_os(LEASE_VARIABLE)
             && let Err(error) = std::fs::File::open(lease_file)
             && plurix::private::is_gone(&error)
         {
             return Err(host_error(CompanionError::TakenOver));
         }
-        // After a round trip to the leader, any transaction fails if this companion was replaced.
+        // Fetch the latest commits. Reading the state then fails if this worker has been replaced.
         self.station().latest().map_err(host_error)?;
         self.state()?;
         *lease_start = now;

@@ -36,7 +36,7 @@ mod tracer_thread;
 mod waker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
-pub use client::{ClientError, ClientFiles, Input, adopt_directory, clean_up};
+pub use client::{ClientError, ClientFiles, Input, JobHosts, ReadAhead, adopt_directory, clean_up};
 pub use lifecycle::run_companion;
 pub use plurix_checkpointer::distributed::{Invalidation, RECORDING_VARIABLE, Record};
 pub use plurix_checkpointer::{CpuFeatures, OnConflict, Policy, probe_host, redirect_stop_signals};

@@ -44,8 +44,11 @@ pub(crate) fn slot_name(slot: usize) -> String {
     format!("worker {slot} on {}", host.trim())
 }
 
-/// Opens the endpoint of the companion in `slot` of job `number`, and publishes its address. A node
-/// passes its `home`, which must be able to reach the endpoint.
+/// Opens the network endpoint of the worker in `slot` of job `number`, and publishes its address in
+/// the heap for the job's other workers.
+///
+/// `home` is the worker in slot 0, which connects to all others. Those pass its contact, so that
+/// they get an address that it can reach.
 fn open_endpoint(
     station: &mut Station,
     number: u64,
@@ -53,7 +56,7 @@ fn open_endpoint(
     home: Option<&Contact>,
 ) -> plurix::Result<WorkerEndpoint> {
     let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-    let endpoint = WorkerEndpoint::open(station, job.team, home.map(|it| &it.address))?;
+    let endpoint = WorkerEndpoint::open(station, job.team, home.map(|home| &home.address))?;
     let contact = Contact {
         incarnation: station.incarnation(),
         address: endpoint.address().clone(),
@@ -86,7 +89,9 @@ fn await_home(station: &mut Station, number: u64) -> plurix::Result<Contact> {
     }
 }
 
-/// Runs threads of job `number` as the node in `slot`, until the connection to the home ends.
+/// Serves as a *node* of job `number`: the worker in `slot` that runs some of the program's threads
+/// for the *home*, which is the worker that has the program's process. Waits for the home to
+/// connect, and returns only with an error, at the latest when that connection ends.
 pub(crate) fn run_node(
     mut station: Station,
     namespaces: &Namespaces,
@@ -101,7 +106,8 @@ pub(crate) fn run_node(
     let store = CheckpointStore::for_shards(&station, job.team).map_err(host_error)?;
     let uploader = ShardUploader::start(store)?;
 
-    // Without an address, `connect` waits for the other side to connect.
+    // Wait for the home for as long as it lives. Without an address, `connect` accepts a connection
+    // instead of making one.
     let failure_timeout = station.failure_timeout();
     let mut is_home_alive = move || {
         let is_alive = station.transaction(|tx| Ok(tx.is_alive(home.incarnation)));
@@ -112,12 +118,16 @@ pub(crate) fn run_node(
         .connect(None, never, &mut is_home_alive)
         .map_err(host_error)?
         .ok_or_else(|| Error::NodeLost(home.name.clone()))?;
+
+    // A host that crashes sends no TCP reset, so shut the socket down once the cluster has declared
+    // the home failed.
     let socket = duplicate(&home_connection)?;
     spawn("plurix-peer", move || {
         shut_down_on_failure(&socket, is_home_alive);
         Ok(())
     })?;
 
+    // Nodes also connect to each other: one side has the address, and the other accepts.
     let connect_to_node = |address: Option<&str>| {
         let lost = |cause: &dyn Display| Error::NodeLost(cause.to_string());
         let address = address.map(str::parse).transpose();
@@ -145,8 +155,12 @@ struct Connector {
     tracer: TracerThread,
 }
 
-/// Starts to connect the home to the nodes of a job with this many `slots`, now and whenever a node
-/// is replaced. Returns the outcomes of the attempts, each of which wakes the `tracer` thread.
+/// Starts a thread that connects this worker to the job's other workers, which run threads of the
+/// program. The job has `slots` workers in total, and each gets the `offer`. A worker that appears
+/// or is replaced later is connected too.
+///
+/// Returns a channel with the outcome of each attempt, which is `None` for a failure. Each outcome
+/// also wakes the `tracer` thread.
 pub(crate) fn connect(
     shared: &Arc<Shared>,
     tracer: &TracerThread,
@@ -154,6 +168,7 @@ pub(crate) fn connect(
     slots: usize,
 ) -> Result<Receiver<Option<Link>>> {
     let heap = &shared.heap;
+    // This worker has slot 0.
     let endpoint = open_endpoint(&mut heap.station(), heap.number, 0, None).map_err(host_error)?;
     let (sender, outcomes) = channel();
     let connector = Arc::new(Connector {
@@ -167,8 +182,9 @@ pub(crate) fn connect(
     Ok(outcomes)
 }
 
-/// Waits until the nodes of a job with this many `slots` have connected or failed to, and returns
-/// the connections. Warns if some are missing.
+/// Waits for up to `START_TIMEOUT` until the attempts to connect to the job's other workers have
+/// `outcomes`, and returns the connections. `slots` counts all workers, including this one. Missing
+/// workers only cause a warning, because they can join later.
 pub(crate) fn wait_for_all(
     shared: &Shared,
     outcomes: &Receiver<Option<Link>>,
@@ -195,7 +211,9 @@ pub(crate) fn wait_for_all(
 }
 
 impl Connector {
-    /// Polls the heap for new nodes, and starts a thread for each.
+    /// Polls the heap for the addresses of the *nodes*, which are the job's workers in all `slots`
+    /// but the first, and starts a thread that connects to each new one. A restarted node has a new
+    /// incarnation, and so counts as new. Returns only with an error.
     fn discover_nodes(self: Arc<Self>, slots: usize) -> Result<()> {
         let heap = &self.shared.heap;
         let start = Instant::now();
@@ -211,12 +229,17 @@ impl Connector {
                     spawn("plurix-peer", move || connector.follow(&node))?;
                 }
             }
-            // Poll often at first, while the program waits for its nodes.
+            // Poll often at first, while the program waits for its nodes, and then back off.
             std::thread::sleep((start.elapsed() / 16).min(until_tick(POLL_PERIOD)));
         }
     }
 
-    /// Connects to one node, with retries, and watches it until it has failed.
+    /// Connects to `node`, another worker of the job, and passes the connection to the tracer
+    /// thread. Then waits until the cluster declares the node failed, and shuts the socket down,
+    /// because a crashed host sends no TCP reset.
+    ///
+    /// Retries for as long as the node lives, with a warning and a pause after each
+    /// `CONNECT_TIMEOUT`.
     fn follow(&self, node: &Contact) -> Result<()> {
         let heap = &self.shared.heap;
         let Contact { name, address, .. } = node;
@@ -228,12 +251,13 @@ impl Connector {
         while is_alive() {
             let reason = match self.endpoint.connect(Some(address), deadline, is_alive) {
                 Ok(Some(connection)) => {
-                    // The connection can also break while both hosts still reach the page servers.
+                    // The cluster would not notice a break between just these two hosts, so let
+                    // the connection detect that itself.
                     connection
                         .detect_host_failure(heap.failure_timeout)
                         .map_err(host_error)?;
                     let socket = duplicate(&connection)?;
-                    // A node that refuses the offer reports the reason itself.
+                    // Drop the error, because a node that refuses the offer reports the reason.
                     let link =
                         Link::open(connection, &self.offer, name.clone(), address.to_string());
                     self.report(link.ok());

@@ -20,13 +20,15 @@ pub(crate) fn largest(ids: &[i32]) -> Vec<ProcessStats> {
     processes
 }
 
-/// Parses `/proc/PID/stat`. Returns `None` if the process has exited.
+/// Reads the name, the CPU time and the resident memory of process `pid` from `/proc/PID/stat`.
+/// Returns `None` if the process has exited.
 fn read_stats(pid: i32) -> Option<ProcessStats> {
     let bytes = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     // The name is in parentheses, and may itself contain parentheses and blanks.
     let (_, from_name) = text.split_once('(')?;
     let (name, fields) = from_name.rsplit_once(") ")?;
+    // Fields are numbered as in `proc_pid_stat(5)`, and `fields` starts with the state.
     let field = |number: usize| -> Option<u64> {
         fields.split(' ').nth(number - STATE_FIELD)?.parse().ok()
     };
@@ -47,7 +49,8 @@ pub(crate) struct JobMemory {
 }
 
 impl JobMemory {
-    /// Reads `/proc/PID/status` of each process, and skips those that have exited.
+    /// Sums the current and the peak resident memory of the job's processes, from their
+    /// `/proc/PID/status`. Processes that have exited meanwhile are skipped.
     pub(crate) fn measure() -> Self {
         let mut total = Self::default();
         for pid in plurix_checkpointer::processes() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use plurix_checkpointer::Result;
 
+use crate::BundleOptions;
 use crate::file_watchdog::FileWatchdog;
 use crate::job_heap::JobHeap;
 use crate::lock;
@@ -40,11 +41,12 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Creates the state for a program that has printed `output` so far.
-    pub(crate) fn new(heap: JobHeap, output: Output, is_resumable: bool) -> Result<Self> {
+    /// Creates the state that the threads serving a program share. `output` is what the program has
+    /// printed so far, and `options` are those of its job.
+    pub(crate) fn new(heap: JobHeap, output: Output, options: BundleOptions) -> Result<Self> {
         Ok(Self {
             heap,
-            is_resumable,
+            is_resumable: !options.is_temporary,
             output: Mutex::new(output),
             input: Mutex::default(),
             modified_pages: Arc::default(),

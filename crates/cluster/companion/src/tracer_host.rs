@@ -79,7 +79,11 @@ impl Host for JobHost {
     }
 
     fn set_waiting(&mut self, is_waiting: bool) {
-        self.shared.watchdog.set_waiting(is_waiting);
+        if is_waiting {
+            self.shared.watchdog.start_wait();
+        } else {
+            self.shared.watchdog.end_wait();
+        }
     }
 
     /// Returns whether the program's writes must wait, because too much output is unpublished or
@@ -89,24 +93,31 @@ impl Host for JobHost {
             || lock(&self.shared.output).queued() >= BACKLOG_BYTES
     }
 
-    /// Queues what the program has written to a standard `stream`, and makes sure that the queue is
-    /// published before it grows too long.
+    /// Queues `bytes` that the program has written to its standard output or standard error, and
+    /// makes sure that they reach the heap before the queue grows too long. The writer `is_alone`
+    /// if the job has no other thread.
     fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let shared = &self.shared;
         let mut output = lock(&shared.output);
         let queued_before = output.queued();
-        output.write(stream, bytes, is_alone)?;
+        if !is_alone {
+            output.mark_concurrent(stream);
+        }
+        output.write(stream, bytes)?;
         if output.is_held() {
+            // The next checkpoint releases the output, so there is nothing to publish yet.
             return Ok(());
         }
         let has_filled_entry = (queued_before..output.queued()).contains(&(ENTRY_BYTES as u64));
         drop(output);
 
-        // Small writes accumulate until the stream thread polls, unless that thread is idle.
+        // Wake the stream thread for a full entry, or from a long sleep. Otherwise, small writes
+        // accumulate until it polls.
         if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
             shared.stream_waker.wake();
         }
-        // A single call can write gigabytes, which must not accumulate in memory.
+        // One system call can write gigabytes, which arrive here in parts. Publish on this thread
+        // if the stream thread falls far behind, so that they do not accumulate in memory.
         if queued_before >= BACKLOG_BYTES {
             while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
                 shared.publish_output()?;

@@ -21,7 +21,9 @@ pub(crate) struct TracerThread {
 }
 
 impl TracerThread {
-    /// Returns a handle, and the loop that executes its calls.
+    /// Returns a handle through which any thread can run functions on the tracer thread, and the
+    /// loop that the tracer thread must run to execute them. This is necessary because the kernel
+    /// accepts `ptrace` requests only from the thread that has attached to the program.
     pub(crate) fn new() -> Result<(Self, TracerLoop)> {
         let (sender, receiver) = channel();
         let waker = Arc::new(Waker::new()?);
@@ -41,7 +43,9 @@ impl TracerThread {
         self.waker.wake();
     }
 
-    /// Runs `function` and returns its result, or [`Error::Gone`] once the program has ended.
+    /// Runs `function` on the tracer thread, which alone may use `ptrace` on the program, and
+    /// blocks until it returns. Fails with [`Error::Gone`] if the program has ended, because the
+    /// tracer thread's loop then drops the call.
     pub(crate) fn call<T: Send + 'static>(
         &self,
         function: impl FnOnce(&mut ProcessTree, &mut dyn Host) -> Result<T> + Send + 'static,
@@ -70,9 +74,11 @@ impl TracerLoop {
         new_links: &Receiver<Option<Link>>,
     ) -> Result<Exit> {
         loop {
+            // This returns `None` when another thread has used the waker.
             if let Some(exit) = tree.run(host, self.waker.as_fd())? {
                 return Ok(exit);
             }
+            // Reset before draining, so that a message that arrives meanwhile wakes the loop again.
             self.waker.reset();
             for link in new_links.try_iter().flatten() {
                 tree.attach(link);

@@ -17,6 +17,8 @@ pub(crate) const RETAINED: &str = "programs/retained";
 const BLOCKS: &str = "programs/blocks";
 /// Number of bytes written per transaction, well below the maximum commit size.
 const PIECE_BYTES: usize = 1 << 20;
+/// The owner of a block that is garbage.
+const NO_OWNER: u64 = 0;
 
 /// A finished job that has not expired.
 #[plain]
@@ -31,7 +33,7 @@ pub(crate) struct Retained {
 #[derive(PartialEq, Eq)]
 pub(crate) struct Block {
     pub(crate) bytes: Ptr<[u8]>,
-    /// The session that is filling the block, or zero.
+    /// The session that is filling the block, or `NO_OWNER`.
     owner: u64,
     /// The snapshot number at which the block was added to the list. It distinguishes successive
     /// blocks at the same address.
@@ -87,15 +89,17 @@ pub(crate) fn garbage(tx: &Transaction<'_>) -> Result<Option<Block>> {
 /// Marks the block `bytes` as garbage, which the collector frees. Does nothing for a null pointer.
 pub(crate) fn release(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>) -> Result<()> {
     if !bytes.is_empty() {
-        Block::list(tx, bytes, 0)?;
+        Block::list(tx, bytes, NO_OWNER)?;
     }
     Ok(())
 }
 
 impl Block {
-    /// Adds `bytes` to the list of unreferenced blocks. They are not freed while the session
-    /// `owner` is alive; zero means that they are garbage already.
+    /// Adds the block `bytes` to the heap's list of blocks that no job refers to, so that a crash
+    /// cannot leak it. The garbage collector frees a listed block once the session `owner` has
+    /// ended. `NO_OWNER` makes it garbage immediately.
     fn list(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, owner: u64) -> Result<Self> {
+        // The commit number distinguishes this entry from a later one for the same address.
         let since = tx.snapshot().0;
         let block = Self {
             bytes,
@@ -108,9 +112,11 @@ impl Block {
         Ok(block)
     }
 
-    /// Allocates a block and fills it with `bytes`, with one transaction per 1 MiB. Returns `None`
-    /// if `bytes` is empty. The collector frees the block if this session ends without
-    /// [adopting](Self::adopt) it.
+    /// Copies `bytes` to a new block in the heap, in several transactions, because the size of a
+    /// commit is limited. Returns `None` if `bytes` is empty.
+    ///
+    /// The block is listed as belonging to this session. The caller must [adopt](Self::adopt) it
+    /// into a job's record, or the garbage collector frees it when the session ends.
     pub(crate) fn upload(station: &mut Station, bytes: &[u8]) -> Result<Option<Self>> {
         if bytes.is_empty() {
             return Ok(None);
@@ -124,6 +130,7 @@ impl Block {
             let part = block.bytes.range(start..start + piece.len());
             let part = part.expect("the block was reserved for these bytes");
             station.transaction(|tx| {
+                // After a reconnect, the block may have been freed, and must not be written.
                 block.check_owner(tx)?;
                 tx.set_slice(part, piece)
             })?;
@@ -163,7 +170,7 @@ impl Block {
 
     /// Returns whether the session that is filling the block is still alive.
     fn has_owner(self, tx: &Transaction<'_>) -> bool {
-        self.owner != 0 && tx.is_alive(Incarnation(self.owner))
+        self.owner != NO_OWNER && tx.is_alive(Incarnation(self.owner))
     }
 
     /// Fails if the session that reserved the block has ended, because the collector may have freed

@@ -52,16 +52,22 @@ pub(crate) struct Candidate {
     pub(crate) stations: usize,
 }
 
-/// Returns how many free slots of a job `candidate` may claim now.
+/// Returns how many of a job's free worker slots the station `candidate` may assign to itself now.
+/// Stations do not coordinate. Instead, less suitable ones wait until the `vacancy` is older, so
+/// that better ones get there first, and the workers spread evenly.
 pub(crate) fn claimable_slots(vacancy: Vacancy, candidate: Candidate) -> usize {
+    // The job has failed on this host before, so give all other hosts a chance first.
     if candidate.was_excluded && vacancy.age < EXCLUDED_DELAY {
         return 0;
     }
+    // An unmodified executable needs at most one worker per station. Only the placement of slot 0
+    // matters, because that runs the program's processes.
     if vacancy.is_unmodified {
         let is_too_early =
             vacancy.slot_index == 0 && vacancy.age < program_slot_delay(vacancy, candidate);
         return if is_too_early { 0 } else { 1 };
     }
+    // A takeover replaces a failed station. Otherwise the job is just starting.
     let delays = if vacancy.is_takeover {
         TAKEOVER_DELAYS_MS
     } else {
@@ -71,24 +77,27 @@ pub(crate) fn claimable_slots(vacancy: Vacancy, candidate: Candidate) -> usize {
     quota.saturating_sub(candidate.job_workers)
 }
 
-/// Returns for how long `candidate` leaves slot 0 of an unmodified job, which runs the program's
-/// processes, to better stations: those with less load, and station 1.
+/// Returns how long the station `candidate` waits before it takes slot 0 of an unmodified job,
+/// which runs the program's processes. The first station to try gets the slot, so the delay grows
+/// with the station's load, and the least loaded one wins.
 fn program_slot_delay(vacancy: Vacancy, candidate: Candidate) -> Duration {
     let mut delay = Duration::ZERO;
     if candidate.stations > 1 {
+        // Among stations with equally many workers, station 1 goes first.
         let tie_breaker = if candidate.is_first_station { 0 } else { 1 };
         let rank = 2 * candidate.all_workers as u32 + tie_breaker;
         delay = UNMODIFIED_STAGGER * rank.min(UNMODIFIED_RANK_MAX);
     }
+    // If station 1 is preferred, give it a long head start, except after a station's failure.
     if candidate.prefers_first_station && !candidate.is_first_station && !vacancy.is_takeover {
         delay = delay.max(PREFERENCE_DELAY);
     }
     delay
 }
 
-/// Returns how many of a job's `slots` one of `stations` may hold after a slot has been free for
-/// `free_for`. After the last delay, one station may hold all slots, in case the other stations are
-/// busy or run no jobs.
+/// Returns how many of a job's worker `slots` one of `stations` may hold once a slot has been free
+/// for `free_for`. The quota starts at one, and rises at each of `delays_ms`: to an even share
+/// rounded down, then rounded up, and finally to all slots, in case the other stations take none.
 fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
     let stations = stations.max(1);
     let stages = [
@@ -101,8 +110,9 @@ fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]
     stages[passed.count()]
 }
 
-/// Returns the indices of the slots that exceed their owner's even share among `stations`. `claims`
-/// has the owner of each slot, or zero.
+/// Returns the indices of the worker slots that must be released so that a job is spread evenly
+/// over `stations`. `claims` has for each slot the id of the station that runs it, or zero if it is
+/// free.
 pub(crate) fn surplus_slots(claims: &[u64], stations: usize) -> Vec<usize> {
     let mut slots_by_owner = BTreeMap::<u64, Vec<usize>>::new();
     for (slot_index, owner) in claims.iter().enumerate() {

@@ -55,52 +55,57 @@ struct Backoff {
 }
 
 impl Collector {
-    /// Starts a collection if there is work and no other station is collecting. Returns a warning
-    /// if the previous collection has failed.
+    /// Starts a thread that frees the memory of finished jobs, if there is any, and if no other
+    /// station has the role of the *collector*. Call this periodically. Returns a warning if the
+    /// previous collection has failed, and then backs off.
     pub(crate) fn poll(
         &mut self,
         station: &mut Station,
         options: &SlotRunnerOptions,
     ) -> Result<Option<String>> {
+        // Handle the result of a collection that has ended.
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread.join() {
                 Ok(Ok(())) => self.backoff = None,
-                Ok(Err(error)) => return self.fail(station, &error),
-                Err(_) => return self.fail(station, &"the thread panicked"),
+                Ok(Err(error)) => return self.on_failure(station, &error),
+                Err(_) => return self.on_failure(station, &"the thread panicked"),
             }
         }
         let is_waiting = self
             .backoff
-            .is_some_and(|it| it.failed_at.elapsed() < it.delay);
+            .is_some_and(|backoff| backoff.failed_at.elapsed() < backoff.delay);
         if self.thread.is_some() || is_waiting {
             return Ok(None);
         }
-        let Some(claim) = station.transaction(claim)? else {
+        let Some(role_holder) = station.transaction(take_role_if_needed)? else {
             return Ok(None);
         };
+
+        // The thread gets its own session, so that it does not delay this station's jobs.
         let address = options.address.clone();
         let mut session = Options::default();
         session.observer = true;
         session.credentials = options.credentials.clone();
         session.cache_bytes = 16 << 20;
         let thread = std::thread::Builder::new().name("plurix-collector".to_owned());
-        match thread.spawn(move || run(&address, session, claim)) {
+        match thread.spawn(move || run(&address, session, role_holder)) {
             Ok(thread) => self.thread = Some(thread),
-            Err(error) => return self.fail(station, &error),
+            Err(error) => return self.on_failure(station, &error),
         }
         Ok(None)
     }
 
-    /// Delays the next collection and gives up the collector role, so that another station can take
-    /// it. Returns a warning that contains `error`.
-    fn fail(&mut self, station: &mut Station, error: &dyn Display) -> Result<Option<String>> {
+    /// Handles a failed attempt to free the memory of finished jobs: doubles the delay before the
+    /// next one, and gives up the cluster-wide collector role, so that another station can try.
+    /// Returns a warning that contains `error`.
+    fn on_failure(&mut self, station: &mut Station, error: &dyn Display) -> Result<Option<String>> {
         let delay = match self.backoff {
             Some(previous) => BACKOFF_MAX.min(previous.delay * 2),
             None => BACKOFF_MIN,
         };
         let failed_at = Instant::now();
         self.backoff = Some(Backoff { failed_at, delay });
-        station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
+        station.transaction(|tx| release_role(tx, tx.incarnation()))?;
         Ok(Some(format!(
             "cannot free the memory of finished jobs, retrying in {} s: {error}",
             delay.as_secs()
@@ -122,32 +127,34 @@ impl Drop for Collector {
 
 /// Makes this station the collector and returns its incarnation. Returns `None` if there is nothing
 /// to collect, or if another live station is collecting.
-fn claim(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
+fn take_role_if_needed(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     if finished(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
         return Ok(None);
     }
     take_role(tx)
 }
 
-/// Makes this station the collector and returns its incarnation, unless another live station is
-/// collecting.
+/// Tries to make this station the cluster's only *collector*, which frees the memory of finished
+/// jobs. Returns its incarnation (the id of its session) on success, or `None` if another live
+/// station has that role.
 fn take_role(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     let own = tx.incarnation();
-    let Some(claim) = tx.find_root::<u64>(CLAIM)? else {
-        let claim = tx.alloc(own.0)?;
-        tx.set_root(CLAIM, claim)?;
+    let Some(holder_cell) = tx.find_root::<u64>(CLAIM)? else {
+        let holder_cell = tx.alloc(own.0)?;
+        tx.set_root(CLAIM, holder_cell)?;
         return Ok(Some(own));
     };
-    let holder = Incarnation(*tx.get(claim)?);
+    // Zero means that the role is vacant. A failed station loses it too.
+    let holder = Incarnation(*tx.get(holder_cell)?);
     if holder.0 != 0 && holder != own && tx.is_alive(holder) {
         return Ok(None);
     }
-    tx.set(claim, own.0)?;
+    tx.set(holder_cell, own.0)?;
     Ok(Some(own))
 }
 
 /// Gives up the collector role, if the station `holder` has it.
-fn unclaim(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
+fn release_role(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
     match tx.find_root::<u64>(CLAIM)? {
         Some(claim) if *tx.get(claim)? == holder.0 => tx.set(claim, 0),
         _ => Ok(()),
@@ -155,23 +162,26 @@ fn unclaim(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
 }
 
 /// The body of the collector thread. Collects in a new session, and then gives up the role that its
-/// station has taken as `claim`.
-fn run(address: &Address, options: Options, claim: Incarnation) -> Result<()> {
+/// station, whose session is `role_holder`, has taken.
+fn run(address: &Address, options: Options, role_holder: Incarnation) -> Result<()> {
     let mut station = Station::join(address, options)?;
     collect(&mut station)?;
-    station.transaction(|tx| unclaim(tx, claim))
+    station.transaction(|tx| release_role(tx, role_holder))
 }
 
 /// Cancels job `number`, and calls `clean_up` after its workers have exited but before its state is
-/// freed. Waits for them, and for a running collection, for up to two seconds each. Returns `None`
-/// if the job was not running.
+/// freed. Returns the result of `clean_up`, or `None` if the job was not running.
+///
+/// Each of the two waits below lasts at most two seconds, after which this proceeds anyway.
 pub fn cancel_with<T>(
     station: &mut Station,
     number: u64,
     clean_up: impl FnOnce(&mut Station) -> T,
 ) -> Result<Option<T>> {
+    // Take the role of the garbage collector, so that no station frees the job meanwhile.
     wait_briefly(station, |tx| Ok(take_role(tx)?.is_some()))?;
     let was_running = crate::cancel(station, number)?;
+    // Wait until the workers have exited.
     wait_briefly(station, |tx| match load(tx, number)? {
         Some(job) if was_running => Ok(!slots::has_live_worker(tx, &job)?),
         _ => Ok(true),
@@ -181,11 +191,12 @@ pub fn cancel_with<T>(
     } else {
         None
     };
-    station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
+    station.transaction(|tx| release_role(tx, tx.incarnation()))?;
     Ok(result)
 }
 
-/// Waits until `is_done` returns `true`, but at most for [`CANCEL_GRACE`].
+/// Repeats the transaction `is_done` until it returns `true`, but at most for [`CANCEL_GRACE`]. A
+/// timeout is not an error, and the caller proceeds in either case.
 fn wait_briefly(
     station: &mut Station,
     is_done: impl Fn(&mut Transaction<'_>) -> Result<bool>,
@@ -197,12 +208,16 @@ fn wait_briefly(
     Ok(())
 }
 
-/// Frees everything but the result of job `number`, which has ended, unless its workers take long
-/// to exit. Returns a durable commit that includes the result.
+/// Frees everything but the result of job `number`, which has ended, without waiting for a
+/// station's garbage collector. Returns the number of a durable commit that includes the result.
+///
+/// A job can be freed only after its workers have exited, so this retries, and gives up without an
+/// error after a timeout.
 pub fn collect_now(station: &mut Station, number: u64) -> Result<u64> {
     let start = Instant::now();
     loop {
         collect(station)?;
+        // A job leaves the list of active jobs once it has been freed.
         let is_active = station.transaction(|tx| {
             tx.durable();
             Ok(catalog::active(tx)?.contains(&number))
@@ -214,9 +229,11 @@ pub fn collect_now(station: &mut Station, number: u64) -> Result<u64> {
     }
 }
 
-/// Retires finished jobs and frees garbage until there is nothing left to do.
+/// Garbage-collects until nothing is left: frees the large blocks that no job refers to, and
+/// *retires* finished jobs, which turns all but their record and their output into such blocks.
 pub(crate) fn collect(station: &mut Station) -> Result<()> {
     loop {
+        // Catch up with the latest commit, so that no work is overlooked.
         station.latest()?;
         if let Some(block) = station.transaction(|tx| catalog::garbage(tx))? {
             free(station, block)?;
@@ -228,7 +245,8 @@ pub(crate) fn collect(station: &mut Station) -> Result<()> {
     }
 }
 
-/// Returns an uncollected job that has ended and whose worker sessions have all closed.
+/// Returns a job whose memory can be freed now: it is still listed as active, but has ended, and
+/// none of its workers is connected any more, so none can access that memory.
 fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
     for number in catalog::active(tx)? {
         if let Some(job) = load(tx, number)?
@@ -241,7 +259,9 @@ fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
     Ok(None)
 }
 
-/// Discards the pages of a garbage `block`, and then frees it, unless another station already has.
+/// Frees a large `block` that no job refers to. Its pages are discarded first, so that they stop
+/// taking up storage. Both steps check that the block is still listed as garbage, because another
+/// station may have freed it, and its address may be in use again.
 fn free(station: &mut Station, block: Block) -> Result<()> {
     if station.discard(block.bytes, |tx| Ok(catalog::blocks(tx)?.contains(&block)))? {
         station.transaction(|tx| {
@@ -254,7 +274,9 @@ fn free(station: &mut Station, block: Block) -> Result<()> {
     Ok(())
 }
 
-/// Releases everything that a finished job holds, except for its record and its output.
+/// Frees everything that a finished job holds, except for its record and its output, and moves it
+/// from the list of active jobs to that of retained ones. Each step can be repeated, so that
+/// another station can continue after a crash.
 fn retire(station: &mut Station, job: &Record) -> Result<()> {
     let number = job.number;
     team::remove(station, &team_name(number))?;
@@ -274,10 +296,11 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
     })
 }
 
-/// Turns the executable, the input and the environment of the job `at` into garbage. Returns the
-/// updated record.
+/// Hands the executable, the input and the invocation of the finished job whose record is `at` to
+/// the garbage collector. Returns the updated record.
 fn release_uploads(tx: &mut Transaction<'_>, at: Ptr<Record>) -> Result<Record> {
     let mut job = *tx.get(at)?;
+    // Keep the command line, which the list of jobs shows, but not the environment.
     let command = Invocation::without_environment(tx.get(job.invocation)?);
     for bytes in [job.executable, job.input, job.invocation] {
         catalog::release(tx, bytes)?;
@@ -289,7 +312,8 @@ fn release_uploads(tx: &mut Transaction<'_>, at: Ptr<Record>) -> Result<Record> 
     Ok(job)
 }
 
-/// Appends `job` to the retained jobs, and removes the oldest ones if that exceeds a limit.
+/// Appends `job` to the list of finished jobs whose record and output remain readable. Deletes the
+/// oldest ones if the list then exceeds its limit on the number of jobs or on their output.
 fn add_to_retained(tx: &mut Transaction<'_>, job: &Record) -> Result<()> {
     let number = job.number;
     let mut retained = catalog::retained(tx)?;
@@ -314,13 +338,16 @@ fn excess(retained: &[Retained]) -> usize {
     retained.len().saturating_sub(retained_jobs.count().max(1))
 }
 
-/// Frees the record and the output of a retired job, which are all that remains of it.
+/// Deletes all that remains of the finished job `number`, which is its record and its output, in
+/// order to make room for newer jobs. Does nothing if the job is already gone.
 fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let Some(at) = record(tx, number)? else {
         return Ok(());
     };
     let job = *tx.get(at)?;
+    // This block can be large, so the garbage collector frees it separately.
     catalog::release(tx, job.output_tail)?;
+    // A job is either a Rust job or an unmodified one, so one of these two does nothing.
     team::job::State::remove(tx, number)?;
     unmodified::remove(tx, number, job.workers as usize)?;
     tx.free(job.invocation)?;

@@ -33,7 +33,8 @@ pub enum Language {
     Unmodified,
 }
 
-/// Checks that `bytes` is an executable that can run as a job, and returns its language.
+/// Checks that `bytes`, the contents of the file at `path`, can run as a job on this machine.
+/// Returns whether it is a Rust program that uses the Plurix library, or runs unmodified.
 ///
 /// # Errors
 /// Returns a [`JobError`] that explains how to fix the executable.
@@ -57,6 +58,8 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
             expected,
         });
     }
+
+    // The library embeds a marker in each program that uses it, followed by its version.
     match text_after(bytes, RUST_MARKER) {
         None => Ok(Language::Unmodified),
         Some(found) if found == INTERFACE => Ok(Language::Rust),

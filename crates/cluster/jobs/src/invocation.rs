@@ -26,7 +26,9 @@ pub(crate) struct Invocation {
 }
 
 impl Invocation {
-    /// Encodes the invocation of `submission`, whose executable has the canonical `path`.
+    /// Encodes the command line and the environment of `submission` for the heap, as NUL-terminated
+    /// strings: the executable's canonical `path`, `argv[0]`, the working directory, the number of
+    /// arguments, the arguments, and the variables as `NAME=value`.
     pub(crate) fn encode(submission: &Submission, path: &Path) -> Vec<u8> {
         let count = submission.arguments.len().to_string();
         let mut bytes = Vec::new();
@@ -47,7 +49,8 @@ impl Invocation {
         bytes
     }
 
-    /// Decodes a result of [`encode`](Self::encode). Missing strings are empty.
+    /// Decodes a job's command line and environment from the NUL-terminated strings that
+    /// [`encode`](Self::encode) has produced. Missing strings are treated as empty.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let texts = bytes.split(|byte| *byte == 0);
         let mut texts = texts.map(|text| OsString::from_vec(text.to_vec()));
@@ -62,6 +65,7 @@ impl Invocation {
             name,
             directory,
             arguments,
+            // The last terminator yields an empty string, which is not a variable.
             environment: texts.filter(|text| !text.is_empty()).collect(),
         }
     }

@@ -56,8 +56,11 @@ impl Entry {
         }
     }
 
-    /// Decodes the entries of a tail, and stops at the first malformed one.
+    /// Decodes a *tail*, the output that a job had not yet published when it ended, and appends its
+    /// entries to `into`. Each has a 32-bit length, a 32-bit stream number, and the text. Stops at
+    /// the first malformed entry.
     fn decode_all(mut tail: &[u8], into: &mut Vec<Self>) {
+        // Number the entries from a high constant on, so that they follow all published output.
         let mut sequence = TAIL;
         while let Some((length, rest)) = tail.split_first_chunk()
             && let Some((stream, rest)) = rest.split_first_chunk()
@@ -131,8 +134,9 @@ impl OutputReader {
         Ok(entries)
     }
 
-    /// Returns the entries that have become final since the last call, but stops after about
-    /// `bytes_max` of an unmodified job's output. Also returns whether those are all new entries.
+    /// Returns the job's output since the last call, as far as no rollback can undo it. Stops after
+    /// about `bytes_max` for an unmodified job. The flag is `true` if nothing more is available
+    /// now.
     pub fn read_some(
         &mut self,
         station: &mut Station,
@@ -142,6 +146,7 @@ impl OutputReader {
         let load_job = |tx: &mut plurix::Transaction<'_>| record::load(tx, number);
         let job = match station.transaction(load_job)? {
             Some(job) if !self.is_finished => job,
+            // The job no longer exists, or all of its output has been read.
             _ => return Ok((Vec::new(), true)),
         };
 
@@ -157,13 +162,14 @@ impl OutputReader {
             self.skipped_tag,
             bytes_max,
         )?;
+        // The tail is the output that the job had not published when it ended, and comes last.
         if is_at_end && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);
             entries.retain(|entry| entry.sequence >= self.next_sequence);
         }
 
-        // If the job has expired meanwhile, the collector may have freed the output that was read.
+        // If the job has been deleted meanwhile, the bytes may have come from freed memory.
         if station.transaction(load_job)?.is_none() {
             return Ok((Vec::new(), true));
         }

@@ -237,7 +237,8 @@ pub fn find(station: &mut Station, number: u64) -> Result<Job, JobError> {
     poll(station, number)
 }
 
-/// Returns all jobs that have not expired, the oldest first.
+/// Returns all jobs, the oldest first, as of the latest commit. Finished jobs are included until
+/// they are deleted to make room for newer ones.
 pub fn list(station: &mut Station) -> Result<Vec<Job>> {
     station.latest()?;
     station.transaction(|tx| {
@@ -251,7 +252,8 @@ pub fn list(station: &mut Station) -> Result<Vec<Job>> {
     })
 }
 
-/// Returns the settings and the status of the job whose record is `at`.
+/// Converts the stored record `at` to the public description of its job, with the job's settings
+/// and its current status.
 fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
     let record = *tx.get(at)?;
     let invocation = if record.invocation.is_null() {
@@ -266,12 +268,14 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
     };
     let workers = (record.workers as usize).min(SLOTS_MAX);
     let end_ns = match record.ended_ns {
+        // The job is still running.
         0 => since_epoch().as_nanos() as u64,
         ended => ended,
     };
     Ok(Job {
         number: record.number,
         state: record.state(),
+        // Only a Rust job has a `job::State`.
         language: match job::State::find(tx, record.number)? {
             Some(_) => Language::Rust,
             None => Language::Unmodified,
@@ -302,6 +306,7 @@ pub(crate) fn since_epoch() -> Duration {
 /// trip to the page server, so it suits clients that poll.
 pub fn poll(station: &mut Station, number: u64) -> Result<Job, JobError> {
     station.transaction(|tx| {
+        // Jobs are numbered consecutively, so a missing one up to the last number has been deleted.
         let last = directory(tx)?.map_or(0, |directory| directory.last);
         Ok(match record(tx, number)? {
             Some(record) => Ok(describe(tx, record)?),
@@ -311,20 +316,22 @@ pub fn poll(station: &mut Station, number: u64) -> Result<Job, JobError> {
     })?
 }
 
-/// Ends a running job. Returns `false` if it had already ended.
+/// Records the `exit` of job `number`, which ends the job. Returns `false` if it had already ended.
 ///
 /// # Errors
 /// [`TeamError::Fenced`] if [`JobExit::observer`] has been declared failed.
 pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<bool> {
+    // The remaining output can exceed one commit, so upload it first. The transaction below then
+    // makes it part of the job's record (*adopts* it).
     let output_tail = Block::upload(station, exit.output_tail)?;
     let state = match exit.failure {
         Some(_) => State::Failed,
         None => State::Ended,
     };
     let ended = end(station, number, state, |tx, record| {
-        // Reject an exit that a station reports after it was declared failed. This cannot race with
-        // the takeover of its slot: the takeover writes the job's record, so this transaction would
-        // conflict and repeat the check.
+        // A station that was declared failed must not end the job, which may continue elsewhere.
+        // The check cannot race with a takeover: that writes the job's record, so this transaction
+        // would conflict, and repeat the check.
         if !tx.is_alive(exit.observer) {
             return Err(TeamError::Fenced.into());
         }
@@ -363,6 +370,7 @@ fn end(
         };
         let mut record = *tx.get(at)?;
         change(tx, &mut record)?;
+        // For a Rust job, refuse further workers, so that a late one cannot create the team again.
         job::State::close(tx, number)?;
         record.state = state as u64;
         record.ended_ns = since_epoch().as_nanos() as u64;

@@ -69,9 +69,11 @@ impl Restarts {
         self.count() > interruptions.min(ORDINARY_INTERRUPTIONS)
     }
 
-    /// Records the failure of a process that has run for `lifetime`. Returns the delay before the
-    /// restart, or `None` if the job must fail.
+    /// Records that a process has failed because of `cause`, after running for `lifetime`. Returns
+    /// the delay before its restart, which doubles with repeated failures. Returns `None` if this
+    /// cause has occurred too often since the job last made progress, so that the job must fail.
     pub fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
+        // Count the consecutive processes that have ended soon after their start.
         self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
         self.failures[cause as usize] += 1;
         let failures = self.failures[cause as usize];
@@ -79,10 +81,12 @@ impl Restarts {
             return None;
         }
         let doublings = match cause {
+            // An interruption is not the process's fault, so back off only in a rapid loop.
             Cause::Interrupted if self.quick <= IMMEDIATE_RESTARTS => return Some(Duration::ZERO),
             Cause::Interrupted => self.quick - IMMEDIATE_RESTARTS - 1,
             Cause::Error | Cause::OutOfMemory => failures - 1,
         };
+        // The exponent is capped, so that the shift cannot overflow.
         Some(BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(8))))
     }
 }

@@ -22,11 +22,14 @@ pub(crate) struct Capture {
 }
 
 impl Capture {
-    /// Creates the files, and redirects the output of `command` to them.
+    /// Creates in-memory files for a worker process's standard output and standard error, and
+    /// redirects `command` to them. A third file, which the process finds through its environment,
+    /// receives its reason if it asks for a restart.
     pub(crate) fn attach(command: &mut Command) -> io::Result<Self> {
         let file = |name| -> io::Result<File> {
             let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
-            // Use append mode, because the process truncates the file after publishing its output.
+            // The process truncates the file after publishing its output. Append mode makes later
+            // writes start at the new end, instead of leaving a hole.
             fcntl_setfl(&file, OFlags::APPEND)?;
             Ok(file.into())
         };
@@ -58,7 +61,8 @@ impl Capture {
     }
 }
 
-/// Reads all of `file`. Fails if it is larger than the output that a job may have.
+/// Reads all of `file`, which has captured a worker's output, without moving its shared offset.
+/// Fails if it is larger than the output that a job may have.
 fn contents(file: &File) -> io::Result<Vec<u8>> {
     let length = file.metadata()?.len();
     if length > OUTPUT_BYTES_MAX {
@@ -72,8 +76,9 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Appends the published output of job `number` to `entries`, from chunk `next` on, and advances
-/// `next`. Does nothing for other kinds of job.
+/// Appends the output that the Rust job `number` has published in the heap to `entries`. The output
+/// is a list of chunks; reading starts at index `next`, which is advanced. Does nothing for other
+/// kinds of job.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,
@@ -85,6 +90,7 @@ pub(crate) fn read_output(
         Some(state) => tx.get(state)?.chunks.len(tx),
         None => Ok(0),
     })?;
+    // Read each chunk in its own transaction. It is missing if the job has been deleted since.
     for sequence in *next..end {
         entries.extend(station.transaction(|tx| {
             let Some(state) = State::find(tx, number)? else {

@@ -76,7 +76,8 @@ struct Exclusion {
 }
 
 impl SlotRunner {
-    /// Creates a slot runner that has not claimed any slots.
+    /// Creates the part of a station that runs the worker processes of jobs. It starts none until
+    /// [`poll`](Self::poll) is called.
     #[must_use]
     pub fn new(mut options: SlotRunnerOptions) -> Self {
         // Make a socket path absolute, because workers run in the job's working directory.
@@ -96,9 +97,12 @@ impl SlotRunner {
         }
     }
 
-    /// Handles worker exits, claims free slots, and starts the collector if needed. Call this at
-    /// least once per [`poll_interval`](Self::poll_interval), with a station that receives updates
-    /// in between. Returns a warning for the operator, if there is one.
+    /// Keeps this station's worker processes in line with the jobs in the heap: handles exits,
+    /// kills workers that are no longer wanted, starts workers for free slots, and frees finished
+    /// jobs. Returns a warning for the operator, if there is one.
+    ///
+    /// Call this at least once per [`poll_interval`](Self::poll_interval), with a station that
+    /// receives updates in between.
     pub fn poll(&mut self, station: &mut Station) -> Result<Option<String>> {
         if !self.has_polled {
             self.has_polled = true;
@@ -111,15 +115,17 @@ impl SlotRunner {
         self.stop_stale_workers(station, &running);
         for record in &running {
             self.claim_slots(station, record)?;
-            self.check_workers(station, record.number)?;
+            self.monitor_workers(station, record.number)?;
         }
         self.collector.poll(station, &self.options)
     }
 
-    /// Lets the submitted jobs that wait for a new station run again, because this is one.
+    /// Called when this station starts. Lets the jobs run again that were suspended after a failure
+    /// in order to wait for a new station.
     fn retry_suspended_jobs(&mut self, station: &mut Station) -> Result<()> {
         for number in station.transaction(|tx| catalog::active(tx))? {
-            // Backdate the vacancy, to claim the job before the stations on which it has failed.
+            // Stations take a free slot after a delay. Pretend that this one has already waited, so
+            // that it gets the job before the stations on which the job has failed.
             if station.transaction(|tx| retry_submitted(tx, number))?
                 && let Some(since) = Instant::now().checked_sub(PREFERENCE_DELAY)
             {
@@ -129,11 +135,13 @@ impl SlotRunner {
         Ok(())
     }
 
-    /// Handles the exit of a worker that is not restarted. Ends its job or, if this host was
-    /// excluded from the job, releases this station's worker slots to other hosts.
+    /// Decides what becomes of a job after one of its workers has exited for good on this host. The
+    /// job is suspended with its checkpoint, or is left to other hosts if the exit code names an
+    /// *obstacle* to running it here. Otherwise, the worker's exit ends the job.
     fn handle_exit(&mut self, station: &mut Station, mut event: WorkerExit) -> Result<()> {
         match station.transaction(|tx| event.preserve_job(tx))? {
             Preserved::Suspended => return Ok(()),
+            // Replace the code, so that the next step leaves the job to other hosts.
             Preserved::Moved => event.exit.code = EXIT_EXCLUDED,
             Preserved::No => {}
         }
@@ -151,15 +159,17 @@ impl SlotRunner {
             output_tail: &exit.output_tail,
         };
         match finish(station, event.number, &job_exit) {
-            // Ignore the exit: the worker failed while this host was partitioned from the cluster,
-            // and the job has continued elsewhere.
+            // The exit was rejected, because the cluster has declared this station failed. The job
+            // continues elsewhere, so there is nothing to record.
             Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
             finished => finished.map(drop),
         }
     }
 
-    /// Releases this station's slots in a job after one of its workers has reported an `obstacle`,
-    /// and records the `reason` for the user. `stop_stale_workers` then kills the other workers.
+    /// Gives up a job on this host, after one of its workers has reported an `obstacle` to running
+    /// it here: releases all of this station's worker slots to other hosts, and records the
+    /// `reason` for the user. The next `stop_stale_workers` kills the job's other workers on this
+    /// station.
     fn exclude(
         &mut self,
         station: &mut Station,
@@ -170,13 +180,16 @@ impl SlotRunner {
         let number = event.number;
         let (progress, is_unmodified) = station.transaction(|tx| {
             let Some(at) = running_record(tx, number)? else {
+                // The job has ended, so these values no longer matter.
                 return Ok((0, false));
             };
             let progress = *tx.get(tx.get(at)?.progress)?;
             Ok((progress, UnmodifiedState::exists(tx, number)?))
         })?;
-        // An unmodified job returns to an excluded host without progress only if no other can run
-        // it.
+
+        // An unmodified job returns to a host that has given it up only if no other host takes it.
+        // So if its main worker (slot 0) fails here again soon, or without progress, or if this is
+        // the only station, then no host can run the job.
         let at = Instant::now();
         let previous = self.excluded.insert(number, Exclusion { progress, at });
         let is_repeated = previous.is_some_and(|previous| {
@@ -187,10 +200,14 @@ impl SlotRunner {
         if is_last_host && obstacle != Obstacle::CheckpointUnavailable {
             obstacle = Obstacle::NoHost;
         }
-        // Repeat the reports that can end a run, because its launcher may attach later.
+
+        // Report a plain exclusion once. The other obstacles can end a run, and are repeated,
+        // because the run's launcher may not have been listening yet.
         if previous.is_none() || obstacle != Obstacle::Excluded {
             self.obstacles.push((number, obstacle, reason.clone()));
         }
+
+        // If other hosts cannot help, store the reason, so that clients can show why the job waits.
         let is_stuck = matches!(obstacle, Obstacle::NoHost | Obstacle::CheckpointUnavailable);
         slots::truncate(&mut reason);
         station.transaction(|tx| {
@@ -233,9 +250,11 @@ impl SlotRunner {
         workers.map(|((_, slot_index), worker)| (*slot_index, &**worker))
     }
 
-    /// Passes each worker's session and the job's progress to the worker's supervisor, and stores
-    /// in the heap what the worker is waiting for.
-    fn check_workers(&self, station: &mut Station, number: u64) -> Result<()> {
+    /// Checks the health of this station's workers of job `number`. Each worker's supervisor gets
+    /// the job's progress and the state of the worker's session, and kills a worker that has
+    /// failed. If a worker is stalled, the reason is stored in the heap as its slot's *note*, for
+    /// clients to show.
+    fn monitor_workers(&self, station: &mut Station, number: u64) -> Result<()> {
         for (slot_index, worker) in self.workers(number) {
             let found = station.transaction(|tx| {
                 let slot = slots::slots(tx, number)?.get(slot_index);
@@ -246,12 +265,13 @@ impl SlotRunner {
                 let session = slots::session(tx, number, slot_index)?;
                 Ok(Some((progress, session, slot.note(tx)?)))
             })?;
-            let Some((progress, session, published)) = found else {
+            let Some((progress, session, stored_note)) = found else {
+                // The job has been freed meanwhile.
                 continue;
             };
-            let mut note = worker.check(progress, session).unwrap_or_default();
+            let mut note = worker.monitor(progress, session).unwrap_or_default();
             slots::truncate(&mut note);
-            if note != published {
+            if note != stored_note {
                 station.transaction(|tx| match slots::slot(tx, number, slot_index)? {
                     Some(slot) => slots::set_note(tx, slot, None, &note),
                     None => Ok(()),
@@ -261,8 +281,10 @@ impl SlotRunner {
         Ok(())
     }
 
-    /// Kills the workers of jobs that have ended, and of slots that this station no longer holds.
+    /// Kills this station's workers whose job is not among the `running` ones, or whose slot is no
+    /// longer assigned to this station. Also forgets what it has cached about such jobs.
     fn stop_stale_workers(&mut self, station: &Station, running: &[Record]) {
+        // A job's `claims` have, for each slot, the incarnation (session id) of its station.
         let incarnation = station.incarnation().0;
         self.running.retain(|(number, slot_index), supervisor| {
             let record = running.iter().find(|record| record.number == *number);
@@ -278,18 +300,21 @@ impl SlotRunner {
         self.understaffed_since.retain(|number, _| is_known(number));
     }
 
-    /// Claims as many free slots of `job` as the [policy](crate::claim_policy) allows, and starts
-    /// their workers.
+    /// Assigns free worker slots of `job` to this station, and starts their workers. The
+    /// [policy](crate::claim_policy) allows more slots the longer one has been free, so a later
+    /// poll may take what this one leaves.
     fn claim_slots(&mut self, station: &mut Station, job: &Record) -> Result<()> {
         let number = job.number;
         let is_unmodified = station.transaction(|tx| UnmodifiedState::exists(tx, number))?;
         let free = station.transaction(|tx| Ok(job.free_slots(tx)))?;
         let job_workers = self.workers(number).count();
-        // An unmodified job needs only its first worker, and gains nothing from two on one station.
+        // An unmodified job gains nothing from two workers on one station, but cannot run without
+        // slot 0. A station that has a worker therefore takes only slot 0, in exchange for its own.
         let trades_for_first = is_unmodified && job_workers > 0;
         let slot_index = match free.first() {
             Some(&slot_index) if slot_index == 0 || !trades_for_first => slot_index,
             _ => {
+                // There is no slot for this station, so reset the timer for how long one is free.
                 self.understaffed_since.remove(&number);
                 return Ok(());
             }
@@ -298,6 +323,7 @@ impl SlotRunner {
         let since = self.understaffed_since.entry(number);
         let vacancy = Vacancy {
             slot_index,
+            // A free slot that still names a station belonged to one that has failed.
             is_takeover: job.claims[slot_index] != 0,
             age: since.or_insert_with(Instant::now).elapsed(),
             is_unmodified,
@@ -322,8 +348,8 @@ impl SlotRunner {
         Ok(())
     }
 
-    /// Returns the command that starts the workers of `job`, and loads it on the first call.
-    /// Returns `None` if the job has ended meanwhile.
+    /// Returns the command that starts the workers of `job`. The first call loads it, which may
+    /// download the executable, and caches it. Returns `None` if the job has ended meanwhile.
     fn command(
         &mut self,
         station: &mut Station,
@@ -333,7 +359,8 @@ impl SlotRunner {
             return Ok(Some(Arc::clone(command)));
         }
         let command = Arc::new(WorkerCommand::load(station, job)?);
-        // If the job has ended, the collector may have freed its executable during the download.
+        // If the job has ended during the download, its executable may have been freed, so the
+        // downloaded bytes cannot be trusted.
         let running = station.transaction(|tx| running_record(tx, job.number))?;
         if running.is_none() {
             return Ok(None);
@@ -342,7 +369,9 @@ impl SlotRunner {
         Ok(Some(command))
     }
 
-    /// Starts a supervisor thread that keeps a worker process running for a slot.
+    /// Starts a supervisor thread that runs the worker process for slot `slot_index` of a job, and
+    /// restarts it after failures. When the process has exited for good, the thread reports that to
+    /// `poll` through a channel. Does nothing if the job has already ended.
     fn spawn_worker(
         &mut self,
         station: &mut Station,
@@ -373,10 +402,12 @@ impl SlotRunner {
                 // The send only fails if the slot runner has been dropped.
                 let _ = events.send(report(exit));
             }
+            // Wake the thread that calls `poll`, so that it handles the exit immediately.
             poller.unpark();
         };
         let thread = std::thread::Builder::new().name(format!("program-{number}"));
         if let Err(error) = thread.spawn(supervise) {
+            // Report this like a worker that has failed with exit code 1.
             let exit = Exit::failed(1, format!("cannot start a thread: {error}"));
             let _ = self.events.send(report(exit));
         }
@@ -385,12 +416,13 @@ impl SlotRunner {
 }
 
 impl Drop for SlotRunner {
+    /// Kills all worker processes of this station, and waits briefly until they have exited.
     fn drop(&mut self) {
         for supervisor in self.running.values() {
             supervisor.stop();
         }
-        // If the page server stopped first, a resumed job would wait for these sessions to time
-        // out.
+        // Wait, so that the page server sees the workers' sessions close before it is stopped.
+        // Otherwise a resumed job would have to wait until those sessions time out.
         let deadline = Instant::now() + EXIT_TIMEOUT;
         for supervisor in self.running.values() {
             supervisor.await_exit(deadline);
@@ -398,7 +430,8 @@ impl Drop for SlotRunner {
     }
 }
 
-/// Returns the records of the jobs that are running and not suspended.
+/// Returns the records of the jobs that need workers: those that have not ended, and are not
+/// suspended after a failure.
 fn runnable_jobs(tx: &Transaction<'_>) -> Result<Vec<Record>> {
     let mut jobs = Vec::new();
     for number in catalog::active(tx)? {
@@ -411,7 +444,8 @@ fn runnable_jobs(tx: &Transaction<'_>) -> Result<Vec<Record>> {
     Ok(jobs)
 }
 
-/// Claims up to `count` free slots of job `number` for this station, and returns their indices.
+/// Assigns up to `count` free worker slots of job `number` to this station, and returns their
+/// indices. The caller must start a worker for each.
 fn claim_free_slots(tx: &mut Transaction<'_>, number: u64, count: usize) -> Result<Vec<usize>> {
     let Some(at) = record(tx, number)? else {
         return Ok(Vec::new());
@@ -419,6 +453,7 @@ fn claim_free_slots(tx: &mut Transaction<'_>, number: u64, count: usize) -> Resu
     let mut claimed = Vec::new();
     for slot_index in tx.get(at)?.free_slots(tx).into_iter().take(count) {
         if let Some(slot) = slots::slot(tx, number, slot_index)? {
+            // Forget the previous worker, so that it is not mistaken for the new one.
             tx.get_mut(slot)?.pid = 0;
             job::State::set_session(tx, number, slot_index, job::Session::default())?;
             tx.get_mut(at)?.claims[slot_index] = tx.incarnation().0;
@@ -428,8 +463,9 @@ fn claim_free_slots(tx: &mut Transaction<'_>, number: u64, count: usize) -> Resu
     Ok(claimed)
 }
 
-/// If slot 0 of job `number` is still free, releases this station's other slots of the job, and
-/// claims slot 0 instead. Returns the indices of the claimed slots.
+/// If slot 0 of the unmodified job `number` is still free, takes it in exchange for this station's
+/// other worker slots. The job cannot run without slot 0, and needs at most one worker per station.
+/// Returns `[0]`, or nothing if the slot is no longer free.
 fn trade_for_first_slot(tx: &mut Transaction<'_>, number: u64) -> Result<Vec<usize>> {
     let Some(at) = record(tx, number)? else {
         return Ok(Vec::new());
@@ -439,6 +475,7 @@ fn trade_for_first_slot(tx: &mut Transaction<'_>, number: u64) -> Result<Vec<usi
     }
     let own = tx.incarnation();
     tx.get_mut(at)?.release_claims(own);
+    // This takes the lowest free slot, which is slot 0.
     claim_free_slots(tx, number, 1)
 }
 
@@ -452,6 +489,7 @@ pub fn rebalance(station: &mut Station) -> Result<()> {
                 let job = *tx.get(at)?;
                 let claims = job.claims.get(..job.workers as usize).unwrap_or_default();
                 for slot_index in surplus_slots(claims, stations) {
+                    // Zero marks the slot as free. Its station notices that, and kills the worker.
                     tx.get_mut(at)?.claims[slot_index] = 0;
                 }
             }

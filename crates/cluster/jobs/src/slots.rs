@@ -50,8 +50,9 @@ pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slo
     }
 }
 
-/// Returns a pointer to a slot, or `None` if the job is not running. Creates the job's slots if
-/// necessary.
+/// Returns a pointer to the state of worker slot `slot_index` of job `number`, for modifying it.
+/// The first call for a job allocates the state of all its slots. Returns `None` if the job is not
+/// running, or has no such slot.
 pub(crate) fn slot(
     tx: &mut Transaction<'_>,
     number: u64,
@@ -84,9 +85,10 @@ impl Slot {
     }
 }
 
-/// Returns the session of the latest worker process in slot `slot_index` of a job.
+/// Returns the pid of the latest worker process in slot `slot_index` of job `number`, and whether
+/// it is still connected to the cluster. Before any worker has registered, the pid is zero.
 pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
-    // A Rust job has its sessions in its own state.
+    // The workers of a Rust job register in that job's own state, and all others in the slot.
     if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
             pid: session.pid,
@@ -138,7 +140,8 @@ pub fn register_process(
             return Ok(None);
         };
         let incarnation = tx.incarnation().0;
-        // The latest worker may have ended while it was still waiting for its own predecessor.
+        // The previous worker may have died while waiting for its own predecessor. If that one is
+        // still alive, it remains the one to wait for.
         let is_awaited = tx.is_alive(Incarnation(tx.get(at)?.predecessor));
         let slot = tx.get_mut(at)?;
         if !is_awaited {
@@ -150,8 +153,9 @@ pub fn register_process(
     })
 }
 
-/// Waits until the session that [`register_process`] has returned has ended, for up to `timeout`.
-/// That worker may change files until it has noticed its replacement.
+/// Waits for up to `timeout` until the `previous` worker of a slot, which [`register_process`] has
+/// returned, has left the cluster. Until then it may not have noticed its replacement, and may
+/// still change the job's files. Zero means that there was no previous worker.
 pub fn await_predecessor(
     station: &mut Station,
     previous: Incarnation,
@@ -185,7 +189,8 @@ pub(crate) fn has_live_worker(tx: &Transaction<'_>, job: &Record) -> Result<bool
     Ok(false)
 }
 
-/// Frees the slots of a finished job.
+/// Frees the state of the worker slots of the finished job `number`, including their status texts.
+/// Does nothing if no station has ever run the job.
 pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let name = slots_root(number);
     let Some(at) = tx.find_root::<[Slot]>(&name)? else {

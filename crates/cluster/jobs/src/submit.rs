@@ -70,6 +70,8 @@ pub fn submit(
         source,
     };
     let path = submission.path.canonicalize().map_err(file_error)?;
+
+    // A bundle is an unmodified executable together with its libraries, and replaces the file.
     let (bytes, language) = match &submission.bundle {
         Some(bundle) => (Cow::Borrowed(&bundle[..]), Language::Unmodified),
         None => {
@@ -78,9 +80,12 @@ pub fn submit(
             (Cow::Owned(bytes), language)
         }
     };
+
+    // The job's number and the pointers to its files are added when it is created.
     let mut record = Record::new_zeroed();
     record.workers = workers as u64;
     record.executable_crc = crc32fast::hash(&bytes).into();
+    // `u64::MAX` leaves the consistency model to the program.
     record.model = submission.model.map_or(u64::MAX, |model| model as u64);
     record.checkpoint_policy = CheckpointPolicy::to_words(submission.checkpoints);
     record.submitted_ns = since_epoch().as_nanos() as u64;
@@ -101,7 +106,9 @@ pub fn submit(
     Ok(create(station, record, files, on_create)?)
 }
 
-/// Creates a job exactly once, even if the session is lost meanwhile, and returns its number.
+/// Creates a job from `record` and `files`, and returns its number. If the connection is lost
+/// during an attempt, this retries, but first checks whether the attempt has succeeded, so that the
+/// job is never created twice.
 pub(crate) fn create(
     station: &mut Station,
     record: Record,
@@ -110,6 +117,7 @@ pub(crate) fn create(
 ) -> Result<u64> {
     for _ in 1..ATTEMPTS_MAX {
         match try_create(station, record, files, &mut on_create) {
+            // The session was lost. Any other result is final.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotRun) => {
             }
             result => return result,
@@ -121,17 +129,19 @@ pub(crate) fn create(
             return Ok(number);
         }
     }
+    // The last attempt, whose error is returned.
     try_create(station, record, files, on_create)
 }
 
-/// Returns the number of the job that has been created from `submitted`, if there is one, and makes
-/// that job durable. The time of submission and the executable's checksum identify it.
+/// Looks for a job that an interrupted attempt has created from the record `submitted`, and returns
+/// its number. The time of submission and the executable's checksum identify it.
 fn find_submitted(tx: &mut Transaction<'_>, submitted: &Record) -> Result<Option<u64>> {
     for number in catalog::all(tx)? {
         if let Some(at) = crate::record::record(tx, number)?
             && tx.get(at)?.submitted_ns == submitted.submitted_ns
             && tx.get(at)?.executable_crc == submitted.executable_crc
         {
+            // The submission is reported as successful next, so it must survive a power failure.
             tx.durable();
             return Ok(Some(number));
         }
@@ -139,8 +149,9 @@ fn find_submitted(tx: &mut Transaction<'_>, submitted: &Record) -> Result<Option
     Ok(None)
 }
 
-/// Uploads a job's executable, invocation and input, then publishes its record under the next
-/// number.
+/// Makes one attempt to create a job, and returns its number. The executable, the invocation and
+/// the input can exceed one commit, so they are uploaded first. One durable transaction then
+/// assigns the next number, publishes the record, and calls `on_create`.
 fn try_create(
     station: &mut Station,
     record: Record,
@@ -152,11 +163,13 @@ fn try_create(
     let input = Block::upload(station, files.input)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
-        let directory = directory_mut(tx)?;
-        directory.last += 1;
-        let number = directory.last;
+        let counter = directory_mut(tx)?;
+        counter.last += 1;
+        let number = counter.last;
         active.push(number);
         catalog::write(tx, ACTIVE, &active)?;
+
+        // Adopting a block makes it part of the job, so that it is not garbage-collected.
         let mut record = record;
         record.number = number;
         record.executable = Block::adopt(executable, tx)?;

@@ -138,9 +138,13 @@ impl Supervisor {
         );
     }
 
-    /// Takes the job's progress counter and the slot's latest session, and kills a process that the
-    /// cluster has declared failed. Returns what the slot is waiting for, if anything.
-    pub(crate) fn check(&self, progress: u64, session: Session) -> Option<String> {
+    /// Checks the worker process's health, and kills it if it has lost its `session` with the
+    /// cluster or hangs before joining. The supervisor's thread then restarts it. New `progress` of
+    /// the job resets the count of failures.
+    ///
+    /// Returns a status for the user, phrased to follow "the worker", if it is stalled or keeps
+    /// failing.
+    pub(crate) fn monitor(&self, progress: u64, session: Session) -> Option<String> {
         let state = &mut *self.state();
         state.restarts.observe(progress);
         if state.has_exited {
@@ -148,13 +152,15 @@ impl Supervisor {
         }
         let mut is_recovered = false;
         if let Some(process) = &mut state.process {
+            // The slot's session may still be that of an earlier process.
             let has_joined = session.pid == process.pid.as_raw_nonzero().get() as u64;
             let age = process.started.elapsed();
             let has_failed = if has_joined {
+                // A process that has left the cluster gets a moment to exit with its own code.
                 !session.is_alive && process.on_session_ended() >= EXIT_GRACE
             } else {
-                // The cluster's failure detector does not cover a process that has not joined, so
-                // check locally whether the process is suspended.
+                // The cluster cannot detect the failure of a process that has not joined, so check
+                // locally whether a signal has stopped it.
                 age >= SLOW_START && is_suspended(process.pid)
             };
             if has_failed {
@@ -178,7 +184,7 @@ impl Supervisor {
         ))
     }
 
-    /// Whether [`check`](Self::check) is about to kill the process.
+    /// Whether [`monitor`](Self::monitor) is about to kill the process.
     pub(crate) fn is_failing(&self) -> bool {
         let state = self.state();
         let process = state.process.as_ref();
@@ -187,8 +193,10 @@ impl Supervisor {
         })
     }
 
-    /// Starts the worker process and restarts it after failures. Returns the exit that ends the
-    /// job, or `None` if the supervisor was stopped or the process recorded the end itself.
+    /// Starts the worker process with `start`, and restarts it after each failure that a restart
+    /// may fix, with a back-off. Returns the exit for the station to handle once the process is not
+    /// restarted. Returns `None` if the supervisor was stopped, or if the process has recorded the
+    /// job's end itself.
     pub(crate) fn run(&self, start: impl Fn() -> io::Result<(Child, Channel)>) -> Option<Exit> {
         loop {
             let oom = OomWatch::start();
@@ -198,6 +206,8 @@ impl Supervisor {
                 Err(error) => return Some(Exit::failed(EXIT_CANNOT_RUN, error.to_string())),
             };
             let mut state = self.state();
+            // Only a Rust program that has not asked for a restart leaves its remaining output. Its
+            // exit code is the job's result.
             if let Some(code) = status.code()
                 && let Some(output_tail) = process.output_tail.take()
             {
@@ -207,6 +217,7 @@ impl Supervisor {
                     ..Exit::default()
                 });
             }
+            // An unmodified job's worker records the job's end itself before it exits with 0.
             if status.success() || state.is_stopped {
                 state.has_exited = true;
                 return None;
@@ -214,6 +225,7 @@ impl Supervisor {
 
             let Diagnosis { cause, text } = process.diagnose(status, oom);
             let code = job_exit_code(status);
+            // Without a cause, a restart on this host cannot help.
             let Some(cause) = cause else {
                 let output_tail = process.output_tail.unwrap_or_default();
                 return Some(Exit {
@@ -230,12 +242,15 @@ impl Supervisor {
                 });
             };
             state.last_failure = text;
+
+            // Sleep for the back-off, unless `stop` interrupts it.
             let is_wanted = |state: &mut State| !state.is_stopped;
             drop(self.stopped.wait_timeout_while(state, delay, is_wanted));
         }
     }
 
-    /// Starts a process and waits for its exit, unless the supervisor has been stopped.
+    /// Starts one worker process and waits for its exit. Returns its status and what it has
+    /// reported, or `None` if the supervisor was stopped before the start.
     fn run_once(
         &self,
         start: impl Fn() -> io::Result<(Child, Channel)>,
@@ -255,12 +270,18 @@ impl Supervisor {
             is_declared_failed: false,
         });
         drop(state);
+
+        // The worker of an unmodified job reports through a pipe, which closes when it exits.
         if let Channel::Pipe(pipe) = &mut channel {
             self.collect_messages(pipe);
         }
         let status = child.wait();
         let mut process = self.state().process.take();
+        // Wake `await_exit`.
         self.stopped.notify_all();
+
+        // A Rust process reports through files. If it has given no reason for a restart, it has
+        // ended for good, and its remaining output belongs to the job.
         if let (Channel::Files(capture), Some(process)) = (&channel, &mut process) {
             process.messages = capture.reason()?;
             if process.messages.is_empty() {
@@ -271,7 +292,8 @@ impl Supervisor {
         Ok(process.map(|process| (status, process)))
     }
 
-    /// Logs what the running process writes to `pipe`, and retains the end, until the pipe closes.
+    /// Reads the worker process's diagnostics from `pipe` until it closes or fails. Logs them, and
+    /// keeps the last `MESSAGES_BYTES_MAX` bytes, with which a failure is explained to the user.
     fn collect_messages(&self, pipe: &mut PipeReader) {
         let mut buffer = [0; 4096];
         while let Ok(count @ 1..) = pipe.read(&mut buffer) {
@@ -333,7 +355,9 @@ impl Process {
         self.messages().lines().last().map(str::to_owned)
     }
 
-    /// Explains why the process has ended with `status`. `oom` has watched it since its start.
+    /// Explains why the worker process has ended with `status`, and whether to restart it: a
+    /// `cause` of `None` means that a restart on this host cannot help. `oom` has watched for
+    /// out-of-memory kills since the process started.
     fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> Diagnosis {
         let Some(code) = status.code() else {
             return self.diagnose_signal(status.signal().unwrap_or(0), oom);
@@ -344,13 +368,16 @@ impl Process {
             _ if Obstacle::of_exit(code).is_some() => (None, "this host was excluded from the job"),
             _ => return self.diagnose_crash(format!("exit code {code}")),
         };
+        // The process prints the precise reason as its last line.
         let text = self
             .last_message()
             .unwrap_or_else(|| default_text.to_owned());
         Diagnosis { cause, text }
     }
 
-    /// Explains why `signal` has ended the process. Only a crash rules out a restart.
+    /// Explains why `signal` has ended the worker process. It is restarted after a kill from
+    /// outside, including by the OOM killer, but not after a crash such as `SIGSEGV`, which would
+    /// recur.
     fn diagnose_signal(&self, signal: i32, oom: OomWatch) -> Diagnosis {
         if signal == Signal::KILL.as_raw()
             && let Some(shortage) = oom.cause()
@@ -360,11 +387,14 @@ impl Process {
                 text: format!("{shortage}; give the job more memory or more hosts"),
             };
         }
-        let is_external = EXTERNAL_SIGNALS.iter().any(|it| it.as_raw() == signal);
+        let is_external = EXTERNAL_SIGNALS
+            .iter()
+            .any(|external| external.as_raw() == signal);
         if !is_external {
             return self.diagnose_crash(format!("ended by signal {signal}"));
         }
         let text = if self.is_declared_failed {
+            // This station has killed the process itself, after its health check failed.
             "it stopped responding".to_owned()
         } else {
             format!("killed by signal {signal}")
@@ -430,7 +460,7 @@ mod tests {
             };
             while !thread.is_finished() {
                 let is_alive = false;
-                supervisor.check(0, Session { pid, is_alive });
+                supervisor.monitor(0, Session { pid, is_alive });
                 std::thread::sleep(Duration::from_millis(10));
             }
             assert_eq!(thread.join().unwrap().unwrap().code, 9);

@@ -16,7 +16,9 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of workers whose notes are shown.
 const NOTES_MAX: usize = 4;
 
-/// Returns what a job is waiting for, if anything, phrased to follow "the job is waiting for".
+/// Explains why a running job makes no progress, phrased to follow "the job is waiting for".
+/// Returns the first reason that applies: it is suspended, its checkpoint is unreadable, no host
+/// can run it, it lacks stations, or workers are stalled. Returns `None` if there is none.
 pub(crate) fn wait_reason(tx: &Transaction<'_>, job: &Record) -> Result<Option<String>> {
     let number = job.number;
     if !job.is_running() {
@@ -26,6 +28,7 @@ pub(crate) fn wait_reason(tx: &Transaction<'_>, job: &Record) -> Result<Option<S
         return Ok(Some(NEW_STATION.to_owned()));
     }
 
+    // A station that gives up a worker stores the obstacle and a note in the worker's slot.
     let slots = slots(tx, number)?;
     let lacks_checkpoint = |slot: &&Slot| slot.has_obstacle(Obstacle::CheckpointUnavailable);
     if let Some(slot) = slots.iter().find(lacks_checkpoint) {
@@ -59,8 +62,9 @@ pub(crate) fn wait_reason(tx: &Transaction<'_>, job: &Record) -> Result<Option<S
     describe_stalled_workers(tx, slots)
 }
 
-/// Names the workers in `slots` that their stations cannot keep running, if there are any. Several
-/// are shown, because a worker that restarts after a peer's failure does not know the cause.
+/// Lists the workers in `slots` whose stations have noted why they cannot keep them running,
+/// phrased to follow "the job is waiting for". Several are listed, because one failure makes the
+/// other workers restart too, and only the failed worker's note has the real cause.
 fn describe_stalled_workers(tx: &Transaction<'_>, slots: &[Slot]) -> Result<Option<String>> {
     let mut notes = Vec::new();
     for (slot_index, slot) in slots.iter().enumerate() {
@@ -92,9 +96,12 @@ impl WaitReporter {
         self.report_at(Instant::now(), number, waiting)
     }
 
-    /// Returns the message about the reason `waiting` if one is due at the time `now`.
+    /// Rate-limits the messages about what job `number` is `waiting` for, and returns one if it is
+    /// due at `now`. The first is due once the wait has lasted `REPORT_AFTER`. A changed reason is
+    /// reported after the same interval, and an unchanged one only every `REPEAT_AFTER`.
     fn report_at(&mut self, now: Instant, number: u64, waiting: Option<&str>) -> Option<String> {
         let Some(reason) = waiting else {
+            // The job is no longer waiting, so the next wait starts afresh.
             *self = Self::default();
             return None;
         };

@@ -33,8 +33,11 @@ pub(crate) struct WorkerCommand {
 }
 
 impl WorkerCommand {
-    /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
-    /// it from the heap.
+    /// Prepares the command that starts the workers of the job `record` on this host.
+    ///
+    /// For an unmodified job, that is a companion, which fetches the program itself. Otherwise it
+    /// is the executable at its submitted path if the checksum matches, or else an in-memory copy
+    /// from the heap.
     pub(crate) fn load(station: &mut Station, record: &Record) -> Result<Self> {
         if station.transaction(|tx| UnmodifiedState::exists(tx, record.number))? {
             return Ok(Self::companion());
@@ -52,6 +55,7 @@ impl WorkerCommand {
         };
         let is_rust =
             station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
+        // If no in-memory file could be created, the submitted path is the last resort.
         let path = match &file {
             Some(file) => path_of(file),
             None => invocation.path.clone().into(),
@@ -65,8 +69,9 @@ impl WorkerCommand {
         })
     }
 
-    /// Returns the command for a companion, which is the worker of an unmodified job. It is this
-    /// station's own executable, and fetches the job's program itself.
+    /// Returns the command for a *companion*, the worker process that runs and checkpoints an
+    /// unmodified executable. It is a subcommand of this station's own executable, with this
+    /// station's environment, and fetches the job's program from the heap itself.
     fn companion() -> Self {
         let path = PathBuf::from("/proc/self/exe");
         let variable = |(name, value)| [name, value].join(OsStr::new("="));
@@ -86,7 +91,9 @@ impl WorkerCommand {
         }
     }
 
-    /// Starts the worker process for slot `slot_index` of job `number`.
+    /// Starts the worker process for slot `slot_index` of job `number`. Its environment has the
+    /// cluster's address and credentials, the job and the slot. Also returns the channel for its
+    /// messages: files for a Rust program, and otherwise a pipe.
     pub(crate) fn start(
         &self,
         options: &SlotRunnerOptions,
@@ -99,6 +106,8 @@ impl WorkerCommand {
             Some(input) => File::open(path_of(input))?.into(),
             None => Stdio::null(),
         };
+
+        // The process gets its own group, so that it can be killed together with its children.
         let mut command = Command::new(&self.path);
         command.arg0(&self.invocation.name);
         command.args(&self.invocation.arguments);
@@ -115,8 +124,10 @@ impl WorkerCommand {
             .env(JOB, number.to_string())
             .env(SLOT, slot_index.to_string())
             .env(PARENT, std::process::id().to_string());
+
+        // If this host lacks the job's directory, use `/`. In a temporary directory, other users
+        // could plant the files that the job reads.
         let directory = Path::new(&self.invocation.directory);
-        // Not a temporary directory, where other users could supply the job's input files.
         let root = Path::new("/");
         command.current_dir(if directory.is_dir() { directory } else { root });
         let channel = if let Some(settings) = &self.rust {

@@ -46,15 +46,21 @@ impl WorkerExit {
         Some(format!("worker {}: {text}", self.slot_index))
     }
 
-    /// Keeps the checkpoints of an unmodified job. Its companion records the program's end itself,
-    /// so any other exit is a failure of Plurix or of the host.
+    /// Keeps an unmodified job's checkpoints from being lost with this exit of its worker. That
+    /// worker records the program's end itself, so any exit that arrives here is a failure of
+    /// Plurix or of the host.
+    ///
+    /// Either suspends the job in `tx`, or returns `Moved`, so that the caller leaves it to another
+    /// host. `Preserved::No` leaves the outcome to the exit code.
     pub(crate) fn preserve_job(&self, tx: &mut Transaction<'_>) -> Result<Preserved> {
         let Some(at) = running_record(tx, self.number)? else {
             return Ok(Preserved::No);
         };
+        // A station that has been declared failed no longer decides about the job.
         if !tx.is_alive(self.owner) || !UnmodifiedState::exists(tx, self.number)? {
             return Ok(Preserved::No);
         }
+        // What the job would lose by ending. Its progress counter counts its checkpoints.
         let stake = if UnmodifiedState::get(tx, self.number)?.is_resumable != 0 {
             Stake::ResumableRun
         } else if *tx.get(tx.get(at)?.progress)? > 0 {
@@ -74,9 +80,12 @@ impl WorkerExit {
     }
 }
 
-/// Decides how an unmodified job with this `stake` survives the `exit` of its companion.
+/// Decides whether an unmodified job outlives the `exit` of its worker, given the `stake` that it
+/// would lose. A job that the user can resume is suspended. One with a checkpoint moves to another
+/// host if restarts have kept failing on this one.
 fn classify(exit: &Exit, stake: Stake) -> Preserved {
     if Obstacle::of_exit(exit.code).is_some() {
+        // The exit code itself already makes the station leave the job to other hosts.
         return Preserved::No;
     }
     match stake {

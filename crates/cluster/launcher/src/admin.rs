@@ -31,13 +31,18 @@ pub struct Report {
     pub voters: usize,
 }
 
-/// Drains the page servers on `host` in a manually started cluster.
+/// Retires the page servers on `host` (a host name or one server's address) in a manually started
+/// cluster: has their checkpoint shards copied to other servers, and removes them from the Raft
+/// membership. Afterwards they can be switched off without losing data.
 pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<Report> {
     let mut admin = Admin::join(cluster, options)?;
     let is_named = |address: &Address| address.to_string() == host || address.host() == host;
+
     let status = admin.status()?;
+    // A standalone page server lists no Raft members.
+    let is_replicated = !status.servers.is_empty();
     ensure!(
-        !status.servers.is_empty() || !is_named(&admin.cluster.address()),
+        is_replicated || !is_named(&admin.cluster.address()),
         Refused: "cannot drain {host}, which runs the only page server with the heap; replicate \
          the heap with --peers first"
     );
@@ -54,9 +59,11 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
         Refused: "cannot drain {host}, which is the last host with a page server; add another one \
          first"
     );
+
     for store in &on_host {
         admin.close_store(store)?;
     }
+    // A checkpoint that began before the stores were closed may still write shards to them.
     admin.await_checkpoint()?;
     for store in &on_host {
         admin.await_shards(store)?;
@@ -101,7 +108,9 @@ impl Admin {
         }
     }
 
-    /// Polls the status until `pending` returns `None`, and prints each new text that it returns.
+    /// Polls the leader's status until a stage of an administrative command is complete. For each
+    /// status, `pending` describes what is still awaited, or returns `None` when the stage is done.
+    /// Each new description is printed. Fails after the command's timeout.
     pub(crate) fn wait(
         &mut self,
         mut pending: impl FnMut(&mut Self, &Status) -> Result<Option<String>>,
@@ -133,7 +142,9 @@ impl Admin {
         self.wait(|admin, status| Ok(admin.request_drain(store, status)))
     }
 
-    /// Asks `store` to drain unless `status` shows that it does. Returns what is then pending.
+    /// Asks the shard store at the address `store` to drain, which means to refuse new shards.
+    /// Returns `None` if `status` shows that the store is already draining. Otherwise returns the
+    /// text for a "waiting for ..." message, including any error, and the caller polls again.
     fn request_drain(&self, store: &str, status: &Status) -> Option<String> {
         let mut stores = status.shards.stores.iter();
         if stores.any(|it| it.address == store && it.is_draining) {
@@ -146,29 +157,36 @@ impl Admin {
         ))
     }
 
-    /// Waits for a new checkpoint of each running team. After it, no checkpoint is in progress
-    /// whose shards were placed before this call.
+    /// Requests a checkpoint, and waits until each running team has committed it. Any checkpoint
+    /// that was in progress before this call has then ended, so it can no longer write shards to a
+    /// store that is being drained.
     pub(crate) fn await_checkpoint(&mut self) -> Result<()> {
         let request = self.station.transaction(request_checkpoint)?;
         let mut requested_at = Instant::now();
         self.wait(|admin, status| {
+            // A team that restarts after a failure ignores earlier requests, so repeat the request.
             if requested_at.elapsed() >= REQUEST_PERIOD {
                 admin.station.transaction(request_checkpoint)?;
                 requested_at = Instant::now();
             }
-            let is_pending = checkpoint_timings(status).any(|(_, it)| it.served_request < request);
+            // Requests are numbered, and each team reports the latest one that it has served.
+            let is_pending =
+                checkpoint_timings(status).any(|(_, timing)| timing.served_request < request);
             Ok(is_pending.then(|| "a checkpoint".to_owned()))
         })
     }
 
-    /// Waits until the latest checkpoints are fully replicated without `store`.
+    /// Waits until the shards (pieces of checkpoints) in the draining `store` have been copied to
+    /// other stores, and no other copy is outstanding. The store can then be removed safely.
     pub(crate) fn await_shards(&mut self, store: &str) -> Result<()> {
         self.wait(|admin, status| {
+            // `needed` counts the shards that must be copied away from this store, and `copying`
+            // the shards in the whole cluster that wait to be copied.
             let stores = status.shards.stores.iter();
             let needed = stores.filter(|it| it.address == store).map(|it| it.needed);
             let count = needed.max().unwrap_or(0).max(status.shards.copying);
             let copying = (count > 0).then(|| format!("shards to be copied ({count} left)"));
-            // A store that has restarted has forgotten the request.
+            // A store that has restarted has forgotten that it is draining, so ask it again.
             Ok(admin.request_drain(store, status).or(copying))
         })
     }
@@ -183,13 +201,15 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the command's result, and warns if the cluster now depends on every voter.
+    /// Builds the result of draining or adding `host`. Warns if fewer than three page servers vote
+    /// now, because the loss of one would then leave no quorum.
     pub(crate) fn report(
         &mut self,
         host: &str,
         moved_stations: Option<Vec<u32>>,
     ) -> Result<Report> {
         let servers = self.status()?.servers;
+        // An invited server has not become a voter yet.
         let members = servers.iter().filter(|it| it.role != RaftRole::Invited);
         let voters = members.count();
         if matches!(voters, 1 | 2) {
@@ -202,6 +222,7 @@ impl Admin {
         Ok(Report {
             host: host.to_owned(),
             moved_stations,
+            // A standalone page server lists no members, but counts as one voter.
             voters: voters.max(1),
         })
     }
@@ -216,8 +237,8 @@ pub enum MembershipChange {
     Remove,
 }
 
-/// Requests that a page server be added or removed, and waits until a quorum has accepted the
-/// change.
+/// Asks the leader to add the page server at `server` to the Raft membership or to remove it, and
+/// waits until the leader's status shows the change. Returns that status.
 pub fn change_membership(
     cluster: &Cluster,
     server: &Address,
@@ -237,7 +258,7 @@ pub fn change_membership(
 
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
-    // A standalone page server lists no members.
+    // A standalone page server lists no members, so there is no change to wait for.
     while !status.servers.is_empty() && is_member(&status) != should_be_member {
         let mut named = status.servers.iter().filter(|it| it.address == name);
         if let Some(reason) = named.find_map(|it| it.removal_refused.as_ref()) {
@@ -256,7 +277,8 @@ pub fn change_membership(
         } else {
             cluster.status()
         };
-        // Requests fail while a departing leader transfers its leadership.
+        // Requests fail while a departing leader transfers its leadership, so keep the previous
+        // status and try again.
         status = result.unwrap_or(status);
     }
     Ok(status)

@@ -71,9 +71,12 @@ pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
     Ok(is_running || station.task_counts()?.outstanding() > 0)
 }
 
-/// Requests a checkpoint with `send_request`, and waits until it has committed. It must start
-/// within `start_timeout`. Fails if the program is restarted meanwhile, or has been since the
-/// `earlier` status.
+/// Requests a checkpoint of the running jobs with `send_request`, and waits until all of them have
+/// committed it, or until no work is left. Waits for `start_timeout`, and longer while a job that
+/// takes checkpoints is computing.
+///
+/// Fails with `Restarted` if the program was restarted meanwhile, or since the `earlier` status.
+/// The checkpoint then lacks the work that the restart has discarded.
 pub(crate) fn take(
     cluster: &Cluster,
     send_request: fn(&mut Transaction<'_>) -> plurix::Result<u64>,
@@ -87,41 +90,50 @@ pub(crate) fn take(
     let request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
     let mut timeout = start_timeout;
-    // The sessions that were computing first. A later one has been rolled back.
-    let (mut original, _) = earlier.map(computing_sessions).unwrap_or_default();
-    let mut has_warned = false;
+
+    // The sessions (station incarnations) that were first seen computing. If none of them is left
+    // at the end, the program has been restarted and rolled back.
+    let (mut first_sessions, _) = earlier.map(computing_sessions).unwrap_or_default();
+    let mut is_late = false;
     while start.elapsed() < timeout {
-        if start.elapsed() > start_timeout && !has_warned {
-            has_warned = true;
+        if start.elapsed() > start_timeout && !is_late {
+            is_late = true;
             tracing::warn!(
                 target: "plurix::progress",
                 "there is no new checkpoint yet; if the job is killed now, it will \
                  resume from its previous checkpoint, or start over if it has none",
             );
         }
-        // The status is unavailable while the page servers elect a leader.
+
+        // The status is unavailable during a leader election. An empty one makes the loop continue.
         let status = cluster.status().unwrap_or_default();
         let (sessions, timings) = computing_sessions(&status);
-        if original.is_empty() {
-            original.clone_from(&sessions);
+        if first_sessions.is_empty() {
+            first_sessions.clone_from(&sessions);
         }
+
+        // Requests are numbered, and each station reports the latest one that it has served.
+        // Without any station, the minimum is `None`, which is less than any `Some`.
         let is_served = timings.iter().map(|it| it.served_request).min() >= Some(request);
-        // Give a second job that has just started the time to appear in the status.
-        if is_served && (has_warned || timings.len() >= started_jobs(&mut station)?) {
-            if original.is_disjoint(&sessions) {
+        // A job that has just started is not in the status yet, but needs a checkpoint too. Wait
+        // for it, unless the checkpoint is already late.
+        if is_served && (is_late || timings.len() >= started_jobs(&mut station)?) {
+            if first_sessions.is_disjoint(&sessions) {
                 return Err(CheckpointError::Restarted);
             }
             return Ok(());
         }
-        // The result of a job that has ended is in the heap.
+        // A job that has ended needs no checkpoint, because its result is in the heap.
         if timings.is_empty() && !has_work(&mut station)? {
             return match &plurix_jobs::list(&mut station)?[..] {
                 [job] if job.failure.is_some() => Err(CheckpointError::JobFailed),
                 _ => Ok(()),
             };
         }
+
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
         timeout = timeout.max(needed);
+        // A team that restarts ignores earlier requests, so repeat the request.
         if requested_at.elapsed() >= REQUEST_PERIOD {
             station.transaction(send_request)?;
             requested_at = Instant::now();
@@ -139,7 +151,9 @@ fn computing_sessions(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>)
         .unzip()
 }
 
-/// Returns the total time to allow for a checkpoint that was requested `elapsed` ago.
+/// Returns the total timeout for a checkpoint that was requested `elapsed` ago: `start_timeout`
+/// plus a multiple of the longest checkpoint duration in the stations' `timings`. Returns zero,
+/// which does not extend the caller's timeout, if no station takes checkpoints.
 fn time_needed(
     status: &Status,
     timings: &[CheckpointTiming],
@@ -151,8 +165,10 @@ fn time_needed(
     };
     let expected = start_timeout + Duration::from_millis(cost_ms) * COST_MARGIN;
     let mut stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
+    // A team that has already missed its regular checkpoint gets no further time.
     if stats.any(|it| it.team.checkpoint_overdue_ms > 0) {
         return expected;
     }
+    // The estimate may be too low, so keep the deadline ahead of `elapsed`, up to a fixed limit.
     expected.max(EXTENDED_TIMEOUT.min(elapsed + EXTENSION))
 }

@@ -34,12 +34,18 @@ impl Claim {
         }
     }
 
-    /// Acquires or defends the claim. Returns `false` if another launcher has it.
-    pub(crate) fn hold(&mut self, station: &mut Station) -> plurix::Result<bool> {
+    /// Acquires or keeps the claim: the exclusive right of one launcher (`plurix run`) to
+    /// coordinate the job and print its output. Returns `false` if another launcher has the claim.
+    ///
+    /// A launcher that attaches to a running job writes a random challenge to the heap. A live
+    /// holder calls this regularly and clears the challenge, so an intact challenge shows that the
+    /// holder is gone.
+    pub(crate) fn acquire_or_defend(&mut self, station: &mut Station) -> plurix::Result<bool> {
         if let Some(generation) = self.generation {
             return station.transaction(|tx| defend(tx, generation));
         }
-        // Zero means that there is no challenge.
+
+        // Set a bit, because zero in the record means that there is no challenge.
         let challenge = crate::random() | 1;
         if self.is_attaching {
             update(station, |record| record.challenge = challenge)?;
@@ -50,6 +56,7 @@ impl Claim {
                 // The current launcher has cleared the challenge, or a third one has replaced it.
                 return None;
             }
+            // A former holder sees from the higher generation that it has been replaced.
             record.generation += 1;
             record.challenge = 0;
             Some(record.generation)
@@ -58,9 +65,12 @@ impl Claim {
     }
 }
 
-/// Returns whether the launcher of `generation` still has the claim, and then clears any challenge.
+/// Returns whether the launcher that took over the job as number `generation` is still the only one
+/// that may coordinate it. Each takeover increments the generation in the heap. If the launcher
+/// still holds that right, clears any challenge, which refuses the launcher that wants to attach.
 fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     let Some(record) = tx.find_root::<Record>(ROOT)? else {
+        // Without a record, no other launcher has taken over.
         return Ok(true);
     };
     let is_held = tx.get(record)?.generation <= generation;
@@ -70,7 +80,8 @@ fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     Ok(is_held)
 }
 
-/// Applies `change` to the record, which is created if necessary.
+/// Applies `change`, in one transaction, to the record in the heap that identifies the job's
+/// current launcher. Creates the record if it does not exist yet.
 fn update<T>(station: &mut Station, change: impl Fn(&mut Record) -> T) -> plurix::Result<T> {
     station.transaction(|tx| {
         if tx.find_root::<Record>(ROOT)?.is_none() {

@@ -33,7 +33,9 @@ impl Cluster {
         lock(&self.address).clone()
     }
 
-    /// Adds page servers to a replicated cluster, or replaces the address of a standalone one.
+    /// Updates the page server addresses that this handle and its clones connect to. A replicated
+    /// cluster keeps the known addresses, and gains the new ones in `address`. The single address
+    /// of a standalone page server is replaced.
     pub(crate) fn learn(&self, address: Address) {
         match &mut *lock(&self.address) {
             Address::Any(known) => {
@@ -45,8 +47,9 @@ impl Cluster {
         }
     }
 
-    /// Requests the leader's status. Also orders the page servers, so that a new connection does
-    /// not first time out on a failed one.
+    /// Requests the leader's status, and updates the known addresses from it: adds new page
+    /// servers, and sorts the leader first and unreachable servers last. A new connection tries
+    /// them in that order, so it does not first time out on a failed server.
     pub(crate) fn status(&self) -> plurix::Result<Status> {
         let status = plurix::status(&self.address(), &self.credentials)?;
         if let Address::Any(servers) = &mut *lock(&self.address) {

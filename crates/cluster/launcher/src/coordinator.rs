@@ -64,8 +64,9 @@ impl Coordinator {
         })
     }
 
-    /// Runs the program, and rejoins after a lost session. This is safe because all progress is in
-    /// the heap and every stage is idempotent.
+    /// Sets up the program, waits for it to finish, and returns its report. If the session with the
+    /// cluster is lost, joins again and starts over, for up to `MAX_SESSIONS` sessions. This is
+    /// safe because all progress is in the heap and every stage is idempotent.
     fn run_with_retries(&mut self) -> Result<Report, AppError> {
         for _ in 1..MAX_SESSIONS {
             match self.run_session() {
@@ -79,13 +80,16 @@ impl Coordinator {
         self.run_session()
     }
 
-    /// Joins the cluster, drives the program to completion, and leaves.
+    /// Joins the cluster as an observer, sets up or resumes the program, waits until the stations
+    /// have finished it, and returns its report. The caller repeats this after a lost session.
     fn run_session(&mut self) -> Result<Report, AppError> {
         let options = observer_options(self.cluster.credentials.clone());
         let mut station = join(&self.cluster.address(), &options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
+        // Catch up with the cluster, so that the following reads see all earlier commits.
         station.latest()?;
         self.hold_claim(&mut station)?;
+
         let root = self.app.root();
         let has_run = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
@@ -100,7 +104,9 @@ impl Coordinator {
                 "resuming the job{placement}; use a new --dir to start over"
             ));
         }
-        // The message above may go to a file that the stations are about to roll back.
+
+        // The stations of a resumed job wait until this gate opens. Open it only after the message
+        // above, which may go to a file that the stations are about to roll back.
         if let Some(Resumption { id, .. }) = self.resumption
             && !resume_gate::is_open(&mut station, id)?
         {
@@ -109,25 +115,29 @@ impl Coordinator {
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
 
         self.await_program(&mut station, is_resuming)?;
+        // Give the run the cluster's status as of the end of the work.
         (self.inputs)(Input::status_of(&self.cluster));
         station.latest()?;
         self.app.finish(&mut station)
     }
 
-    /// Polls and reports the program's progress until it has finished. Fails with `Interrupted`
-    /// if the run stops first. `is_resuming` is set if an earlier command has started the program.
+    /// Polls the program's progress, and reports each change to the run, until the program has
+    /// finished. Fails with `Interrupted` if the run stops first. `is_resuming` is set if an
+    /// earlier command has started the program.
     fn await_program(&mut self, station: &mut Station, is_resuming: bool) -> Result<(), AppError> {
         let start = Instant::now();
         let mut changed_at = start;
         let mut reported = None;
         loop {
-            let is_last = self.should_stop.load(Ordering::Acquire);
-            if is_last {
+            // Polling the progress also prints the job's output. A stopping run therefore catches
+            // up with the cluster and polls once more, so that all output so far is printed.
+            let is_stopping = self.should_stop.load(Ordering::Acquire);
+            if is_stopping {
                 station.latest()?;
             }
             self.hold_claim(station)?;
             let progress = self.app.progress(station)?;
-            if is_last {
+            if is_stopping {
                 self.app.interrupt(station)?;
                 return Err(plurix::Error::from(ErrorKind::Interrupted).into());
             }
@@ -146,25 +156,30 @@ impl Coordinator {
                 return Ok(());
             }
 
+            // Poll often while polls move bulk data. Otherwise poll periodically while the heap
+            // changes, and block until the next change once the heap has been idle for a while.
             if self.app.is_streaming() {
                 std::thread::sleep(POLL_INTERVAL_MIN);
             } else if changed_at.elapsed() < IDLE_AFTER
                 || station.wait_for_update(until_tick(IDLE_PERIOD))?
             {
-                // A wake-up for every commit would slow down the workers. A short run is polled
-                // more often, so that its end is noticed soon.
+                // Sleep, because a wake-up for every commit would slow down the workers. The period
+                // grows with the run time, so that the end of a short run is noticed soon.
                 let period = (start.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
                 std::thread::sleep(until_tick(period));
             }
         }
     }
 
-    /// Fails if another launcher has the right to coordinate the job.
+    /// Acquires or renews the claim, which is this launcher's exclusive right to coordinate the job
+    /// and print its output. If another launcher has the claim, informs the run, so that it leaves
+    /// the job running, and fails.
     fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
         let Some(claim) = &mut self.claim else {
+            // No other launcher can attach to this job.
             return Ok(());
         };
-        if claim.hold(station)? {
+        if claim.acquire_or_defend(station)? {
             return Ok(());
         }
         self.send(CoordinatorEvent::Displaced);
@@ -173,12 +188,14 @@ impl Coordinator {
         Err(AppError::Input(text.to_owned()))
     }
 
-    /// Applies this command's options to the run, if the stations are waiting at the
-    /// [`resume_gate`]. Describes the new placement of the workers, if the run has any.
+    /// Applies this command's placement and checkpoint options to a resumed job, whose stations
+    /// wait at the [`resume_gate`] until that is done. Returns a phrase like " with 8 workers on 2
+    /// stations" for the resume message, if options were applied to a job with several workers.
     fn apply_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
             return Ok(None);
         };
+        // An open gate means that the stations already run, so their options must not change.
         if resume_gate::is_open(station, id)? {
             return Ok(None);
         }

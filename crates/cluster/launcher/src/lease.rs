@@ -65,6 +65,15 @@ pub struct InUse {
     holder: String,
 }
 
+/// The holder's state in a lease file, which decides how other runs react.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseState {
+    /// The holder is running its job, so other runs are refused.
+    Active,
+    /// The holder may release the lease soon, so other runs wait.
+    Ending,
+}
+
 /// This process's reservation of a data directory. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Lease {
@@ -76,10 +85,10 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Creates or checks the private directory `dir`, and reserves it for the run with the id
-    /// `run`. Waits for holders that are stopping or may have crashed, and passes a message about
-    /// each of them to `report`. Fails with [`InUse`] if a holder is active, and without changing
-    /// anything if the job needs another [`version`].
+    /// Reserves the data directory `dir` for the run with the id `run`, by creating a lease file in
+    /// it. Creates `dir` if necessary. Waits for other runs that are stopping or may have crashed,
+    /// and passes a message about each to `report`. Fails with [`InUse`] if another run is active,
+    /// and without changing anything if the job in `dir` needs another [`version`] of Plurix.
     pub(crate) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> Result<Self> {
         let context = || format!("cannot use --dir {}", dir.display());
         ensure!(!dir.is_file(), Directory: "{} is not a directory", dir.display());
@@ -90,14 +99,18 @@ impl Lease {
             dir: dir.to_owned(),
             holder,
         })?;
-        // The run that has just ended may have created the job.
+        // Check again, because a run that was awaited above may have created a job meanwhile.
         version::check(dir)?;
-        // A full disk must not prevent `plurix clean`. The page server reports it to a run.
+        // Ignore a failure, because `plurix clean` needs the lease even on a full disk. In a run,
+        // the page server reports the full disk.
         let _ = version::record(dir);
         Ok(lease)
     }
 
-    /// Returns the lease, or a description of the holder that does not release the directory.
+    /// Waits until no other run has a lease file in `dir`, and then acquires the lease for `run`.
+    /// Removes the files of holders (the processes that own them) that have ended. The inner error
+    /// describes a holder that keeps renewing its lease as active, or has been awaited for too
+    /// long.
     fn wait(dir: &Path, run: u64, report: impl Fn(String)) -> io::Result<Result<Self, String>> {
         let mut holders = BTreeMap::new();
         loop {
@@ -106,13 +119,15 @@ impl Lease {
                 if let Some(lease) = Self::try_acquire(dir, run)? {
                     return Ok(Ok(lease));
                 }
-                // Two runs that have both withdrawn must not collide again.
+                // Another run has tried at the same time. A random delay prevents a second
+                // collision.
                 thread::sleep(POLL_PERIOD * (random() % 8) as u32);
             }
             for name in others {
                 let path = dir.join(&name);
                 let holder = holders.entry(name).or_insert_with_key(|it| Holder::new(it));
-                // Report first, because NFS can block the access to a crashed host's file.
+                // Report before reading the file, because NFS can block the access to a crashed
+                // host's file. A holder on this host is reported only if the wait lasts.
                 let report_after = if holder.is_local {
                     REPORT_AFTER
                 } else {
@@ -125,8 +140,10 @@ impl Lease {
                         holder.description
                     ));
                 }
-                // Page servers briefly outlive the process that started them.
+                // Page servers briefly outlive their holder, so its file must stay while one runs.
+                // If this run already has a lease here, the page server may be this run's own.
                 match holder.observe(&path, || own.is_empty() && has_page_server(dir)) {
+                    // The holder has just released its lease.
                     Err(error) if is_gone(&error) => {}
                     observed => observed?,
                 }
@@ -138,21 +155,27 @@ impl Lease {
         }
     }
 
-    /// Creates a lease file. Withdraws it and returns `None` if another run has one too.
+    /// Makes one attempt to reserve `dir`: creates a lease file, and then lists the directory. Of
+    /// two concurrent runs, at least one thus sees the other's file. That run returns `None`, and
+    /// dropping its lease removes its file.
     fn try_acquire(dir: &Path, run: u64) -> io::Result<Option<Self>> {
         let lease = Self::create(dir, run)?;
         let (own, others) = list(dir, run)?;
-        // Another run may have removed the file before it was locked.
+        // Before the file was locked, another run may have considered it stale and removed it.
         let exists = own.iter().any(|name| lease.path.ends_with(name));
         if !exists || !others.is_empty() {
             return Ok(None);
         }
+        // The page servers that this process starts receive the path, and renew the lease too.
         *lock(&ACQUIRED) = Some(lease.path.canonicalize()?);
         Ok(Some(lease))
     }
 
-    /// Creates and locks a lease file, and starts the thread that renews it.
+    /// Creates the lease file by which the run with the id `run` reserves the data directory `dir`.
+    /// The file is locked, and a new thread rewrites it periodically. Both show other runs that its
+    /// holder is alive.
     fn create(dir: &Path, run: u64) -> io::Result<Self> {
+        // From the name, other runs learn who holds the lease, and whether it runs on their kernel.
         let kernel = kernel_id();
         let unique = random() as u32;
         let pid = std::process::id();
@@ -164,8 +187,10 @@ impl Lease {
         let file = private::create(&path)?;
         // If the file system has no locks, the renewals alone protect the lease.
         let _ = file.lock();
-        // Allocate the space for renewals before the job can fill the disk. They report a failure.
-        let _ = renew(&file, true);
+        // Write now, to allocate the space before the job can fill the disk. If this fails, the
+        // renewing thread reports the error later.
+        let _ = renew(&file, LeaseState::Active);
+
         let is_active = Arc::new(AtomicBool::new(true));
         let (stop, stopped) = channel();
         let state = Arc::clone(&is_active);
@@ -181,22 +206,25 @@ impl Lease {
         })
     }
 
-    /// Sets whether other runs are refused. Otherwise they wait for this lease to be released.
-    pub(crate) fn set_active(&self, is_active: bool) {
+    /// Sets the state that the next renewal writes to the lease file.
+    pub(crate) fn set_state(&self, state: LeaseState) {
+        let is_active = state == LeaseState::Active;
         self.is_active.store(is_active, Ordering::Relaxed);
     }
 }
 
 impl Drop for Lease {
+    /// Releases the data directory: stops the renewals, and deletes the lease file.
     fn drop(&mut self) {
         let _ = self.stop.send(());
         if let Some(renewer) = self.renewer.take() {
             let _ = renewer.join();
         }
+        // Do not leave a version file in a directory in which no job was stored.
         if let Some(dir) = self.path.parent() {
             let _ = version::remove_if_unused(dir);
         }
-        // The next run removes a file that remains.
+        // If this fails, the next run finds the file stale and removes it.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -206,14 +234,19 @@ pub(crate) fn environment() -> Option<(&'static str, PathBuf)> {
     lock(&ACQUIRED).clone().map(|it| (LEASE_VARIABLE, it))
 }
 
-/// Renews the lease of the parent process while that exists, and exits if the lease is lost.
+/// Makes this page server help to renew its parent's lease, the file that reserves the data
+/// directory for the run. Ctrl-Z suspends the parent but not its page servers, so the directory is
+/// still in use then. Exits the process if the lease file is removed. Does nothing if the parent
+/// has passed no lease.
 pub fn renew_inherited() -> Result<()> {
     let Some(path) = std::env::var_os(LEASE_VARIABLE) else {
         return Ok(());
     };
     let parent = getppid();
-    // A suspended holder does not renew its lease, so other hosts that cannot see its lock need a
-    // flag in the file. Slurm announces a suspension with SIGTSTP.
+
+    // Slurm suspends all processes, so the renewals stop. If other hosts cannot see the file lock
+    // either, they would consider the lease expired. So set a flag in the file on SIGTSTP, with
+    // which Slurm announces a suspension, and clear it on SIGCONT.
     if has_local_locks(Path::new(&path))? {
         let file = File::options().write(true).open(&path)?;
         crate::signals::on_signals([SIGTSTP, SIGCONT], move |signal| {
@@ -222,12 +255,14 @@ pub fn renew_inherited() -> Result<()> {
             let _ = written.and(file.sync_data());
         })?;
     }
+
     spawn("plurix-lease", move || {
         let path = Path::new(&path);
         while getppid() == parent {
             let file = File::options().write(true).open(path);
             let text = random().to_string();
-            // Keep the state, which only the parent knows.
+            // Any change counts as a renewal. Write after the state word, which only the parent
+            // knows.
             let offset = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
             let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), offset));
             if renewed.is_err_and(|it| is_gone(&it)) {
@@ -249,20 +284,26 @@ fn has_local_locks(path: &Path) -> io::Result<bool> {
     Ok(options.any(|it| matches!(it, "localflock" | "local_lock=all" | "local_lock=flock")))
 }
 
-/// Creates or checks the data directory. If the user keeps other files there, next to the page
-/// servers' subdirectories, only those subdirectories have to be private.
+/// Creates the data directory `dir`, or checks that no other user can have tampered with it. If it
+/// is the user's own directory with other files in it, its permissions stay, and only the page
+/// servers' subdirectories are made private.
 fn prepare(dir: &Path) -> io::Result<()> {
+    // Strip a trailing slash, with which `symlink_metadata` would follow a link.
     let dir = dir.components().as_path();
     if let Some(parent) = dir.parent() {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o755).create(parent)?;
     }
+
     let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
     let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
+    // The file `cluster` shows that a page server uses `dir` itself, so the other files are its
+    // data.
     let is_heap = others.iter().any(|it| it == "cluster");
-    if others.is_empty() || is_heap || !dir.symlink_metadata().is_ok_and(is_own) {
+    let has_user_files = !others.is_empty() && !is_heap;
+    if !has_user_files || !dir.symlink_metadata().is_ok_and(is_own) {
         return private::secure_dir(dir);
     }
     for path in servers.iter().map(|name| dir.join(name)) {
@@ -273,9 +314,11 @@ fn prepare(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends this process after the loss of its lease. Its members are killed, because a page server
+/// Kills all child processes and exits, because this process has lost its lease on the data
+/// directory `dir`, which another run may now use. The children get SIGKILL, because a page server
 /// that shuts down gracefully would write to the directory.
 fn abort_run(dir: &Path) -> ! {
+    // Linux lists the children separately for each thread.
     let tasks = Path::new("/proc/self/task");
     let read = |thread| fs::read_to_string(tasks.join(thread).join("children"));
     let children = String::from_iter(file_names(tasks).flat_map(read));
@@ -284,17 +327,25 @@ fn abort_run(dir: &Path) -> ! {
         // The member may already have exited.
         let _ = kill_process(child, Signal::KILL);
     }
-    // Bypass the output queue, which `exit` does not flush.
+
+    // Write directly, because `exit` does not flush the queue of the normal output.
     let problem = "has been removed, or taken over by another run; stopping";
     let _ = writeln!(io::stderr(), "error: {} {problem}", dir.display());
     std::process::exit(1)
 }
 
-/// Renews the lease `file` in `dir` until it is `stopped`. Ends the process if the file is removed.
+/// Rewrites the lease `file` periodically, which shows other runs that the data directory `dir` is
+/// still in use, until a message arrives on `stopped`. Ends the process if the file has been
+/// removed, because another run may then use the directory.
 fn keep_renewing(file: &File, dir: &Path, is_active: &AtomicBool, stopped: &Receiver<()>) {
     let mut has_warned = false;
     while stopped.recv_timeout(RENEW_PERIOD) == Err(RecvTimeoutError::Timeout) {
-        match renew(file, is_active.load(Ordering::Relaxed)) {
+        let state = if is_active.load(Ordering::Relaxed) {
+            LeaseState::Active
+        } else {
+            LeaseState::Ending
+        };
+        match renew(file, state) {
             Err(error) if is_gone(&error) => abort_run(dir),
             Err(error) if !has_warned => {
                 has_warned = true;
@@ -306,14 +357,19 @@ fn keep_renewing(file: &File, dir: &Path, is_active: &AtomicBool, stopped: &Rece
     }
 }
 
-/// Changes the contents of a lease file, unless the file has been removed.
-fn renew(file: &File, is_active: bool) -> io::Result<()> {
+/// Renews the lease `file` by writing `state` and a random number to it. Other runs see from the
+/// changing contents that its holder is alive. Fails with `NotFound` if the file has been removed.
+fn renew(file: &File, state: LeaseState) -> io::Result<()> {
     if file.metadata()?.nlink() == 0 {
         return Err(io::ErrorKind::NotFound.into());
     }
-    let state = if is_active { ACTIVE } else { "ending" };
+    let state = match state {
+        LeaseState::Active => ACTIVE,
+        LeaseState::Ending => "ending",
+    };
     let text = format!("{state} {:016x}\n", random());
-    // Closing a descriptor sends the data to an NFS server, and is free on a local disk.
+    // Write through a duplicate that is closed immediately, because a close makes NFS send the data
+    // to the server. On a local disk, this costs nothing.
     file.try_clone()?
         .write_all_at(&FORMAT.wrap(text.as_bytes()), 0)
 }
@@ -342,8 +398,12 @@ impl Holder {
         }
     }
 
-    /// Reads the lease file, and removes it if its holder and the holder's members have ended.
+    /// Polls the lease file of another run at `path` once: counts its renewals, and removes it if
+    /// its holder (the process that owns it) has ended. The file stays while `has_members` reports
+    /// that the holder's page servers still run.
     fn observe(&mut self, path: &Path, has_members: impl Fn() -> bool) -> io::Result<()> {
+        // Count polls instead of time, so that a stalled file server does not make the lease
+        // expire.
         self.waited += POLL_PERIOD;
         let mut file = private::open_with(path, OFlags::NONBLOCK)?;
         let mut contents = Vec::new();
@@ -353,6 +413,7 @@ impl Holder {
             Err(FormatError::Damaged(_)) => &[],
             state => state.map_err(io::Error::other)?,
         };
+        // Any change of the contents is a renewal.
         if self.contents.as_ref().is_some_and(|it| *it != contents) {
             let is_active = state.starts_with(ACTIVE.as_bytes());
             self.renewals = if is_active { self.renewals + 1 } else { 0 };
@@ -360,10 +421,13 @@ impl Holder {
         }
         let is_suspended = contents.get(SUSPENDED_OFFSET) == Some(&1);
         self.contents = Some(contents);
+
+        // A live holder keeps the file locked.
         let has_ended = match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => false,
             Ok(()) if self.is_local => true,
-            // The lock of another host may be invisible here.
+            // The lock of another host may be invisible here, so rely on the renewals. A suspended
+            // holder cannot renew, and so does not expire.
             _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
         };
         if has_ended && !has_members() {
@@ -435,7 +499,7 @@ mod tests {
             path.exists()
         };
         for _ in 0..4 {
-            renew(&file, true).unwrap();
+            renew(&file, LeaseState::Active).unwrap();
             assert!(survives(EXPIRY / 2), "the lock may be invisible");
         }
         file.write_all_at(&[1], SUSPENDED_OFFSET as u64).unwrap();
@@ -445,6 +509,6 @@ mod tests {
         assert!(survives(EXPIRY * 2), "the holder may be suspended");
         file.unlock().unwrap();
         assert!(!survives(POLL_PERIOD));
-        assert!(is_gone(&renew(&file, true).unwrap_err()));
+        assert!(is_gone(&renew(&file, LeaseState::Active).unwrap_err()));
     }
 }

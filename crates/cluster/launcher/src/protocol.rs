@@ -133,7 +133,9 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Fails if resuming from this replica would delete the checkpoints of another job.
+    /// Fails if one of `all` replicas (page server directories in the data directory) has
+    /// checkpoint shards of another cluster than this replica's. Resuming from this replica would
+    /// delete those shards, which belong to another job.
     pub(crate) fn check_same_job<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<()> {
         for other in all.into_iter().filter(|it| it.has_shards) {
             ensure!(
@@ -148,15 +150,18 @@ impl Replica {
     }
 }
 
-/// Starts a thread that writes messages and heartbeats until the sender is dropped or `output`
-/// fails. A peer that does not read therefore never blocks the caller. The receiver disconnects
-/// when the thread has ended.
+/// Starts a thread that writes messages to `output` as lines of JSON, and an empty line as a
+/// heartbeat when there are none. The thread ends when the returned sink is dropped or `output`
+/// fails, and the returned receiver then disconnects.
+///
+/// The sink never blocks: if the peer does not read and the queue is full, it drops messages.
 pub(crate) fn spawn_writer<M: Serialize + Send + 'static>(
     mut output: impl Write + Send + 'static,
 ) -> io::Result<(Sink<M>, Receiver<()>)> {
     let (running, ended) = sync_channel(0);
     let (sender, queue) = sync_channel::<M>(QUEUE_MAX);
     spawn("plurix-writer", move || {
+        // Nothing is sent on this channel. Dropping it announces the end of the thread.
         let _running = running;
         loop {
             let mut line = match queue.recv_timeout(HEARTBEAT_PERIOD) {

@@ -16,18 +16,22 @@ const ENTRIES: &str = "cluster hard-state images incoming lock log manifest.0 ma
 /// Minimum length of the id that names a WAL segment, a checkpoint file or a shard.
 const FILE_ID_LENGTH_MIN: usize = 10;
 
-/// Deletes the job in `dir`, and then the directory unless the user has other files in it.
+/// Deletes the job's files in the data directory `dir`, and then the directory unless the user has
+/// other files in it. Passes messages for the user to `report`.
 ///
 /// # Errors
 /// [`InUse`](crate::lease::InUse) if a run has reserved the directory.
 pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
+    // Reserve the directory, so that no run uses it during the removal.
     let lease = Lease::acquire(dir, random(), &report)?;
     let mut names = job_entries(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    // The record goes last, so that a failed removal can be repeated.
+    // The control directory identifies `dir` as a job's, so delete it last. A removal that fails
+    // halfway can then be repeated.
     names.push(CONTROL_DIRECTORY.to_owned());
     for path in names.iter().map(|name| dir.join(name)) {
         remove_entry(&path).with_context(|| format!("cannot delete {}", path.display()))?;
     }
+    // Delete the lease file, so that the directory can become empty.
     drop(lease);
 
     if fs::remove_dir(dir).is_err_and(|it| it.kind() == io::ErrorKind::DirectoryNotEmpty) {
@@ -37,9 +41,12 @@ pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
     Ok(())
 }
 
-/// Returns the names of the entries that the job has created in `dir`.
+/// Returns the names of the entries in the data directory `dir` that belong to the job, as opposed
+/// to the user's own files.
 fn job_entries(dir: &Path) -> io::Result<Vec<String>> {
-    // A directory without a page server of its own may have files of the user under such names.
+    // Common names like `log` are the job's only if a page server uses `dir` itself, as its file
+    // `cluster` shows. Otherwise the job has only page server subdirectories, the peer list and the
+    // spool files of its standard streams.
     let is_heap = dir.join("cluster").exists();
     let belongs_to_job = |name: &String| {
         let is_server = || dir.join(name).join(LOCK_FILE).exists();
@@ -65,8 +72,9 @@ fn is_id(text: &str) -> bool {
     text.chars().all(|it| it.is_ascii_hexdigit() || it == '-')
 }
 
-/// Deletes an entry of a data directory. A program may have written its own files to the
-/// subdirectories with common names, and those remain.
+/// Deletes the file or directory at `path` in a job's data directory. In `log`, `images` and
+/// `shards`, whose names a user's program may have used too, deletes only Plurix's own files, and
+/// keeps the directory if other files remain.
 fn remove_entry(path: &Path) -> io::Result<()> {
     let suffix = match path.file_name().and_then(|it| it.to_str()) {
         Some("log") => ".log",
@@ -76,6 +84,8 @@ fn remove_entry(path: &Path) -> io::Result<()> {
     };
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().into_string().unwrap_or_default();
+        // Plurix's files are named `ID.SUFFIX`, and end in `.new` while they are being written.
+        // `fetched` is the shard store's scratch directory.
         let (stem, rest) = name.split_once(suffix).unwrap_or_default();
         let has_id = stem.len() >= FILE_ID_LENGTH_MIN && is_id(stem);
         if (has_id && (rest.is_empty() || rest.ends_with(".new"))) || name == "fetched" {

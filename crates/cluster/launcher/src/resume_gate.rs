@@ -16,10 +16,13 @@ pub fn is_open(station: &mut Station, id: u64) -> Result<bool> {
     })
 }
 
-/// Lets the stations that were started with `id` run tasks and jobs.
+/// Opens the gate at which the stations of a resumed run wait while `plurix run` stores its new
+/// options. Writes `id`, with which those stations were started, to the heap. They start to run
+/// tasks and jobs when they see it.
 pub(crate) fn open(station: &mut Station, id: u64) -> Result<()> {
     station.transaction(|tx| {
-        // A rollback must not restore the old placement while the stations use the new one.
+        // Wait for the disk, so that a power failure cannot bring back the old options while the
+        // stations use the new ones.
         tx.durable();
         if let Some(stored) = tx.find_root::<u64>(ROOT)? {
             return tx.set(stored, id);

@@ -20,7 +20,7 @@ use crate::decisions::obstacles::Obstacles;
 use crate::decisions::preemption::{Preemption, Stage, StopCause};
 use crate::error::{Context, Error, Result, ensure};
 use crate::event::{Event, Input, Level, Observer, UserRequest, View};
-use crate::hosts::connections::Connections;
+use crate::hosts::connections::{Connections, FinalBackup};
 use crate::hosts::startup;
 use crate::local::Local;
 use crate::member::{Alert, Report};
@@ -53,12 +53,14 @@ pub enum Outcome {
     Interrupted,
 }
 
-/// Runs `app` on a new cluster, or attaches to the cluster that already runs it, and then shuts
-/// that cluster down. Installs handlers for the [stop signals](signals).
+/// Implements `plurix run`: runs `app` on a new cluster, or attaches to the cluster that already
+/// runs it, and then shuts that cluster down. Installs handlers for the [stop signals](signals),
+/// which end the run after a final checkpoint.
 pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -> Result<Outcome> {
     let started_at = Instant::now();
     let view = View::new(observer);
-    // This precedes the signal handlers, so that a signal ends the wait for the data directory.
+    // This may wait for another run to release the data directory. Do it before installing the
+    // signal handlers, so that Ctrl-C still ends that wait.
     let local = match config.hosts {
         None => Some(Local::prepare(&config, &view)?),
         Some(_) => None,
@@ -66,9 +68,10 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     let hosts = config.hosts.take().unwrap_or_default();
     let timeout = config.settings.failure_timeout;
     let mut remote = Connections::new(hosts, config.dir.as_deref(), timeout)?;
+
     let inputs = remote.inputs.clone();
     signals::on_signals(signals::stop_signals(), move |signal| {
-        // The run's thread may be blocked on standard error.
+        // Set the flag here, because the run's thread may be blocked writing to standard error.
         IS_STOPPING.store(true, Ordering::Relaxed);
         inputs(Input::Stop(match signal {
             SIGINT => StopCause::Interrupt,
@@ -76,25 +79,34 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
         }));
     })?;
     remote.connect()?;
+
     let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
-    // After a shrinking recovery, failed stations are not expected to rejoin.
-    let expected = if config.settings.shrinks_on_failure {
+    let preemption = if has_checkpoints && config.dir.is_some() {
+        Preemption::resumable()
+    } else {
+        Preemption::default()
+    };
+    // The number of stations whose absence is reported as a fault. A job that shrinks on failure
+    // continues without its failed stations, so it requires none.
+    let required_stations = if config.settings.shrinks_on_failure {
         0
     } else {
         config.stations
     };
     let mut run = Run {
-        preemption: Preemption::new(has_checkpoints && config.dir.is_some()),
+        preemption,
         obstacles: Obstacles::default(),
-        stall: StallDetector::new(expected),
+        stall: StallDetector::new(required_stations),
         program: Program::default(),
         config,
         view,
         remote,
         started_at,
     };
+
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
+    // A finished job needs only its final state, so have the hosts delete the older data.
     if let Ok(report) = &result
         && let Some(commit) = report.final_commit
     {
@@ -136,6 +148,8 @@ struct Program {
 }
 
 impl Run<'_> {
+    /// Starts or attaches to the cluster, starts the coordinator thread that sets up `app` and
+    /// collects its result, and supervises the run. `local` is set for a run on this machine.
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
     fn drive(&mut self, local: Option<&Local>, mut app: Box<dyn App>) -> Result<app::Report> {
         if let Some(local) = local {
@@ -145,11 +159,15 @@ impl Run<'_> {
             Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
             None => (startup::start(self)?, REMOTE_PERIOD),
         };
+        // On several hosts, it is known only now whether all of them see the same data directory.
         if local.is_none()
             && let Some(dir) = self.remote.shared_directory()
         {
             app.set_shared_directory(dir.to_owned());
         }
+
+        // If another launcher can attach to the job, a claim in the heap decides which one
+        // coordinates.
         let is_attachable = local.is_none() && self.config.dir.is_some();
         let coordinator = Coordinator {
             app,
@@ -165,16 +183,20 @@ impl Run<'_> {
         self.supervise(&cluster, normal_period)
     }
 
-    /// The event loop while the program runs. It serves the observer's requests and faults, and has
-    /// the status polled every `normal_period`, or faster while a recovery is measured.
+    /// The launcher's event loop while the program runs, which returns the program's result. It
+    /// serves the user's requests, starts a due final checkpoint, and injects any faults that a
+    /// test or benchmark asks for. The leader's status is polled every `normal_period`, or faster
+    /// while a recovery is being measured.
     fn supervise(&mut self, cluster: &Cluster, normal_period: Duration) -> Result<app::Report> {
         let probe = self.probe(cluster)?;
+        // Zero differs from any wanted period, so the first iteration starts the probe.
         let mut period = Duration::ZERO;
         loop {
             self.serve_request(cluster)?;
             self.request_final_checkpoint(cluster)?;
             let injection = self.view.poll_injection();
             for (pid, fault) in injection.faults {
+                // Faults are injected only into local runs, which have one host.
                 self.remote.hosts[0].send(Request::Inject(pid, fault));
             }
             let wanted = if injection.is_measuring {
@@ -186,6 +208,8 @@ impl Run<'_> {
                 period = wanted;
                 probe.poll_every(period);
             }
+
+            // If the program has a result, it takes precedence over an error of this poll.
             let polled = self.poll(injection.next.unwrap_or(Duration::MAX));
             if let Some(result) = self.program.result.take() {
                 return result;
@@ -194,7 +218,8 @@ impl Run<'_> {
         }
     }
 
-    /// Starts the only agent, and waits until its page servers are ready.
+    /// Starts the agent of a run on this machine, and waits until the agent reports `Committed`:
+    /// its page servers are ready, and it has started the stations.
     fn start_local(&mut self, local: &Local) -> Result<Cluster> {
         let (job, site) = local.plan(&self.config)?;
         let cluster = site.cluster.clone();
@@ -213,8 +238,9 @@ impl Run<'_> {
         Ok(Probe::spawn(cluster.clone(), report)?)
     }
 
-    /// Waits up to `wait` for inputs, handles them, and returns the time on the clock of the
-    /// connections. Fails if the run must stop.
+    /// Waits up to `wait` for inputs from the hosts and from other threads, and handles them.
+    /// Returns the current time on the connections' clock, which excludes suspensions. Fails if the
+    /// run must stop: on request, after its `--timeout`, or because the job cannot continue.
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Duration> {
         let limit = self.config.timeout.unwrap_or(Duration::MAX);
         let remaining = limit.saturating_sub(self.started_at.elapsed());
@@ -223,6 +249,7 @@ impl Run<'_> {
         for (at, input) in std::mem::take(&mut self.remote.pending) {
             self.handle(now, at, input);
         }
+        // Fail only now, so that the messages that explain the error have been shown.
         polled?;
         if self.preemption.should_stop(now) {
             return Err(Error::Interrupted);
@@ -235,7 +262,9 @@ impl Run<'_> {
         Ok(now)
     }
 
-    /// Handles an input that has arrived `at` an instant. `now` is on the connections' clock.
+    /// Handles an `input` from a host or another thread, which has arrived `at` that instant:
+    /// updates the run's state, and passes events on to the user. `now` is on the connections'
+    /// clock.
     fn handle(&mut self, now: Duration, at: Instant, input: Input) {
         match input {
             Input::Event(event) => {
@@ -244,6 +273,7 @@ impl Run<'_> {
                 }
                 self.view.emit(at, event);
             }
+            // A station cannot run the job. That ends the run only if no other station can either.
             Input::Alert(member, Alert::Blocked(obstacle, reason)) => {
                 let job = self.remote.job.as_ref();
                 let stations = job.map_or(self.config.stations as usize, |it| it.homes.len());
@@ -260,7 +290,9 @@ impl Run<'_> {
             }
             Input::Stop(cause) => self.stop(now, cause),
             Input::Status(requested_at, Ok(status)) => {
-                // A signal to an untraced `srun` kills its step before a request can arrive.
+                // Under Slurm, a stop signal may kill the program before the final checkpoint is
+                // requested. Keep the last status in which it was computing, so that the checkpoint
+                // can detect a restart since then.
                 if self.remote.config.is_slurm() && checkpoint_timings(&status).count() > 0 {
                     self.program.status = Some(status.clone());
                 }
@@ -274,10 +306,13 @@ impl Run<'_> {
         }
     }
 
-    /// Follows the program through its stages, and takes its result.
+    /// Handles an `event` of the coordinator, the thread that sets up the program, polls its
+    /// progress and collects its result. Tracks the program's stage (setup, work, finish), which
+    /// determines whether a stop needs a final checkpoint.
     fn handle_coordinator(&mut self, now: Duration, at: Instant, event: CoordinatorEvent) {
         match event {
             CoordinatorEvent::Joined(interrupt) => self.program.interrupt = Some(interrupt),
+            // Dropping `_printed` afterwards lets the waiting coordinator continue.
             CoordinatorEvent::Message(text, _printed) => self.view.print(Level::Warnings, text),
             CoordinatorEvent::SetUp(commit) if self.preemption.stage == Stage::Setup => {
                 // The job on the hosts matches this command, so this launcher may now stop it.
@@ -285,6 +320,7 @@ impl Run<'_> {
                 self.preemption.stage = Stage::Work;
                 self.view.emit(at, Event::SetUp(commit));
             }
+            // The coordinator repeats the setup after a lost session.
             CoordinatorEvent::SetUp(_) => {}
             CoordinatorEvent::Progress(progress, commit) => {
                 self.program.done = progress.done;
@@ -295,6 +331,7 @@ impl Run<'_> {
                     self.view.emit(at, Event::WorkDone);
                 }
             }
+            // Another launcher has taken the job over, so this one must leave it running.
             CoordinatorEvent::Displaced => self.remote.is_owner = false,
             CoordinatorEvent::Finished(result) => {
                 self.program.is_running = false;
@@ -311,7 +348,9 @@ impl Run<'_> {
         }
     }
 
-    /// Stops the run, after a final checkpoint if it needs one.
+    /// Begins to stop the run because of `cause`. A resumable job first takes a final checkpoint,
+    /// which the event loop requests next. A stop signal that only a host or one of the job's
+    /// processes has received is ignored if the job cannot be resumed for lack of `--dir`.
     fn stop(&mut self, now: Duration, cause: StopCause) {
         if matches!(cause, StopCause::Reported(_)) && self.config.dir.is_none() {
             return self.view.warning(format_args!(
@@ -320,13 +359,15 @@ impl Run<'_> {
         }
         IS_STOPPING.store(true, Ordering::Relaxed);
         if self.preemption.on_stop(now, &cause) {
-            // Print this only after the request, because standard error may be a full pipe.
+            // Queue the message, so that it is printed only after the checkpoint has been
+            // requested. Printing now could block if standard error is a full pipe.
             let text = format!("taking a final checkpoint; {cause}");
             (self.remote.inputs)(Input::Event(Event::Message(Level::Failures, text)));
         }
     }
 
-    /// Executes the user's next request, if there is one.
+    /// Executes the user's next request, if there is one: takes a checkpoint in the background, or
+    /// begins to stop the run.
     fn serve_request(&mut self, cluster: &Cluster) -> Result<()> {
         match self.view.poll_request() {
             Some(UserRequest::Checkpoint(id)) => {
@@ -345,13 +386,18 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Starts a due final checkpoint in the background, so that failures are still handled.
+    /// Starts the final checkpoint of a stopping run, if it is due and has not been requested yet.
+    /// The checkpoint is awaited on another thread, so that the event loop still handles failures,
+    /// and its result arrives as `Input::FinalCheckpoint`.
     fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
         if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
+            // Keep the agents running, even if they have received the stop signal too.
             self.remote.hold();
             let cluster = cluster.clone();
             let inputs = self.remote.inputs.clone();
+            // A status from before the stop signal reveals whether the program has been restarted.
             let earlier = self.program.status.take();
+            // The timeout counts from the request to stop.
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
                 let result = checkpoint::take(
@@ -369,30 +415,38 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Reports what the run is waiting for, if it has made no progress for a while.
+    /// Prints what the run is waiting for, if it has made no progress for a while. A fault of the
+    /// cluster is a warning. Without a fault, the program may just be computing.
     fn report_stall(&mut self, now: Duration) {
-        match self.stall.check(now, self.program.done) {
-            // The coordinator is verifying the result.
+        match self.stall.take_report(now, self.program.done) {
+            // The work is done, so no progress is expected while the result is being verified.
             _ if self.preemption.stage == Stage::Finish => {}
             Some(report) if report.is_fault => self.view.warning(report.text),
-            // An executable reports no progress between its checkpoints.
+            // An unmodified executable reports no progress between its checkpoints, so this is
+            // normal.
             Some(_) if self.config.is_unmodified => {}
             Some(report) => self.view.print(Level::Progress, report.text),
             None => {}
         }
     }
 
-    /// Reports whether a run that has ended with `result` has a final checkpoint.
+    /// Converts the `result` of the event loop into the outcome of the run. If the run was asked to
+    /// stop, informs the user whether its final checkpoint was stored.
     fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
         let preemption = &mut self.preemption;
         let view = &self.view;
         if matches!(result, Err(Error::Interrupted)) {
-            // The user wants the job to stop, even if this launcher has only just attached.
+            // The user wants the job to stop, even if this launcher has only just attached. Only an
+            // owner stops the agents in the shutdown.
             self.remote.is_owner = true;
         }
+        // If a final checkpoint was wanted and has no result yet, the error has prevented it.
         if preemption.since.is_some() && result.is_err() {
             preemption.abandon(CheckpointError::JobFailed);
         }
+
+        // A missing checkpoint matters only for an unfinished job that can be resumed, and that
+        // does not commit all its work to the heap anyway.
         let loses_work = self.config.dir.is_some()
             && self.config.settings.recovery != Recovery::Heap
             && preemption.stage != Stage::Finish;
@@ -404,8 +458,10 @@ impl Run<'_> {
             )),
             _ => {}
         }
+
         match self.program.output_error.take() {
-            // A signal usually also closes the terminal, or ends the reader of a pipe.
+            // A signal usually also closes the terminal, or ends the reader of a pipe. The failure
+            // to write the job's output is then expected, and only a warning.
             Some(error) if preemption.signaled_at.is_some() => view.warning(error),
             Some(error) => return Err(error.into()),
             None => {}
@@ -417,12 +473,16 @@ impl Run<'_> {
         }
     }
 
-    /// Stops the coordinator, and then the agents.
+    /// Ends the run: stops the coordinator thread, which prints the job's output, and then the
+    /// agents with their page servers and stations.
     fn shut_down(&mut self) {
-        // An interrupt between printing output and recording its position would make the resumed
-        // run repeat that output, so first wait for the coordinator to stop.
+        // First ask the coordinator to stop, and interrupt it only after a grace period. An
+        // interrupt between printing output and recording its position would make a resumed run
+        // repeat it.
         self.program.should_stop.store(true, Ordering::Release);
         let is_working = self.preemption.stage == Stage::Work;
+        // The coordinator needs longer to print the output up to a final checkpoint, or to delete
+        // the backups of changed files, which a job without `--dir` will never roll back.
         let deletes_backups = is_working && self.config.is_unmodified && self.config.dir.is_none();
         if self.preemption.is_saved() || deletes_backups {
             self.await_coordinator(OUTPUT_GRACE);
@@ -433,24 +493,31 @@ impl Run<'_> {
             interrupt.interrupt();
         }
         self.await_coordinator(COORDINATOR_GRACE);
-        let has_backup = self.config.settings.backup.is_some();
+
+        let backup = match self.config.settings.backup {
+            Some(_) => FinalBackup::Expected,
+            None => FinalBackup::None,
+        };
         self.remote
-            .shut_down(has_backup, |at, event| self.view.emit(at, event));
+            .shut_down(backup, |at, event| self.view.emit(at, event));
     }
 
-    /// Waits until the coordinator has ended, for up to `grace` or until another Ctrl-C.
+    /// During the shutdown, waits until the coordinator thread has ended, for up to `grace` or
+    /// until another Ctrl-C. Meanwhile passes on the events for the user, and discards other
+    /// inputs.
     fn await_coordinator(&mut self, grace: Duration) {
         let mut deadline = Instant::now() + grace;
         while self.program.is_running
             && let Some(wait) = deadline.checked_duration_since(Instant::now())
         {
-            // The run already has its result.
+            // Errors no longer matter, because the run already has its result.
             let _ = self.remote.poll(wait);
             for (at, input) in self.remote.pending.drain(..) {
                 match input {
                     Input::Coordinator(CoordinatorEvent::Finished(_)) => {
                         self.program.is_running = false
                     }
+                    // `at` is in the past, so this ends the wait.
                     Input::Stop(StopCause::Interrupt) => deadline = at,
                     Input::Event(event) => self.view.emit(at, event),
                     _ => {}
@@ -460,10 +527,12 @@ impl Run<'_> {
     }
 }
 
-/// Takes the checkpoint of the user's request `id`. Reports the new status, and then the result.
+/// Takes the checkpoint that the user has requested under `id`. Sends the cluster's new status to
+/// the run's `inputs`, and then the result.
 fn take_requested_checkpoint(id: u64, cluster: &Cluster, inputs: &Sink<Input>) {
     let mut result = checkpoint::take(cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
     let status = cluster.status();
+    // `take` also succeeds if the program has ended, but the user then has no new checkpoint.
     let has_ended = |status| checkpoint_timings(status).count() == 0;
     if result.is_ok() && status.as_ref().is_ok_and(has_ended) {
         result = Err(CheckpointError::Ended);

@@ -39,6 +39,8 @@ pub(crate) struct StallReport {
 }
 
 impl StallDetector {
+    /// Creates a detector that reports when a run makes no progress. `stations` is the number of
+    /// stations that must be connected for the cluster to count as healthy.
     pub(crate) fn new(stations: u32) -> Self {
         Self {
             stations,
@@ -65,8 +67,10 @@ impl StallDetector {
         self.error = Some(error);
     }
 
-    /// Returns a report if one is due. `progress` is the number of finished units.
-    pub(crate) fn check(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
+    /// Records `progress`, the number of finished units of work, and returns a report for the user
+    /// if that number has not changed for a while. Each report doubles the stall time at which the
+    /// next one is due.
+    pub(crate) fn take_report(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
         if progress != self.progress {
             self.progress = progress;
             self.since = now;
@@ -88,7 +92,8 @@ impl StallDetector {
         })
     }
 
-    /// What is wrong with the cluster, if anything.
+    /// Describes why the cluster cannot make progress: no leader has answered recently, or stations
+    /// are not connected. Returns `None` if the cluster is healthy.
     pub(crate) fn fault(&self, now: Duration) -> Option<String> {
         let status = self.status.as_ref();
         let Some((_, status)) = status.filter(|(at, _)| now - *at <= STATUS_AGE_MAX) else {
@@ -112,10 +117,10 @@ mod tests {
         let seconds = Duration::from_secs;
         let mut stall = StallDetector::new(2);
         stall.on_error("connection refused".to_owned());
-        assert_eq!(stall.check(seconds(6), 0), None);
-        let report = stall.check(seconds(8), 0).unwrap();
+        assert_eq!(stall.take_report(seconds(6), 0), None);
+        let report = stall.take_report(seconds(8), 0).unwrap();
         assert!(report.is_fault && report.text.contains("connection refused"));
-        assert_eq!(stall.check(seconds(9), 0), None);
+        assert_eq!(stall.take_report(seconds(9), 0), None);
 
         let connected = |station| StationStatus {
             station,
@@ -125,12 +130,12 @@ mod tests {
         let mut status = Status::default();
         status.stations.push(connected(1));
         stall.on_status(seconds(14), status.clone());
-        let report = stall.check(seconds(15), 0).unwrap();
+        let report = stall.take_report(seconds(15), 0).unwrap();
         assert!(report.is_fault && report.text.contains("station 2"));
 
-        assert_eq!(stall.check(seconds(30), 1), None);
+        assert_eq!(stall.take_report(seconds(30), 1), None);
         status.stations.push(connected(2));
         stall.on_status(seconds(37), status);
-        assert!(!stall.check(seconds(38), 1).unwrap().is_fault);
+        assert!(!stall.take_report(seconds(38), 1).unwrap().is_fault);
     }
 }

@@ -41,8 +41,10 @@ impl Probe {
     }
 }
 
-/// Requests the status at the latest of the `periods`, until their sender is dropped. Slows down
-/// while the leader is slow or unreachable.
+/// The loop of the status probe's thread. Requests the leader's status periodically, and passes the
+/// time and the result of each request to `report`. Each message on `periods` sets a new period and
+/// triggers a request. Slows down while the leader is slow or unreachable, except at `FAST_PERIOD`,
+/// which measures recovery times. Returns when the sender is dropped.
 fn poll(
     cluster: &Cluster,
     periods: &Receiver<Duration>,
@@ -50,6 +52,7 @@ fn poll(
 ) {
     let mut pacer = Pacer::new(Duration::ZERO, SLOW_PERIOD);
     let mut outage_start = None;
+    // Stay idle until the first period arrives.
     let mut period = Duration::MAX;
     let mut changed_at = Instant::now();
     let mut pause = Duration::ZERO;
@@ -57,9 +60,11 @@ fn poll(
         let delay = if period == FAST_PERIOD {
             period
         } else {
-            // Frequent requests would slow down a long, uneventful run.
+            // Frequent requests would slow down a long, uneventful run, so the delay grows with the
+            // time since the period was last set.
             period.max((changed_at.elapsed() / 8).min(SLOW_PERIOD / 2))
         };
+        // The previous iteration has already slept for `pause`.
         match periods.recv_timeout(delay.saturating_sub(pause)) {
             Ok(new) => {
                 period = periods.try_iter().last().unwrap_or(new);
@@ -81,7 +86,8 @@ fn poll(
             None => pacer.pause_after(requested_at.elapsed()),
         };
         report(requested_at, status.map(Box::new));
-        // Each request costs the page servers a handshake, so nothing skips this pause.
+        // Each request costs the page servers a handshake, so not even a new period ends this
+        // pause.
         std::thread::sleep(pause);
     }
 }

@@ -19,7 +19,8 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// Separates the release from the format in the file.
 const SEPARATOR: &str = ", job format ";
 
-/// Fails if `dir` holds a job that this version cannot resume.
+/// Fails if the data directory `dir` holds a job that this version of Plurix cannot resume,
+/// according to its version file. A directory without that file passes.
 ///
 /// # Errors
 /// [`Error::Directory`](crate::Error::Directory), which names the version that the job needs.
@@ -27,7 +28,8 @@ pub fn check(dir: &Path) -> Result<()> {
     let path = dir.join(VERSION_FILE);
     let mut bytes = Vec::new();
     match private::open(&path).and_then(|mut file| file.read_to_end(&mut bytes)) {
-        // The caller reports a directory that is missing or inaccessible.
+        // There is no version file. If `dir` itself is missing or inaccessible, the caller reports
+        // that.
         Err(_) if path.symlink_metadata().is_err() => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
@@ -48,12 +50,15 @@ pub fn check(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Records this version in `dir`, unless an earlier run or another host has recorded one.
+/// Writes this version of Plurix to the version file of the data directory `dir`, unless an earlier
+/// run or another host has written one.
 pub(crate) fn record(dir: &Path) -> io::Result<()> {
     let path = dir.join(VERSION_FILE);
     if path.exists() {
         return Ok(());
     }
+    // Rename a complete file into place, so that no reader sees a partial one. The temporary name
+    // is random, because several hosts may do this concurrently.
     let temporary = path.with_extension(format!("{:x}", crate::random()));
     let text = format!("Plurix {RELEASE}{SEPARATOR}{FORMAT}\n");
     let written = private::create(&temporary)

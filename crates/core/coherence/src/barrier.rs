@@ -45,8 +45,10 @@ pub struct Barrier {
 }
 
 impl Barrier {
-    /// Creates the part of `members[index]`. All members have arrived at `phase`, and the first is
-    /// the root.
+    /// Creates the barrier state of node `members[index]`. The members form a tree that is laid out
+    /// in the array like a binary heap, but with `FAN_OUT` children per node, with the root at
+    /// index zero, and each node exchanges messages only with its parent and its children. All
+    /// members start out having arrived at `phase`.
     #[must_use]
     pub fn new(members: &[NodeId], index: usize, phase: Phase) -> Self {
         let parent = parent(index).map(|it| members[it]);
@@ -83,8 +85,10 @@ impl Barrier {
         neighbors.for_each(|it| it.received = phase);
     }
 
-    /// Returns a neighbor that does not know yet how far this side of the tree has come, and the
-    /// phase to send to it.
+    /// Returns the next barrier message to send, as a neighbor in the tree of nodes and the phase
+    /// (the barrier count) to report to it. Returns `None` if all neighbors are up to date.
+    ///
+    /// The returned message is recorded as sent, so the caller must send it.
     pub fn poll(&mut self) -> Option<(NodeId, Phase)> {
         for index in 0..self.neighbors.len() {
             let phase = self.phase_for(self.neighbors[index].node);
@@ -97,15 +101,20 @@ impl Barrier {
         None
     }
 
-    /// Returns the phase to report to `neighbor`: the lowest one on this side of their edge.
+    /// Returns the phase (the barrier count) to report to `neighbor` in the tree of nodes: the
+    /// latest phase that this node and the nodes beyond its other neighbors have all arrived at.
     fn phase_for(&self, neighbor: NodeId) -> Phase {
+        // The mutant is a deliberate bug that only mutation tests enable: it ignores the other
+        // neighbors.
         let phase = if mutant::triggers(Mutant::ArriveForChildren) {
             self.arrived
         } else {
             self.lowest(Some(neighbor))
         };
-        // Threads can pass a phase without their node noticing, so a join still implies news
-        // about the phase before it.
+
+        // At an OpenMP join, the threads of other nodes do not wait, so this phase needs no
+        // message. The previous phase is still reported, because this node's threads may have
+        // passed it before the node has sent a message about it.
         if self.arrival == Arrival::Join && phase == self.arrived {
             phase - 1
         } else {

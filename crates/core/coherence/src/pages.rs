@@ -32,15 +32,20 @@ impl Pages {
         }
     }
 
-    /// Returns the pages of `block` that overlap the address `range`.
+    /// Returns the pages of the 64-page block number `block` that overlap the address `range`. The
+    /// set is empty if the range lies outside the block.
     #[must_use]
     pub fn within(block: u64, range: &Range<u64>) -> Self {
         if range.is_empty() {
             return Self { block, mask: 0 };
         }
+
+        // Converts an address to an offset in the block, clamped to the block's bounds.
         let offset = |address: u64| address.saturating_sub(block * BLOCK_BYTES).min(BLOCK_BYTES);
         let first_page = offset(range.start) / PAGE_BYTES;
         let end_page = offset(range.end).div_ceil(PAGE_BYTES);
+
+        // The mask of the pages with a lower index. For index zero, the shift by 64 yields zero.
         let mask_below = |page: u64| u64::MAX.unbounded_shr(u64::BITS - page as u32);
         let mask = mask_below(end_page) & !mask_below(first_page);
         Self { block, mask }
@@ -81,7 +86,8 @@ impl Pages {
         self.mask.count_ones() as usize * PAGE_BYTES as usize
     }
 
-    /// Iterates over the address ranges of consecutive pages, in ascending order.
+    /// Iterates over the address ranges of the maximal runs of consecutive pages in this set, in
+    /// ascending order.
     pub fn ranges(self) -> impl Iterator<Item = Range<u64>> {
         let base = self.block * BLOCK_BYTES;
         let mut remaining = self.mask;
@@ -89,6 +95,8 @@ impl Pages {
             if remaining == 0 {
                 return None;
             }
+
+            // Each bit is a page. Find the lowest run of set bits, and clear it.
             let first = remaining.trailing_zeros();
             let end = first + (remaining >> first).trailing_ones();
             remaining &= u64::MAX.unbounded_shl(end);
@@ -117,7 +125,8 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Takes the concatenated `bytes` of `pages`.
+    /// Creates the contents of `pages` from their concatenated `bytes`, in ascending order. Pages
+    /// that are all zero are only noted in a mask, so that they take no space in a message.
     ///
     /// # Panics
     /// If the length of `bytes` differs from [`Pages::bytes`].
@@ -125,7 +134,8 @@ impl Contents {
     pub fn new(pages: Pages, mut bytes: Vec<u8>) -> Self {
         const PAGE: usize = PAGE_BYTES as usize;
         assert_eq!(bytes.len(), pages.bytes());
-        // The pages that are not zero move to the front, where they take `end` bytes.
+
+        // Compact in place: the pages that are not zero move to the front, up to offset `end`.
         let mut zero = 0;
         let mut end = 0;
         for (start, address) in (0..).step_by(PAGE).zip(pages.addresses()) {
@@ -164,13 +174,15 @@ impl Contents {
         self.runs_within(!0)
     }
 
-    /// Iterates over the address ranges of the pages in `mask` with their bytes, in no particular
-    /// order.
+    /// Iterates over the runs of consecutive pages among those in `mask`, as address ranges with
+    /// their bytes. The runs of all-zero pages, which are not stored, come after the others.
     pub fn runs_within(&self, mask: u64) -> impl Iterator<Item = (Range<u64>, &[u8])> {
         let length = |range: &Range<u64>| (range.end - range.start) as usize;
         let stored = self.stored();
         let stored_runs = stored.with(stored.mask & mask).ranges().map(move |range| {
-            // The buffer has the stored pages in ascending order, without gaps.
+            // The buffer has the stored pages in ascending order, without gaps, so a page's offset
+            // is the size of the stored pages below it. One less than a page's bit is the mask of
+            // all lower pages.
             let lower_pages = Pages::at(range.start).mask - 1;
             let offset = stored.with(stored.mask & lower_pages).bytes();
             let bytes = &self.bytes[offset..][..length(&range)];
@@ -183,9 +195,12 @@ impl Contents {
         stored_runs.chain(zero_runs)
     }
 
-    /// Like [`runs`](Self::runs), with bytes that share this value's buffer.
+    /// Iterates over the runs of consecutive pages, as address ranges with their bytes. Unlike
+    /// [`runs`](Self::runs), it yields reference-counted bytes, which can outlive `self` without a
+    /// copy.
     pub fn shared_runs(&self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
         self.runs().map(|(range, bytes)| {
+            // All-zero pages are not in the buffer, and a run has either only such pages or none.
             let is_zero = self.zero & Pages::at(range.start).mask != 0;
             if is_zero {
                 (range, Bytes::from_static(&ZEROS[..bytes.len()]))
@@ -200,9 +215,13 @@ impl Contents {
         self.pages.with(self.pages.mask & !self.zero)
     }
 
-    /// Omits the cache lines that are zero, if that saves a quarter of the size. The value is then
-    /// only good for serialization.
+    /// Compresses the pages for sending, by omitting their 64-byte cache lines that are all zero.
+    /// Does nothing unless that saves more than a quarter of the size.
+    ///
+    /// A packed value must only be serialized. The receiver unpacks it with
+    /// [`attach`](Self::attach).
     pub fn pack(&mut self) {
+        // One mask per page, with a bit for each cache line that is kept.
         let lines = Vec::from_iter(self.bytes.chunks(PAGE_BYTES as usize).map(nonzero_lines));
         if packed_bytes(&lines) >= self.bytes.len() / 4 * 3 {
             return;
@@ -221,11 +240,14 @@ impl Contents {
         &self.bytes
     }
 
-    /// Completes a deserialized value with its [`attachment`](Self::attachment), and unpacks it.
+    /// Completes a deserialized value with the `bytes` of its pages, which travel separately as its
+    /// [`attachment`](Self::attachment). If the sender has [packed](Self::pack) them by omitting
+    /// the cache lines that are zero, restores those cache lines.
     ///
     /// # Errors
     /// If `bytes` has the wrong length.
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
+        // One mask of the sent cache lines per page, or none at all if the bytes are not packed.
         let lines = std::mem::take(&mut self.lines);
         let length = self.stored().bytes();
         if lines.is_empty() && bytes.len() == length {

@@ -69,14 +69,17 @@ impl From<FormatError> for Error {
 }
 
 impl From<plurix_undo::Error> for Error {
+    /// Converts an error of the undo log, which records and rolls back the program's file changes.
     fn from(error: plurix_undo::Error) -> Self {
         match error {
             plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
+            // A write is in progress. This refuses only the current checkpoint.
             plurix_undo::Error::Busy => Self::Unsupported("is writing a file".to_owned()),
             plurix_undo::Error::WritesLost(text) => Self::WritesLost(text),
             plurix_undo::Error::Protected => Self::Incompatible(error.to_string()),
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },
+            // A callback has failed. If it was one of this crate's, unwrap the original error.
             plurix_undo::Error::Host(error) => match error.downcast() {
                 Ok(ours) => *ours,
                 Err(other) => Self::Incompatible(other.to_string()),
@@ -100,12 +103,14 @@ pub(crate) fn unsupported<T>(reason: impl Into<String>) -> Result<T> {
 /// Ends a refusal that applies only to a host without namespaces.
 pub(crate) const NAMESPACE_REMEDY: &str = ", which can be restored only with user namespaces";
 
-/// Returns advice to append to a refusal if `path` is a device.
+/// Returns advice to append to the message that refuses a checkpoint because the program uses
+/// `path`. The advice depends on the kind of device, and is empty if `path` is not a device.
 pub(crate) fn device_remedy(path: &Path) -> &'static str {
     let Some(name) = path.to_str().and_then(|it| it.strip_prefix("/dev/")) else {
         return "";
     };
     let is_among = |prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
+    // `/dev/shm` has ordinary files.
     if name.starts_with("shm/") {
         ""
     } else if is_among(&["nvidia", "dri/", "kfd", "dxg"]) {
@@ -125,10 +130,14 @@ pub(crate) trait Context<T> {
 }
 
 impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    /// Converts a failed system call's error to this crate's, with the message "cannot `action`:
+    /// ...".
     fn context(self, action: impl Display) -> Result<T> {
         self.map_err(|error| match error.into().downcast() {
-            // An `io::Error` can carry one of our errors through a callback.
+            // One of our own errors was wrapped in an `io::Error` to pass through a callback, so
+            // return it unchanged.
             Ok(ours) => ours,
+            // "No such process" means that the traced program has exited or was killed.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Error::Gone,
             Err(source) => Error::System {
                 action: action.to_string(),

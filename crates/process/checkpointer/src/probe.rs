@@ -50,8 +50,11 @@ impl Probe {
     }
 }
 
-/// Tries each feature, except those that depend on a missing one. The process must have one thread,
-/// [becomes a companion](enter_namespaces), and should exit afterwards.
+/// Tries the kernel features that checkpointing needs, for `plurix doctor`, and returns the outcome
+/// for each. Features that depend on a missing one are omitted.
+///
+/// The process must have one thread. It [enters new namespaces](enter_namespaces) as it would to
+/// run a program, and should therefore exit afterwards.
 #[must_use]
 pub fn probe_host() -> Vec<Probe> {
     const NAMESPACES: &str = "user and PID namespaces";
@@ -62,8 +65,10 @@ pub fn probe_host() -> Vec<Probe> {
     let isolation = require(is_isolated(), NO_NAMESPACES);
     let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
 
+    // Start an idle traced process to try the other features on. That this works proves ptrace.
     let events = &mut Events::default();
-    match events.start_idle(PID, Vec::new(), [0; 2]) {
+    let no_clock_shifts = [0; 2];
+    match events.start_idle(PID, Vec::new(), no_clock_shifts) {
         Ok(Tracee { pid, .. }) => {
             let descriptor_calls = require(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
             probes.extend([

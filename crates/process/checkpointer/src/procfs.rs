@@ -25,11 +25,12 @@ use crate::sys::{Pid, namespaces};
 /// thread that has more capabilities than the program.
 pub(crate) static UNPRIVILEGED_THREAD: OnceLock<Pid> = OnceLock::new();
 
-/// Reads `/proc/PID/NAME`.
+/// Reads the whole file `/proc/PID/NAME`, with few system calls.
 pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
     let path = format!("/proc/{pid}/{name}");
-    // These files report a size of zero, so `fs::read` would start with a buffer of 32 bytes.
-    // `take` keeps `read_to_end` from asking for that size.
+    // Files in `/proc` report a size of zero, so `fs::read` would start with tiny reads. Use a
+    // larger buffer instead. The `take` limits nothing: it only hides the `File`, whose
+    // `read_to_end` would spend system calls on asking for the size.
     let mut bytes = Vec::with_capacity(4096);
     fs::File::open(&path)
         .and_then(|file| file.take(u64::MAX).read_to_end(&mut bytes))
@@ -70,14 +71,17 @@ pub(crate) fn name(tid: Pid) -> String {
     stat(tid).map(|it| it.comm).unwrap_or_default()
 }
 
-/// Returns the ids of the companion's descendants, or of all other processes in its PID namespace.
+/// Returns the ids of all processes of the job, which are the descendants of this process.
 #[must_use]
 pub fn processes() -> Vec<i32> {
     let companion = std::process::id() as Pid;
+    // In a private PID namespace, every other process in `/proc` belongs to the job.
     if namespaces::is_isolated() {
         return ids_in("/proc").filter(|it| *it != companion).collect();
     }
-    // This is a breadth-first search. The kernel lists the children of each thread separately.
+
+    // Otherwise, search the tree breadth-first, with `found` as the queue. The kernel lists the
+    // children of each thread separately.
     let mut found = vec![companion];
     let mut visited = 0;
     while let Some(&pid) = found.get(visited) {
@@ -87,6 +91,7 @@ pub fn processes() -> Vec<i32> {
         }
         visited += 1;
     }
+    // Omit the first entry, which is this process.
     found.split_off(1)
 }
 
@@ -131,8 +136,10 @@ pub(crate) struct Vma {
 }
 
 impl Vma {
-    /// Parses a line such as `7f00-7f80 r-xp 00001000 08:01 1234   /usr/bin/true`.
+    /// Parses a line of `/proc/PID/maps`, such as
+    /// `7f00-7f80 r-xp 00001000 08:01 1234 /usr/bin/true`. Returns `None` if it is malformed.
     pub(crate) fn parse(line: &[u8]) -> Option<Self> {
+        // The sixth field is the name, which may contain spaces and need not be UTF-8.
         let mut fields = line.splitn(6, |byte| *byte == b' ');
         let mut next_field = || std::str::from_utf8(fields.next()?).ok();
         let hex = |text| u64::from_str_radix(text, 16).ok();

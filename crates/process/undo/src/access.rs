@@ -18,7 +18,9 @@ pub(super) struct Inode {
 }
 
 impl Inode {
-    /// Looks up `path` without following a final symbolic link. Returns `None` if it is absent.
+    /// Opens the inode at `path` with `O_PATH`, without following a final symbolic link, and reads
+    /// its metadata. Both stay consistent even if another process replaces the name. Returns `None`
+    /// if the path does not exist.
     pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
         let handle = match open(path, OFlags::PATH | OFlags::NOFOLLOW) {
             Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {

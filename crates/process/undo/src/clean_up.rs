@@ -52,12 +52,13 @@ impl Files {
         }
     }
 
-    /// Deletes the `backups` directories and all other hidden files of a job that has ended.
-    /// Returns a warning if one of the directories remains.
+    /// Deletes the `backups` directories and all other hidden files that Plurix has created for a
+    /// job that has ended. Returns a warning for the user if one of the directories remains.
     fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) -> Option<String> {
         let top = root.resolve(&Location::default());
         if !nfs::is_local(&top) {
-            // An earlier execution could not delete a backup directory while it had an open file.
+            // On NFS, an open file can have kept an earlier execution from deleting a backup
+            // directory. Find such directories by their names.
             let prefix = root.history.hidden_name("");
             let paths = readable_entries(top).map(|entry| entry.path());
             backups.extend(paths.filter(|path| has_name_prefix(path, &prefix) && path.is_dir()));
@@ -65,10 +66,14 @@ impl Files {
         Marker::remove(root);
         GrantTable::remove(root);
 
+        // Freeing the blocks of a large file is slow. This guard holds them until the function
+        // returns, and then lets the kernel free them in the background.
         let _deferred = DeferredFree::new(large_files(&backups));
         Self::delete_backups(backups.clone());
         backups.retain(|path| path.exists());
         if !backups.is_empty() {
+            // An NFS client needs a moment to remove the `.nfsXXXX` names of files that were just
+            // closed.
             std::thread::sleep(SILLY_DELETE_DELAY);
             Self::delete_backups(backups.clone());
         }
@@ -91,7 +96,9 @@ fn describe_remaining(directory: &Path) -> String {
     )
 }
 
-/// Iterates over the large files among the first entries of each of the `directories`.
+/// Iterates over the files in `directories` that occupy at least `LARGE_BYTES` on disk, and are
+/// therefore slow to delete. Examines only the first entries of each directory, to bound the number
+/// of `stat` calls.
 fn large_files(directories: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
     directories
         .iter()
@@ -99,7 +106,7 @@ fn large_files(directories: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
         .filter(|entry| {
             entry
                 .metadata()
-                .is_ok_and(|it| it.blocks() * 512 >= LARGE_BYTES)
+                .is_ok_and(|file| file.blocks() * 512 >= LARGE_BYTES)
         })
         .map(|entry| entry.path())
 }

@@ -132,20 +132,27 @@ impl Files {
         }
     }
 
-    /// Notes the inodes and paths of all files that the paused program has open or mapped.
+    /// Takes note of the inodes and paths of all files that the paused program has open or mapped.
+    /// Remembers those that the program has deleted but that still have a hidden name, so that a
+    /// restore can remove that name.
     pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
         self.hidden.clear();
         for (inode, path) in used {
-            // The program has deleted the file, but NFS or a backup still gives it a name.
+            // `/proc` does not mark the file as deleted, because it was only renamed: by NFS to
+            // `.nfsXXXX`, or by Plurix to a backup.
             if is_unlinked(path) && procfs::strip_deleted(path).is_none() {
                 self.hidden.insert(*inode, self.root.locate(path));
             }
         }
+        // The recorder remembers new hard links in order to name an open file whose original name
+        // is deleted. Those of files that are not in use can be forgotten.
         let inodes = used.iter().map(|(inode, _)| *inode);
         self.recorder.state().hard_links.retain_latest(inodes);
     }
 
-    /// Returns the index under which the contents of an unnamed file are stored.
+    /// Returns the index under which checkpoints store the contents of the file `id`, which is open
+    /// but has no name. A file that is seen for the first time gets the lowest free index, and
+    /// counts as entirely written, so that the next checkpoint stores all of it.
     pub fn unnamed_index(&mut self, id: FileId) -> usize {
         let unnamed = &mut self.recorder.state().unnamed;
         if let Some(file) = unnamed.get(&id) {
@@ -159,8 +166,10 @@ impl Files {
         index
     }
 
-    /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
-    /// forgets all others.
+    /// Returns what a checkpoint must store of the files without a name. `open` has the index and a
+    /// descriptor of each one that is still open. They are returned with the byte ranges written
+    /// since the last call, and all others are forgotten. `is_mapped` reports by index whether a
+    /// file is mapped.
     pub fn take_unnamed(
         &mut self,
         open: Vec<(usize, File)>,
@@ -172,7 +181,7 @@ impl Files {
         for file in unnamed.values_mut() {
             written.insert(file.index, std::mem::take(&mut file.written));
             if is_mapped(file.index) {
-                // Stores to a mapping are not observed, so assume that they change everything.
+                // Stores to a mapping are not intercepted, so the next call must report every byte.
                 file.written.insert(0..u64::MAX);
             }
         }
@@ -181,8 +190,12 @@ impl Files {
         open.into_iter().map(with_changes).collect()
     }
 
-    /// Starts a new epoch while the program is paused. It has the `mapped` files mapped for
-    /// writing.
+    /// Captures the state of the files while the program is paused, and starts a new epoch, which
+    /// is the period that a rollback to this checkpoint undoes. Returns that state, and the files
+    /// that must be synced before the checkpoint commits.
+    ///
+    /// `mapped` are the files that are mapped for writing. `survey` may know which of their bytes
+    /// are unchanged, which avoids a comparison during the pause.
     pub fn checkpoint<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,
@@ -196,14 +209,18 @@ impl Files {
             .save_mapped(mapped, &changes, &unchanged)
             .and_then(|()| self.retain_write_ahead_logs(&snapshot.catalog))
             .and_then(|()| self.publish_root());
-        // The program must not continue with mappings that no claim covers.
+        // Without the old contents of mapped files, the program's next stores could not be undone.
+        // `WritesLost` makes the job roll back instead of continuing.
         saved.map_err(|error| Error::WritesLost(error.to_string()))?;
+        // Free the previous epoch's records without prolonging the pause.
         let count = changes.len();
         discard(changes, count);
         Ok((snapshot, unsynced))
     }
 
-    /// Collects what a rollback to the epoch that starts at `log_position` needs besides the log.
+    /// Builds the part of a checkpoint that describes files: the `log_position` from which a
+    /// rollback undoes records, the `catalog` of files that the program depends on, and the
+    /// bookkeeping that `adopt_snapshot` restores.
     fn snapshot(&self, log_position: u64, catalog: Catalog) -> Snapshot {
         let state = self.recorder.state();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
@@ -220,9 +237,12 @@ impl Files {
         }
     }
 
-    /// Saves the `files` that the program can change through a mapping at the start of an epoch.
-    /// The backups of the `previous` epoch are reused, and need no comparison for the `unchanged`
-    /// bytes.
+    /// Saves the present contents of the `files` that are mapped for writing, right after a
+    /// checkpoint or a restore. Stores to a mapping are not intercepted, so this must precede the
+    /// first one.
+    ///
+    /// `previous` has the backups from the preceding checkpoint, which are reused where they still
+    /// match. `unchanged` has the bytes of each file that are known to match without a comparison.
     pub(crate) fn save_mapped<'a>(
         &self,
         files: impl Iterator<Item = &'a Location>,
@@ -232,17 +252,18 @@ impl Files {
         let files = BTreeSet::from_iter(files);
         let nothing = RangeSet::default();
         for location in &files {
-            // Another process can delete a mapped file.
+            // Another process may have deleted the file, which leaves nothing to roll back.
             let Ok(file) = open(&self.root.resolve(location), OFlags::PATH) else {
                 continue;
             };
             let id = Stat::identify(&file).context("inspect a mapped file")?.id;
-            let claim = previous.get(id).and_then(|it| it.claim.as_ref());
+            let claim = previous.get(id).and_then(|node| node.claim.as_ref());
             let unchanged = unchanged.get(&id).unwrap_or(&nothing);
             self.recorder
-                .keep_mapped(&file, claim.map(|it| (&it.contents, unchanged)))?;
+                .keep_mapped(&file, claim.map(|claim| (&claim.contents, unchanged)))?;
         }
         if !files.is_empty() {
+            // Wait until the records of the saved contents are durable.
             self.recorder.journal.admit()?;
         }
         Ok(())
@@ -259,12 +280,16 @@ impl Files {
         }
     }
 
-    /// Writes the last appended bytes of a program that has ended. Returns the files to sync.
+    /// Completes the job's files after the program has exited. Returns those that must be synced
+    /// before the job counts as finished.
     pub fn finish(&mut self) -> Result<Unsynced> {
+        // Write the unterminated lines that were held back while repeated appends were filtered.
         self.recorder.finish_shared_logs()?;
+        // Remove the symbolic links that have stood in for the old paths of a moved job directory.
         for path in &self.former_paths {
             former_paths::remove_link(path);
         }
+        // Report where the scratch files are, if the job has changed hosts.
         let changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         self.inventory
             .lock()

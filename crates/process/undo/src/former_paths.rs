@@ -41,11 +41,13 @@ impl Files {
         lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
     }
 
-    /// Links the former paths through which `path` leads to the job's directory. Every use is
-    /// checked, because another job may remove the link.
+    /// Keeps `path`, which the program is about to use, valid after the job's directory has moved:
+    /// if it leads through a former path of that directory, makes that former path a symbolic link
+    /// to the new one. This is repeated for every use, because another job may remove the link.
     fn link_former_paths(&self, path: &Path) -> Result<()> {
         let mut unchecked = Vec::from_iter(&self.former_paths);
-        // Each symbolic link on the way gives the path another spelling.
+        // A former path may appear only after a symbolic link in `path` is resolved, so check the
+        // whole path again at each step of the resolution.
         for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
             let Some(index) = unchecked.iter().position(|old| spelling.starts_with(old)) else {
                 continue;
@@ -54,7 +56,8 @@ impl Files {
             let Some(root) = self.root.path() else {
                 continue;
             };
-            // The job may have been moved into a directory below its former path.
+            // If the job was moved to a subdirectory of its former path, new paths start with the
+            // old one too, and need no link.
             let uses_new_path = root.starts_with(old) && spelling.starts_with(&root);
             if !uses_new_path && let Err(error) = link(&*self.recorder.host, old, &root) {
                 return Err(Error::Incompatible(format!(
@@ -68,7 +71,9 @@ impl Files {
     }
 }
 
-/// Ensures that the path `old` leads to the job's directory `root`.
+/// Ensures that `old`, a former path of the job's directory, leads to its present path `root`. If
+/// `old` does not exist, creates it as a symbolic link and warns the user. Fails if it leads
+/// elsewhere, or if another user may have planted a part of it.
 fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent()
         && !old.exists()
@@ -79,9 +84,10 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
             .recursive(true)
             .mode(0o755)
             .create(parent)?;
-        // A link from before the latest move is dangling.
+        // `exists` follows links, so a dangling link from before the latest move may be in the way.
         remove_link(old);
-        // Another process may have been faster.
+        // `SUFFIX` marks the link as Plurix's own. An error does not matter if another process has
+        // just created the path, which is verified below.
         if let Err(error) = symlink(root.join(SUFFIX), old)
             && !old.exists()
         {
@@ -100,8 +106,10 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails if another user may have planted a part of `path`. A user namespace does not reveal which
-/// entries belong to the administrator, so the mode of their directory decides.
+/// Fails if another user may have planted a component of `path` to redirect the program: the
+/// component is in a directory that others can write to, and is not this user's. The directory's
+/// mode decides because a user namespace does not reveal which entries are the administrator's. The
+/// components of `root`, the job's directory, are trusted.
 fn check_owners(path: &Path, root: &Path) -> io::Result<()> {
     for (entry, _) in lookups(path) {
         let parent = entry.parent().unwrap_or(&entry);
@@ -121,14 +129,16 @@ pub(super) fn remove_link(path: &Path) {
     }
 }
 
-/// Resolves an absolute `path` as the kernel does. Yields each directory entry before following it,
-/// together with the part of the path that remains.
+/// Resolves an absolute `path` step by step, as the kernel does. Yields each directory entry on the
+/// way, including symbolic links and the components of their targets, together with the part of the
+/// path that remains. Ends early after `LINKS_MAX` links.
 fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
     let mut entry = PathBuf::new();
     let mut rest = path.to_owned();
     let mut links_left = LINKS_MAX;
     std::iter::from_fn(move || {
-        // If the previous entry is a symbolic link, its target precedes the rest.
+        // If the entry that was yielded last is a symbolic link, continue in its directory, with
+        // the link's target in front of the remaining path.
         if let Ok(target) = fs::read_link(&entry) {
             links_left = links_left.checked_sub(1)?;
             entry.pop();

@@ -26,6 +26,8 @@ pub const BACKUP_PREFIX: &str = ".plurix-undo-";
 pub struct Location(OsString);
 
 impl Location {
+    /// Wraps a descriptor of the job's working directory. It counts as unrelated to the one in
+    /// which the job was started, unless the caller establishes otherwise.
     pub(super) fn new(path: PathBuf) -> Self {
         Self(path.into())
     }
@@ -53,16 +55,18 @@ impl Location {
         self.path().ancestors().map(|it| Self(it.into()))
     }
 
-    /// Returns whether this is `directory` or below it. No absolute location is below the root.
+    /// Returns whether this location is `directory` or below it. A location is relative if it is
+    /// inside the job's directory, and that directory itself is the empty path (`is_root`).
     pub(super) fn is_within(&self, directory: &Self) -> bool {
-        // Comparing components would be a noticeable part of creating a file.
+        // Compare bytes, because `Path::starts_with` would noticeably slow down each file creation.
         let path = self.0.as_bytes();
         if directory.is_root() {
             return !path.starts_with(b"/");
         }
         let directory = directory.0.as_bytes();
         match path.strip_prefix(directory.strip_suffix(b"/").unwrap_or(directory)) {
-            // The job's directory has the empty path, but is not within `/`.
+            // The paths are equal, unless `directory` is `/`, which the stripping has made empty,
+            // and this is the job's directory.
             Some([]) => !path.is_empty(),
             Some(rest) => rest.starts_with(b"/"),
             None => false,
@@ -233,12 +237,15 @@ impl Root {
         })
     }
 
-    /// Returns a directory that has been deleted, in which every relative path fails.
+    /// Returns a stand-in for a working directory that this host lacks: a temporary directory that
+    /// is created, opened and immediately deleted, so that every relative path fails.
     pub fn deleted() -> Result<Self> {
         let name = format!("{BACKUP_PREFIX}{:x}", super::random());
         let parents = [std::env::temp_dir(), "/tmp".into(), "/dev/shm".into()];
-        let paths = parents.map(|it| it.join(&name));
-        let created = paths.iter().find(|it| fs::create_dir(it).is_ok());
+        let paths = parents.map(|parent| parent.join(&name));
+        let created = paths.iter().find(|path| fs::create_dir(path).is_ok());
+        // If no creation has succeeded, the calls below fail for the first candidate and report
+        // that.
         let path = created.unwrap_or(&paths[0]);
         let directory = open_directory(path);
         let root = fs::remove_dir(path).and(directory).map(Self::new);
@@ -329,14 +336,17 @@ impl NamedFile {
         Self { location }
     }
 
-    /// Opens the file with the `flags` of `open(2)`. The rollback has checked its contents.
+    /// Reopens this file for a restored program, with the `flags` of `open(2)`. If this host lacks
+    /// the file or has another version, opens the checkpoint's in-memory copy (a substitute)
+    /// instead. That is permitted only for reading, since writes would not reach the real file.
     pub fn open(&self, root: &Root, mut flags: i32) -> Result<File> {
         let path = match root.substitutes.get(&self.location) {
             None => root.resolve(&self.location),
             Some(copy) if flags & libc::O_ACCMODE == libc::O_RDONLY => procfs::path_of(copy),
             Some(_) => return Err(root.unavailable(&self.location, "it is missing or has changed")),
         };
-        // An `O_PATH` descriptor may refer to a symbolic link itself.
+        // If the name is a symbolic link, the program's `O_PATH` descriptor referred to the link
+        // itself.
         if flags & libc::O_PATH != 0 && root.resolve(&self.location).is_symlink() {
             flags |= libc::O_NOFOLLOW;
         }

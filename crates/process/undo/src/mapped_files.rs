@@ -68,9 +68,12 @@ impl Survey {
         self.names.contains_key(file)
     }
 
-    /// Makes the comparisons while the program runs. The checkpoint repeats one that fails.
+    /// Compares large mapped files with their backups while the program runs, and notes the equal
+    /// bytes, which the checkpoint's pause then need not compare. After an error, no bytes are
+    /// noted, so the checkpoint compares that file itself.
     pub fn run(&mut self) {
         for (id, surveyed) in &mut self.files {
+            // The modified pages of a tracked file are known without a comparison.
             if self.tracked.contains(id) {
                 continue;
             }
@@ -92,8 +95,8 @@ impl Survey {
 }
 
 impl Surveys {
-    /// Starts to observe the system calls of other processes. Returns `false` if that is
-    /// impossible.
+    /// Adds an inotify watch for `file`, whose identity is `id`, so that `read_events` learns of
+    /// writes by other processes. Returns `false` if such writes cannot be observed.
     fn watch(&mut self, id: FileId, file: &File) -> bool {
         let path = procfs::path_of(file);
         // Inotify does not report the changes of other hosts.
@@ -106,6 +109,7 @@ impl Surveys {
         let Some(inotify) = &self.inotify else {
             return false;
         };
+        // Stores to a mapping cause no `MODIFY` event, but closing the file causes `CLOSE_WRITE`.
         let events = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE;
         let Ok(watch) = inotify::add_watch(inotify, path, events) else {
             return false;
@@ -114,7 +118,8 @@ impl Surveys {
         true
     }
 
-    /// Removes the files that other processes have changed from `valid`.
+    /// Drains the inotify queue, and removes each file that has an event from `valid`, the set of
+    /// mapped files whose earlier comparison with their backups still holds.
     fn read_events(&self, valid: &mut BTreeSet<FileId>) {
         let Some(inotify) = &self.inotify else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
@@ -122,7 +127,8 @@ impl Surveys {
         while let Ok(event) = events.next() {
             match self.watches.get(&event.wd()) {
                 Some(id) => _ = valid.remove(id),
-                // The queue has overflowed.
+                // An event without a known watch means that the queue has overflowed, so any file
+                // may have changed.
                 None => valid.clear(),
             }
         }
@@ -130,14 +136,19 @@ impl Surveys {
 }
 
 impl Files {
-    /// Starts a survey while the program is paused. It has the `mapped` files mapped for writing.
-    /// Set `is_new_epoch` if it has not run since [`checkpoint`](Self::checkpoint).
+    /// Starts a survey, which finds the bytes of large `mapped` files that still equal their
+    /// backups while the program runs, so that the next checkpoint need not compare them in its
+    /// pause.
+    ///
+    /// Call this while the program is paused, with the files that it has mapped for writing. Set
+    /// `is_new_epoch` if it has not run since [`checkpoint`](Self::checkpoint).
     pub fn begin_survey<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,
         is_new_epoch: bool,
     ) -> Survey {
-        // The events during a checkpoint count for the epoch that it starts.
+        // Discard the previous survey and its inotify events. Directly after a checkpoint, that
+        // survey has ended already, and the events since then must count for this one.
         if !is_new_epoch {
             self.end_survey(None);
         }
@@ -149,6 +160,7 @@ impl Files {
             };
             let is_watched = self.surveys.watch(id, &handle);
             let mut state = self.recorder.state();
+            // The saved contents of the file at the last checkpoint, or none.
             let image = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
                 Some(claim) => claim.contents.clone(),
                 None => BeforeImage::new(0),
@@ -158,7 +170,9 @@ impl Files {
                 image,
                 unchanged: RangeSet::default(),
             };
-            // At the start of an epoch, the whole file equals its backup.
+            // Directly after a checkpoint, the whole file equals its backup. It needs no
+            // comparison, and is only tracked: the caller excludes the pages that the program
+            // modifies.
             if is_watched && is_new_epoch {
                 surveyed.unchanged = surveyed.saved();
                 self.surveys.tracked.insert(id);
@@ -167,6 +181,7 @@ impl Files {
             names.insert(location.clone(), id);
             files.insert(id, surveyed);
         }
+        // The recorder removes a file from this set when a system call of the program changes it.
         self.recorder.state().surveyed = files.keys().copied().collect();
         Survey {
             root: self.root.clone(),
@@ -176,14 +191,19 @@ impl Files {
         }
     }
 
-    /// Returns whether the result of `survey` can be used for all its files. Call this while the
-    /// program is paused, also before [`checkpoint`](Self::checkpoint). `descriptions` are the open
-    /// file descriptions behind its mappings, as far as they are known.
+    /// Returns whether `survey`, which knows the unchanged bytes of large mapped files, still holds
+    /// for all of them. It does not for a file that a system call or another process may have
+    /// written, and such files are excluded from its result.
+    ///
+    /// Call this while the program is paused, also before [`checkpoint`](Self::checkpoint).
+    /// `descriptions` are the open file descriptions behind its mappings, as far as they are known.
     pub fn validate<'a>(
         &mut self,
         survey: &Survey,
         descriptions: impl Iterator<Item = &'a File>,
     ) -> bool {
+        // A tracked file is never compared, so another process's stores to it would go unnoticed. A
+        // write lease must prove that only the program has it open.
         let mut unproven = survey.tracked.clone();
         for file in descriptions {
             if let Ok(id) = file.metadata().map(|it| FileId::of(&it))
@@ -194,14 +214,15 @@ impl Files {
             }
         }
         let valid = &mut self.recorder.state().surveyed;
-        valid.retain(|it| !unproven.contains(it));
-        // A process that has closed the file before the lease has left an event.
+        valid.retain(|id| !unproven.contains(id));
+        // A process that closed the file before that proof has left an inotify event.
         self.surveys.read_events(valid);
         survey.files.keys().eq(&*valid)
     }
 
-    /// Ends the current survey while the program is paused. Returns the bytes of each file that are
-    /// known to equal their backup.
+    /// Ends the search for unchanged bytes in large mapped files while the program is paused.
+    /// Returns the bytes of each file that are known to equal their backup. With `None`, or for a
+    /// file that a system call or another process has changed meanwhile, no bytes are known.
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
         let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
         self.surveys.read_events(&mut valid);
@@ -211,7 +232,9 @@ impl Files {
                 unchanged.insert(id, surveyed.unchanged);
             }
         }
-        // The inventory has relied on the survey for the tracked files.
+        // The inventory has kept the checksums and stored pages of the tracked files, relying on
+        // this survey to report the stores. Invalidate all bytes that are not known to be
+        // unchanged.
         for id in std::mem::take(&mut self.surveys.tracked) {
             let changed = RangeSet::from(0..u64::MAX).difference(unchanged.entry(id).or_default());
             self.inventory.lock().invalidate(id, &changed);

@@ -21,7 +21,8 @@ pub(crate) enum FileSystem {
 }
 
 impl FileSystem {
-    /// Classifies the file system of `file` by its `statfs` type.
+    /// Classifies the file system of `file` by its `statfs` type: a local disk, a kernel interface
+    /// without state to restore (`Virtual`), NFS or SMB (`Caching`), or any other.
     pub(crate) fn of(file: &File) -> Self {
         const PIPES_SOCKETS_QUEUES: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1980_0202];
         const CONTROL: [i64; 5] = [

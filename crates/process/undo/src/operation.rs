@@ -82,8 +82,12 @@ pub struct Write {
 }
 
 impl Write {
-    /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
-    /// program. Returns the result of the system call.
+    /// Performs the program's write in this process: fetches its bytes in parts of bounded size,
+    /// and passes each to `write`. Returns the result of the system call, a byte count or a negated
+    /// error number.
+    ///
+    /// The inner result of `write` is the count or the error for the program. Its outer error is a
+    /// failure of Plurix, and is returned as it is.
     pub fn emulate(
         &self,
         mut write: impl FnMut(&[u8]) -> Result<io::Result<usize>>,
@@ -97,6 +101,7 @@ impl Write {
             };
             match written {
                 Ok(count) if count == part.len() => done += count as u64,
+                // A short write ends the call.
                 Ok(count) => return Ok(done as i64 + count as i64),
                 // Like the kernel, report an error only if nothing has been written.
                 Err(_) if done > 0 => break,

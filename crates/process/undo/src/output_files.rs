@@ -87,23 +87,28 @@ impl Root {
 }
 
 impl Recorder {
-    /// Fails if another process has truncated the reserved output file `id`, and a rollback can
-    /// repair that.
+    /// Detects whether another process has truncated the file `id`, if it is on the job's standard
+    /// output or standard error. Fails with `WritesLost` if a rollback can write the lost output
+    /// again, and otherwise only warns.
     pub(crate) fn check_output(&self, id: FileId) -> Result<()> {
         let Some(output) = self.root.output(id) else {
             return Ok(());
         };
+        // An unknown size counts as not truncated.
         let size = Stat::of(&output.file).map_or(u64::MAX, |it| it.version.size);
+        // Lowering the expected size reports each truncation only once.
         let expected = output.least_size.fetch_min(size, Relaxed);
         if size >= expected {
             return Ok(());
         }
-        // The warning may go to this file. If the seek fails, it merely follows a hole.
+        // The warning may go to this very file, so move the offset back to its end. If that fails,
+        // the warning merely follows a hole.
         let _ = self.root.rewind_outputs(id, size);
         let name = self
             .root
             .describe(&output.location(&self.root).unwrap_or_default());
-        // Truncating a file in append mode is how logs are rotated.
+        // Truncating a file in append mode is how logs are rotated, so that is not undone. Nor can
+        // it be for a job that is not resumable, whose checkpoints lack the file.
         let is_rotated = fcntl_getfl(&output.file).is_ok_and(|it| it.contains(OFlags::APPEND));
         if is_rotated || !self.host.is_resumable() {
             self.warn(format!(
@@ -115,6 +120,7 @@ impl Recorder {
             "{name} was truncated; rolling back to write it again"
         ));
         let error = Error::WritesLost(format!("another process has truncated {name}"));
+        // Make all further changes and checkpoints fail, so that the job must roll back.
         self.journal.fail(&error);
         Err(error)
     }
@@ -126,24 +132,28 @@ impl Recorder {
     }
 }
 
-/// Makes a truncated output file start with its `former` contents again. The lines that it has
-/// received since then follow, as if it had been opened for appending.
+/// Repairs a truncated file on standard output or standard error, so that it starts with its
+/// `former` contents again. The lines that it has received since the truncation are moved after
+/// them, as if it had been opened for appending.
 pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
-    // The job's description may have `O_APPEND`.
+    // Reopen the file, because the job's descriptor may have `O_APPEND`, which ignores offsets.
     let mut file = open(&procfs::path_of(&output.file), OFlags::RDWR)?;
     let mut present = Vec::new();
     file.read_to_end(&mut present)?;
-    // The present contents are the start of the former ones, and then whole new lines.
+    // The file has a possibly empty prefix of the former contents, and then new lines. Find the end
+    // of that prefix. A new line may begin like the old one, so round down to a line start.
     let pairs = former.iter().zip(&present);
     let mut common = pairs.take_while(|(old, new)| old == new).count();
     if common < present.len() {
         let last_line_end = memchr::memrchr(b'\n', &present[..common]);
         common = last_line_end.map_or(0, |index| index + 1);
     }
-    // The new lines are durable in their final place before they are overwritten.
+    // Copy the new lines to their final place and sync them before overwriting the originals, so
+    // that a crash cannot lose them.
     file.write_all_at(&present[common..], former.len() as u64)?;
     file.sync_data()?;
     file.write_all_at(&former[common..], common as u64)?;
     file.sync_data()?;
+    // The job's next write must follow all of this.
     (&output.file).seek(SeekFrom::End(0)).map(drop)
 }

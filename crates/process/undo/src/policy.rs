@@ -37,7 +37,9 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Returns the error for `conflicts`, each of which names a file and its problem.
+    /// Returns the error that stops a rollback because other processes have changed or use the
+    /// job's files. It lists the `conflicts`, each a file with its problem, and the commands to
+    /// continue.
     pub(crate) fn refusal(&self, conflicts: &[String]) -> Error {
         let command = match &self.job_directory {
             Some(path) => format!("plurix resume {}", quote_for_shell(&path.to_string_lossy())),
@@ -54,11 +56,11 @@ impl Policy {
     }
 }
 
-/// Returns `word` as one argument of a shell command.
+/// Quotes `word`, if necessary, so that the user can paste it into a shell as one argument.
 fn quote_for_shell(word: &str) -> String {
     if word
         .chars()
-        .all(|it| it.is_alphanumeric() || "/._-".contains(it))
+        .all(|letter| letter.is_alphanumeric() || "/._-".contains(letter))
     {
         word.to_owned()
     } else {
@@ -116,7 +118,9 @@ pub(crate) struct JobDirectory {
 }
 
 impl JobDirectory {
-    /// Returns `None` if this host does not have the directory, or if the job works inside it.
+    /// Finds the job's `--dir`, which holds its checkpoints, so that it can be hidden from the
+    /// program. Returns `None` if the job has none, if this host does not have it, or if the
+    /// program's working directory is inside it and would be hidden too.
     pub(crate) fn find(root: &Root, policy: &Policy) -> Option<Self> {
         let path = Path::new(policy.job_directory.as_ref()?);
         let location = root.locate(path);

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct RangeSet(Vec<Range<u64>>);
 
 impl RangeSet {
-    /// Adds `range`. This takes constant time if it follows all other ranges.
+    /// Adds `range`, and merges it with the ranges that it overlaps or touches. This takes constant
+    /// time if it follows all other ranges.
     pub fn insert(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -23,17 +24,19 @@ impl RangeSet {
         let first = self.0.partition_point(|it| it.end < range.start);
         let end = self.0.partition_point(|it| it.start <= range.end);
         let touching = self.0[first..end].iter();
-        let merged = touching.fold(range, |all, it| {
-            all.start.min(it.start)..all.end.max(it.end)
+        let merged = touching.fold(range, |all, next| {
+            all.start.min(next.start)..all.end.max(next.end)
         });
         self.0.splice(first..end, [merged]);
     }
 
-    /// Removes `range`.
+    /// Removes the integers in `range`, which may shorten or split the stored ranges.
     pub fn remove(&mut self, range: Range<u64>) {
+        // The stored ranges at the indices `first..end` overlap `range`.
         let first = self.0.partition_point(|it| it.end <= range.start);
         let end = self.0.partition_point(|it| it.start < range.end);
         if first < end && !range.is_empty() {
+            // Only the parts that extend beyond `range` on either side remain.
             let before = self.0[first].start..range.start;
             let after = range.end..self.0[end - 1].end;
             let rest = [before, after].into_iter().filter(|it| !it.is_empty());
@@ -80,7 +83,7 @@ impl RangeSet {
         ranges.into_iter().collect()
     }
 
-    /// Returns the elements that are not in `other`.
+    /// Returns the elements that are not in `other`, in one pass over both sorted lists of ranges.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let mut rest = Self::default();
@@ -90,8 +93,10 @@ impl RangeSet {
             while let [hole, following @ ..] = holes
                 && hole.start < range.end
             {
+                // Keep the part before the hole, if there is one, and continue after the hole.
                 rest.insert(range.start..hole.start);
                 range.start = range.start.max(hole.end);
+                // A hole that extends beyond this range may overlap the next one too, so it stays.
                 if hole.end > range.end {
                     break;
                 }

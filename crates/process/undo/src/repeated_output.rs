@@ -47,10 +47,12 @@ fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
-/// Returns a line without the numbers that may differ between two executions.
+/// Returns the key by which a line is recognized when the program prints it again after a rollback:
+/// the line without spaces, and with a placeholder for numbers that may differ, such as timings.
 ///
-/// With only one thread, the order of the lines identifies them, so every number is ignored.
-/// Otherwise a line is identified by its integers, and only the fractional numbers are ignored.
+/// `is_ordered` means that the job has only one thread. The order of the lines then identifies
+/// them, so every number is replaced. Otherwise, integers identify a line, and only fractions are
+/// replaced.
 fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
     const ANY_NUMBER: &[u8] = b"0.0";
     // A token is a run of digits and points, or any other byte.
@@ -107,14 +109,16 @@ impl Replay {
         std::mem::take(&mut self.has_differed)
     }
 
-    /// Appends the part of `bytes` that is new to `output`. `is_ordered` is `true` if the job
-    /// has had only one thread.
+    /// Filters `bytes` that the program prints after a rollback: drops what it had already printed
+    /// before, and appends the rest to `output`. `is_ordered` means that the job has had only one
+    /// thread. Fails if binary data differs from the earlier output.
     pub fn filter(
         &mut self,
         mut bytes: &[u8],
         is_ordered: bool,
         output: &mut Vec<u8>,
     ) -> Result<(), Diverged> {
+        // As long as the program repeats the earlier output exactly, compare bytes.
         if !self.expected.is_empty() {
             let expected = &self.expected[self.matched..];
             let count = expected.len().min(bytes.len());
@@ -131,6 +135,7 @@ impl Replay {
                 return Err(Diverged);
             }
         }
+        // After a difference in text, compare line by line, until no earlier line is left to match.
         while let Some(lines) = &mut self.lines
             && !bytes.is_empty()
         {
@@ -142,12 +147,16 @@ impl Replay {
             }
             bytes = rest;
         }
+        // The program has caught up with the earlier output, so the rest is new.
         output.extend_from_slice(bytes);
         Ok(())
     }
 
-    /// Appends a last, unterminated line to `output` when the program has exited.
+    /// Ends the filtering of repeated output when the program has exited. Appends a last,
+    /// unterminated line that was held back to `output`, unless the earlier output ended with the
+    /// same one. Fails if the program has not repeated all of its earlier binary output.
     pub fn finish(&mut self, output: &mut Vec<u8>) -> Result<(), Diverged> {
+        // Output that is still expected has not been repeated.
         self.has_differed |= !self.expected.is_empty();
         if let Some(mut lines) = self.lines.take()
             && !lines.current.is_empty()
@@ -163,14 +172,16 @@ impl Replay {
         }
     }
 
-    /// Switches from comparing bytes to comparing lines, from the line with the first difference
-    /// on.
+    /// Called when the program's text first differs from what it printed before the rollback. From
+    /// the start of that line on, repetitions are recognized line by line instead of byte by byte.
+    /// `is_ordered` means that the job has only one thread.
     fn switch_to_lines(&mut self, is_ordered: bool) {
         let expected = std::mem::take(&mut self.expected);
         let matched = std::mem::take(&mut self.matched);
         let last_line_end = expected[..matched].iter().rposition(is_line_end);
         let line_start = last_line_end.map_or(0, |index| index + 1);
         let mut lines = Lines {
+            // The differing line begins with the bytes that have already matched.
             current: expected[line_start..matched].to_vec(),
             is_ordered,
             expiry: EXPIRY_SLACK_LINES,
@@ -183,13 +194,17 @@ impl Replay {
 }
 
 impl Lines {
-    /// Adds `bytes` to the earlier output.
+    /// Adds `bytes`, which the program printed before the rollback, to the lines that are dropped
+    /// if it prints them again. Complete lines are counted by their key, which ignores varying
+    /// numbers. An incomplete last line stays in `unfinished`.
     fn expect(&mut self, bytes: &[u8]) {
         for part in bytes.split_inclusive(is_line_end) {
             self.unfinished.extend_from_slice(part);
             if part.last().is_some_and(is_line_end) {
                 let key = key(&std::mem::take(&mut self.unfinished), self.is_ordered);
                 *self.remaining.entry(key).or_default() += 1;
+                // Each earlier line allows one more unmatched new line before the matching is given
+                // up.
                 self.expiry += 1;
             }
         }
@@ -199,10 +214,13 @@ impl Lines {
         self.remaining.is_empty() && self.unfinished.is_empty() && self.current.is_empty()
     }
 
-    /// Handles the next bytes of the current line.
+    /// Handles `part`, the next bytes that the program prints after a rollback, up to at most one
+    /// line end. A complete line is dropped if it matches one of the `remaining` lines from before
+    /// the rollback, and is otherwise appended to `output`.
     fn push(&mut self, part: &[u8], output: &mut Vec<u8>) {
         self.current.extend_from_slice(part);
         if !part.last().is_some_and(is_line_end) {
+            // Hold an incomplete line back while it can still turn out to be a repetition.
             if self.remaining.is_empty() && self.current.starts_with(&self.unfinished) {
                 self.emit(output);
             }
@@ -219,6 +237,7 @@ impl Lines {
             }
             None => {
                 self.emit(output);
+                // After too many new lines, assume that the earlier ones will not be repeated.
                 self.expiry = self.expiry.saturating_sub(1);
                 if self.expiry == 0 {
                     self.remaining.clear();

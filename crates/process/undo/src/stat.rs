@@ -88,8 +88,8 @@ impl Stat {
         }
     }
 
-    /// Calls `statx(2)` for `fields` and the time of creation. An empty `path` stands for
-    /// `directory`.
+    /// Calls `statx(2)` for `fields` and the creation time, and converts the result, with times in
+    /// nanoseconds. An empty `path` stands for `directory` itself, which may then be any open file.
     fn read(
         directory: impl AsFd,
         path: &Path,
@@ -102,10 +102,11 @@ impl Stat {
             flags | AtFlags::EMPTY_PATH,
             fields | StatxFlags::BTIME,
         )?;
-        let time = |it: StatxTimestamp| {
-            it.tv_sec
+        let time = |stamp: StatxTimestamp| {
+            stamp
+                .tv_sec
                 .wrapping_mul(SECOND)
-                .wrapping_add(it.tv_nsec.into())
+                .wrapping_add(stamp.tv_nsec.into())
         };
         let has_birth = stat.stx_mask & StatxFlags::BTIME.bits() != 0;
         let mode = u32::from(stat.stx_mode);
@@ -115,6 +116,7 @@ impl Stat {
             modified: time(stat.stx_mtime),
             changed: time(stat.stx_ctime),
         };
+        // Tests simulate the older metadata that a disk has after a power failure.
         #[cfg(test)]
         let version = crate::tests::disk::as_after_power_cut(stat.stx_ino, version);
         Ok(Self {
@@ -185,7 +187,9 @@ impl Attributes {
         self.mode & !now.mode & (libc::S_ISUID | libc::S_ISGID) != 0
     }
 
-    /// Gives `file` these attributes, as far as this process may. Returns the first error.
+    /// Gives `file` this saved owner, group, mode, access time and extended attributes. Attempts
+    /// every step even if one fails, as `chown` does without privileges, and returns the first
+    /// error.
     pub(crate) fn restore(&self, file: &File) -> io::Result<()> {
         let path = procfs::path_of(file);
         let current = Self::read(file, &Stat::of(file)?);
@@ -198,7 +202,8 @@ impl Attributes {
         if current.extended != self.extended {
             results.extend(self.restore_extended(&path, &current));
         }
-        // Both steps above can change the mode.
+        // The mode comes last and is read again, because `chown` clears the set-user-ID bit, and
+        // restoring extended attributes changes permissions.
         if Stat::of(file)?.mode != self.mode {
             results.push(fs::chmod(&path, self.mode.into()));
         }
@@ -209,7 +214,8 @@ impl Attributes {
     /// Replaces the `current` extended attributes of `path` with these. Returns the result of each
     /// step.
     fn restore_extended(&self, path: &Path, current: &Self) -> Vec<Result<(), Errno>> {
-        // Changing them requires write permission. Without it, the steps below fail.
+        // Changing extended attributes requires write permission. The caller restores the mode
+        // afterwards. If this call fails, the steps below report the error.
         let _ = fs::chmod(path, (current.mode | libc::S_IWUSR).into());
         let mut results = Vec::new();
         for (name, _) in &current.extended {
@@ -228,7 +234,8 @@ impl Attributes {
 
 /// Returns the names and values of the extended attributes of `path` that can be read.
 fn read_extended(path: &Path) -> Vec<(CString, Vec<u8>)> {
-    // Most files have none, and need no large buffers.
+    // Probe with a one-byte buffer, which gives `ERANGE` exactly if there are attributes. Most
+    // files have none, and thus avoid the large buffers.
     if fs::listxattr(path, &mut [0_u8; 1]) != Err(Errno::RANGE) {
         return Vec::new();
     }
@@ -240,13 +247,15 @@ fn read_extended(path: &Path) -> Vec<(CString, Vec<u8>)> {
         let length = fs::getxattr(path, &name, &mut value[..]).ok()?;
         Some((name, value[..length].to_vec()))
     };
+    // The list consists of NUL-terminated names.
     names[..length]
-        .split_inclusive(|it| *it == 0)
+        .split_inclusive(|byte| *byte == 0)
         .filter_map(read)
         .collect()
 }
 
-/// Sets the given times of `file`, if this process owns it.
+/// Sets the access and modification times of `file`, in nanoseconds since 1970. `None` leaves a
+/// time unchanged. Errors are ignored, because only the file's owner may set its times.
 pub(crate) fn set_times(file: &File, accessed: Option<Time>, modified: Option<Time>) {
     let convert = |time: Option<Time>| Timespec {
         tv_sec: time.map_or(0, |it| it.div_euclid(SECOND)),
@@ -256,5 +265,6 @@ pub(crate) fn set_times(file: &File, accessed: Option<Time>, modified: Option<Ti
         last_access: convert(accessed),
         last_modification: convert(modified),
     };
+    // The path in `/proc` also works for an `O_PATH` descriptor.
     let _ = fs::utimensat(CWD, procfs::path_of(file), &times, AtFlags::empty());
 }

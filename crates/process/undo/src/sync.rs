@@ -41,12 +41,14 @@ impl Unsynced {
         limit.map_or(HANDLES_MAX, |it| HANDLES_MAX.min(it as usize / 8))
     }
 
-    /// Adds the object at `path`. Returns `false` if there is none.
+    /// Adds the file or directory at `path` to those that `sync` writes to disk. Returns `false` if
+    /// it cannot be opened, usually because it no longer exists.
     pub(crate) fn add(&mut self, path: &Path) -> bool {
         let Ok(handle) = open(path, OFlags::PATH | OFlags::NOFOLLOW) else {
             return false;
         };
         match Stat::identify(&handle) {
+            // Too many descriptors are open already, so sync the whole file system instead.
             Ok(stat) if self.is_full() => self.add_file_system(stat.id.device, path),
             // Other kinds of objects cannot be synced.
             Ok(stat) if !stat.is_file() && !stat.is_directory() => {}
@@ -84,7 +86,8 @@ impl Unsynced {
         self.handles.len() >= Self::capacity()
     }
 
-    /// Writes the files and their records to their disks or file servers, and forgets them.
+    /// Writes the collected files to their disks or file servers, makes the undo log that describes
+    /// their changes durable, and empties this set.
     ///
     /// # Errors
     /// [`Error::WritesLost`] if this or an earlier sync has failed (invariant 7).
@@ -93,11 +96,14 @@ impl Unsynced {
             let error =
                 Error::WritesLost(format!("cannot write the program's files to disk: {cause}"));
             if let Some(recorder) = &self.recorder {
+                // The kernel reports a failed writeback only once, so a second sync would wrongly
+                // succeed. Make all further changes and checkpoints fail instead.
                 recorder.journal.fail(&error);
                 recorder.warn(format!("{error}; rolling back to the last checkpoint"));
             }
             return Err(error);
         }
+        // Sync the undo log, and the hidden marker file that records how far the log reaches.
         if let Some(recorder) = &self.recorder {
             recorder
                 .marker
@@ -107,13 +113,15 @@ impl Unsynced {
         Ok(())
     }
 
-    /// Syncs the files, and then the file systems.
+    /// Syncs the files that were added one by one, and then the file systems that were added as a
+    /// whole.
     fn sync_files(&self) -> io::Result<()> {
         let mut files = Vec::new();
+        // The handles are `O_PATH` descriptors, which cannot be synced.
         for handle in &self.handles {
             files.extend(reopen_for_sync(handle)?);
         }
-        // Start all writes before waiting for the first.
+        // Start all writes before waiting for the first, so that they overlap.
         for file in &files {
             sys::start_writeback(file);
         }
@@ -138,8 +146,9 @@ pub(crate) fn sync_file(file: &File) -> io::Result<()> {
     }
 }
 
-/// Opens the file of the `O_PATH` descriptor `handle`. Returns `None` if the file has been deleted
-/// on its server, or is inaccessible to its writer too.
+/// Reopens the `O_PATH` descriptor `handle` for reading, or else for writing, because `fsync` needs
+/// a real descriptor. Returns `None` if there is nothing to sync: the file has been deleted on its
+/// server, or is so inaccessible that the program cannot have written it either.
 fn reopen_for_sync(handle: &File) -> io::Result<Option<File>> {
     let path = procfs::path_of(handle);
     let opened = open_as_owner(&path, OFlags::RDONLY)

@@ -30,7 +30,9 @@ impl SharedWords {
         Self::map_at(file, 0, count)
     }
 
-    /// Like [`map`](Self::map), from a page-aligned `offset` in bytes on.
+    /// Maps `count` 64-bit words of `file`, from the page-aligned byte `offset` on, as writable
+    /// memory that is shared with other processes. Fails if the file is too short, because an
+    /// access beyond its end would raise `SIGBUS`.
     pub fn map_at(file: &File, offset: u64, count: usize) -> io::Result<Self> {
         if file.metadata()?.len().saturating_sub(offset) / 8 < count as u64 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -89,8 +91,9 @@ impl Drop for SharedWords {
     }
 }
 
-/// Writes the page-aligned `range` of `source` to `offset` in `target`, from a mapping. With
-/// `O_DIRECT`, the disk then reads the cached pages of `source`, and the CPU copies nothing.
+/// Copies the page-aligned `range` of `source` to `offset` in `target`, by mapping it and passing
+/// the mapping to `pwrite`. If `target` has `O_DIRECT`, the disk reads straight from the page cache
+/// of `source`, and the CPU copies nothing. A failed or short write is reported as `WriteZero`.
 pub(crate) fn write_from_mapping(
     source: &File,
     range: Range<u64>,
@@ -169,6 +172,7 @@ pub(crate) fn lock_whole(file: &File) -> io::Result<()> {
         l_type: libc::F_WRLCK as i16,
         l_whence: 0,
         l_start: 0,
+        // A length of zero extends the lock to the end of the file, however that grows.
         l_len: 0,
         l_pid: 0,
     };

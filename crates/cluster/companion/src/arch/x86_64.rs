@@ -17,7 +17,10 @@ pub(crate) struct FrameRule {
 }
 
 impl FrameRule {
-    /// Converts a row of `.eh_frame`. Returns `None` unless it is based on `rsp` or `rbp`.
+    /// Extracts from a row of the `.eh_frame` unwind table how to find a function's caller.
+    ///
+    /// Returns `None` unless the row locates the end of the frame (DWARF's CFA) relative to `rsp`
+    /// or `rbp`, because the unwinder knows no other registers.
     pub(crate) fn from_row(row: &UnwindTableRow<usize>) -> Option<Self> {
         let CfaRule::RegisterAndOffset { register, offset } = *row.cfa() else {
             return None;
@@ -29,6 +32,7 @@ impl FrameRule {
         };
         let saved_frame_pointer = match row.register(X86_64::RBP) {
             RegisterRule::Offset(offset) => Some(offset),
+            // Assume that the function has left the caller's `rbp` in the register.
             _ => None,
         };
         Some(Self {
@@ -58,19 +62,22 @@ impl Frame {
         }
     }
 
-    /// Returns the frame of the caller. `read` returns the word at an address of the stack.
+    /// Unwinds one stack frame: returns the caller's registers, as the `rule` for the current
+    /// instruction locates them. `read` returns the word at an address of the stack. Returns `None`
+    /// if a needed word cannot be read.
     pub(crate) fn caller(self, rule: FrameRule, read: impl Fn(u64) -> Option<u64>) -> Option<Self> {
         let base = if rule.uses_frame_pointer {
             self.frame_pointer
         } else {
             self.stack_pointer
         };
-        let end = base.checked_add_signed(rule.size)?;
+        let frame_end = base.checked_add_signed(rule.size)?;
+        // The return address is the last word of the frame, and the caller's stack follows it.
         Some(Self {
-            next_instruction: read(end.checked_sub(RETURN_ADDRESS_BYTES)?)?,
-            stack_pointer: end,
+            next_instruction: read(frame_end.checked_sub(RETURN_ADDRESS_BYTES)?)?,
+            stack_pointer: frame_end,
             frame_pointer: match rule.saved_frame_pointer {
-                Some(offset) => read(end.checked_add_signed(offset)?)?,
+                Some(offset) => read(frame_end.checked_add_signed(offset)?)?,
                 None => self.frame_pointer,
             },
         })

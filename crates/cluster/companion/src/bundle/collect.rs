@@ -20,7 +20,12 @@ use super::{
     StoredLibrary, TerminalSize, script,
 };
 
-/// Builds the bundle for `contents`, which are those of the ELF file or the script at `path`.
+/// Packs the program at `path` into a *bundle*, from which a host can run it without having its
+/// files. `contents` are those of the ELF file or the script at `path`.
+///
+/// The bundle has the length of a manifest, the manifest, and then the executable (for a script,
+/// its interpreter), the script, the dynamic loader and the libraries. The manifest locates these
+/// files, and has the settings that the program inherits from this process.
 ///
 /// # Errors
 /// [`BundleError::Unsupported`] for a setuid executable, or a missing library or interpreter.
@@ -70,17 +75,21 @@ pub fn bundle(
             contents: Some(append_file(&mut files, path)?),
         });
     }
-    if let Some(name) = loader_name {
-        let loader = Path::new(OsStr::from_bytes(&elf[name.clone()]));
+    if let Some(name_range) = loader_name {
+        let loader = Path::new(OsStr::from_bytes(&elf[name_range.clone()]));
         let contents = append_file(&mut files, loader)?;
-        manifest.loader = Some(DynamicLoader { contents, name });
+        manifest.loader = Some(DynamicLoader {
+            contents,
+            name: name_range,
+        });
         manifest.libraries = append_libraries(&mut files, loader, elf_path)?;
     }
 
+    // Put the manifest and its length before the files.
     let manifest = FORMAT
         .encode(&manifest)
         .map_err(|error| unsupported(elf_path, error.to_string()))?;
-    // Inserting needs no second buffer, whose page faults would delay the start of the job.
+    // Inserting in place avoids a second buffer, whose page faults would delay the job's start.
     let header = (manifest.len() as u64).to_le_bytes();
     files.splice(..0, header.into_iter().chain(manifest));
     Ok(files)
@@ -105,8 +114,9 @@ fn reject_setuid(path: &Path) -> Result<(), BundleError> {
     Ok(())
 }
 
-/// Returns where the executable `contents` have the path of their dynamic loader, which is in the
-/// `PT_INTERP` segment. Returns `None` for a static executable.
+/// Returns the byte range within the ELF file `contents` that holds the path of its dynamic loader
+/// (the `PT_INTERP` segment), or `None` for a static executable. The range lets a host replace that
+/// path later. `path` is only used in errors.
 fn find_loader_name(path: &Path, contents: &[u8]) -> Result<Option<Range<usize>>, BundleError> {
     let elf = ElfFile64::<object::Endianness>::parse(contents)
         .map_err(|error| unsupported(path, format!("is not a valid executable: {error}")))?;
@@ -127,7 +137,11 @@ fn append_file(files: &mut Vec<u8>, path: &Path) -> Result<Range<usize>, BundleE
     Ok(start..files.len())
 }
 
-/// Appends the libraries that `loader` loads for `executable`, and the loader's cache, to `files`.
+/// Appends the shared libraries that the dynamic `loader` loads for `executable` to the bundle's
+/// `files`. Returns the original path of each, with its range in `files`.
+///
+/// `/etc/ld.so.cache` is stored like a library, so that the loader looks for the same paths on
+/// other hosts.
 fn append_libraries(
     files: &mut Vec<u8>,
     loader: &Path,
@@ -135,6 +149,7 @@ fn append_libraries(
 ) -> Result<Vec<StoredLibrary>, BundleError> {
     let mut paths = list_libraries(loader, executable)
         .map_err(|error| unsupported(executable, format!("cannot be loaded: {error}")))?;
+    // The loader lists itself, but the caller has stored it already.
     paths.retain(|path| path != loader);
     if Path::new(LOADER_CACHE).exists() {
         paths.push(LOADER_CACHE.into());

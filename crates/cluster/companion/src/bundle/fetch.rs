@@ -33,13 +33,16 @@ pub(crate) struct Bundle {
 }
 
 impl Bundle {
-    /// Reads the manifest of `bundle`.
+    /// Opens a `bundle`, which is a job's executable and libraries in one block of the heap. Reads
+    /// only the manifest, which locates the files; those are fetched when they are needed.
     pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
         let mut read = |range| {
             let bytes = bundle.range(range).ok_or_else(truncated)?;
             let bytes = station.transaction(|tx| Ok(tx.get(bytes)?.to_vec()));
             bytes.map_err(host_error)
         };
+
+        // The layout is: length of the manifest, manifest, files.
         const HEADER_BYTES: usize = size_of::<u64>();
         let mut header = [0; HEADER_BYTES];
         header.copy_from_slice(&read(0..HEADER_BYTES)?);
@@ -47,6 +50,7 @@ impl Bundle {
         let manifest: Manifest = FORMAT.decode(&read(HEADER_BYTES..manifest_end)?)?;
 
         let files = bundle.range(manifest_end..bundle.len());
+        // The loader's cache is stored among the libraries, but the program need not load it.
         let is_library = |index: &usize| manifest.libraries[*index].path != LOADER_CACHE;
         Ok(Self {
             unloaded: (0..manifest.libraries.len()).filter(is_library).collect(),
@@ -65,9 +69,12 @@ impl Bundle {
         }
     }
 
-    /// Returns the job's script the first time that an interpreter opens it as `path`.
+    /// Returns an in-memory copy of the job's script if `path` names it, so that the interpreter
+    /// runs the version that was submitted. Only the first such call returns the copy. After
+    /// `None`, the program opens the host's file.
     pub(crate) fn script(&mut self, station: &mut Station, path: &Path) -> Result<Option<File>> {
         if let Some(script) = &mut self.manifest.script
+            // The last word of the interpreter's command line is the path of the script.
             && script.command.last().is_some_and(|name| name == path)
             && let Some(contents) = script.contents.take()
         {
@@ -82,26 +89,33 @@ impl Bundle {
         memory_file(station, name.file_name().unwrap_or_default(), bytes)
     }
 
-    /// Returns a copy of the executable that uses a copy of the dynamic loader.
+    /// Copies the job's executable from the heap to an in-memory file that is named after `path`.
+    ///
+    /// Also copies the dynamic loader of the submitting host, and patches the executable to use
+    /// that copy, so that the loader matches the bundled libraries.
     pub(crate) fn executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
         self.executable_name = path.file_name().unwrap_or_default().to_owned();
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
         if let Some(DynamicLoader { contents, name }) = self.manifest.loader.clone() {
             let loader = self.fetch(station, Path::new(LOADER_NAME), contents)?;
-            // Overwrite the loader's path in the executable. If the new path does not fit, the
-            // original loader must exist on this host.
+            // `name` is the byte range of the loader's path in the executable. Overwrite it with
+            // the copy's `/proc` path, padded with NULs. If that does not fit, the original path
+            // remains, and must exist on this host.
             let mut new_name = path_of(&loader).into_os_string().into_encoded_bytes();
             if new_name.len() <= name.len() {
                 new_name.resize(name.len(), 0);
                 let written = executable.write_all_at(&new_name, name.start as u64);
                 written.map_err(host_error)?;
             }
+            // The copy's path is valid only while its descriptor stays open.
             self.loader = Some(loader);
         }
         Ok(executable)
     }
 
-    /// Returns the contents of the in-memory file `name`, from which the program has mapped code.
+    /// Returns the bundled library, dynamic loader or executable whose in-memory copy is called
+    /// `name`, so that the profiler can read its symbols. Returns `None` if there is no such file,
+    /// or if the heap cannot be read.
     pub(crate) fn contents(&self, station: &mut Station, name: &OsStr) -> Option<Vec<u8>> {
         let manifest = &self.manifest;
         let has_name =
@@ -119,13 +133,19 @@ impl Bundle {
         Some(contents)
     }
 
-    /// Answers the dynamic loader's access to `path`, so that it finds each library where it did on
-    /// the submitting host.
+    /// Decides what the program's dynamic loader sees when it accesses `path`: a file from the
+    /// job's bundle, no file, a directory, or whatever this host has there. The answers steer the
+    /// loader's search to the paths at which it has found the libraries on the submitting host.
+    ///
+    /// A library that is returned is removed from `unloaded`, and no longer affects the search.
     pub(crate) fn library(&mut self, station: &mut Station, path: &Path) -> Result<Library> {
         let libraries = &self.manifest.libraries;
-        // After the startup, `dlopen` needs the cache of this host.
+        // Once all bundled libraries are loaded, the loader's cache is read only for `dlopen`. That
+        // loads this host's libraries, and therefore needs this host's cache.
         let is_host_cache = path == Path::new(LOADER_CACHE) && self.unloaded.is_empty();
-        if !is_host_cache && let Some(index) = libraries.iter().position(|it| it.path == path) {
+        if !is_host_cache
+            && let Some(index) = libraries.iter().position(|library| library.path == path)
+        {
             self.unloaded.remove(&index);
             let file = self.fetch(station, path, libraries[index].contents.clone())?;
             return Ok(Library::Stored(file.into()));
@@ -134,9 +154,10 @@ impl Bundle {
         let path_at = |index: &usize| Path::new(&libraries[*index].path);
         let unloaded = || self.unloaded.iter().map(path_at);
         if unloaded().any(|library| library.file_name() == path.file_name()) {
-            // The loader must search on until it reaches the stored library of this name.
+            // Hide this candidate, so that the search continues to the bundled library's path.
             Ok(Library::Absent)
         } else if unloaded().any(|library| library.parent() == Some(path)) {
+            // The loader would skip a directory that this host lacks, so pretend that it exists.
             Ok(Library::Directory)
         } else {
             Ok(Library::OnHost)

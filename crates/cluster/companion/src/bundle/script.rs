@@ -26,9 +26,11 @@ pub(super) struct Interpreter {
     pub(super) elf: Vec<u8>,
 }
 
-/// Follows the `#!` lines from `script` until it reaches an ELF executable.
+/// Finds the ELF executable that runs `script`, and the command line for it, as `execve` would. An
+/// interpreter may itself be a script, so this follows up to `DEPTH_MAX` nested `#!` lines.
 pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
     let unsupported = |reason| BundleError::Unsupported(script.to_owned(), reason);
+    // Each round examines the first word, and prepends the words of that file's `#!` line.
     let mut command = vec![OsString::from(script)];
     for depth in 0..=DEPTH_MAX {
         let path = &command[0];

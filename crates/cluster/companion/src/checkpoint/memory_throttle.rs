@@ -16,9 +16,12 @@ use crate::tracer_thread::TracerThread;
 /// A lower bound for the time in which the program can use up the reserve.
 const RESERVE_TIME: Duration = Duration::from_millis(2);
 
-/// Runs `upload` while two threads watch the available memory. The *throttle* pauses the program
-/// when memory is short, and the *guard* calls `discard`, which must free all copies, when it is
-/// nearly exhausted.
+/// Runs `upload`, and meanwhile keeps a checkpoint's copies of the program's pages from exhausting
+/// the memory. The copies grow whenever the running program writes to a page.
+///
+/// Two threads watch the available memory. The *throttle* pauses the program while memory is short.
+/// If memory is nearly exhausted all the same, the *guard* calls `discard`, which must free all
+/// copies, so that the checkpoint fails instead of the job.
 pub(super) fn during<T>(
     tracer: &TracerThread,
     discard: impl FnOnce() + Send,
@@ -37,8 +40,10 @@ pub(super) fn during<T>(
                 discard();
             }
         });
-        // The senders must be local, so that an early return ends the threads of the scope.
+        // Move the senders into this closure, so that an early return drops them. Otherwise the
+        // scope would wait for its threads forever.
         let senders = (keep_throttling, keep_guarding);
+        // Both threads must have started. The scope joins the guard.
         let throttle = guard.and(throttle).map_err(|source| {
             let action = "start a thread".to_owned();
             Error::System { action, source }
@@ -52,13 +57,17 @@ pub(super) fn during<T>(
     })
 }
 
-/// Pauses the program whenever memory is short, until the upload has freed enough or has ended.
+/// Pauses the program whenever less than `budget.floor` bytes of memory are available, so that its
+/// writes cause no further copies of pages. Resumes it once the checkpoint's upload has freed some
+/// memory. Returns when `end` disconnects, which means that the upload has ended.
 fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
     while wait_for_shortage(budget.floor, budget, end) {
         match tracer.call(|tree, host| tree.pause(host)) {
+            // A program that cannot be paused continues, and the guard thread protects it.
             Ok(()) | Err(Error::Unsupported(_)) => {}
             Err(error) => return Err(error),
         }
+        // Wait for more than the floor, so that the program is not paused again immediately.
         let enough = budget.floor + budget.bytes.min(budget.reserve) / 2;
         while sleep(RESERVE_TIME, end) && available_memory() < enough {}
         tracer.call(|tree, _| tree.resume())?;
@@ -66,15 +75,18 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
     Ok(())
 }
 
-/// Waits until fewer than `floor` bytes are available. Returns `false` if the upload ends first.
+/// Polls until fewer than `floor` bytes of memory are available, and then returns `true`. Returns
+/// `false` if `end` disconnects first, which means that the checkpoint's upload has ended.
 fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
-    let mut reserves = 0;
-    while sleep(RESERVE_TIME * reserves, end) {
+    // The first check is immediate.
+    let mut spare_reserves = 0;
+    while sleep(RESERVE_TIME * spare_reserves, end) {
         let Some(margin) = available_memory().checked_sub(floor) else {
             return true;
         };
-        // Check again before the program can have used up the margin.
-        reserves = (margin / budget.reserve).clamp(1, 50) as u32;
+        // The program needs at least `RESERVE_TIME` to use up `budget.reserve` bytes. Sleep that
+        // long for each such amount in the margin, but at most 50 times as long.
+        spare_reserves = (margin / budget.reserve).clamp(1, 50) as u32;
     }
     false
 }

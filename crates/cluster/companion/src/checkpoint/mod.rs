@@ -79,7 +79,9 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Continues after the `latest` checkpoint of `job`, if it has one.
+    /// Creates the checkpointer of `job`. `latest` is the checkpoint from which the program was
+    /// restored, if any. The checkpointer takes over its page numbers and its positions in the
+    /// job's journals, so that the next checkpoint only has to store the changes.
     pub(crate) fn new(
         shared: Arc<Shared>,
         tracer: TracerThread,
@@ -118,8 +120,9 @@ impl Checkpointer {
         checkpointer
     }
 
-    /// Makes the next checkpoints retain the one that was restored as their *fallback*, in case the
-    /// restore has damaged the program. All pages must be loaded.
+    /// After a restore, makes the next checkpoints retain the restored one as their *fallback*. If
+    /// the restore turns out to have damaged the program, the job can return to it. All pages of
+    /// the program must be loaded before this call.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored {
             let execution = self.shared.heap.state()?.starts;
@@ -131,6 +134,7 @@ impl Checkpointer {
                 &mut self.map,
             );
         }
+        // The restored page map may still pin the pages of an unusable fallback, so free those.
         if self.fallback.is_none() {
             self.drop_fallback();
         }
@@ -168,15 +172,20 @@ impl Checkpointer {
         self.tracer.call(|tree, _| tree.resume())
     }
 
-    /// Takes one checkpoint. The program may still be paused afterwards.
+    /// Uploads and commits one checkpoint of a program that has `resident_pages` in memory, and
+    /// records its size as an estimate for the next one. A failed upload is abandoned.
+    ///
+    /// After an error or a blocking checkpoint the program may still be paused, so the caller must
+    /// resume it.
     fn checkpoint(&mut self, resident_pages: u64) -> Result<(), CheckpointError> {
-        let nodes = self.prepare_tracking()?;
-        // Abandoned checkpoints must not accumulate descriptors.
+        let station_count = self.prepare_tracking()?;
+        // The program's modified files stay open until a commit syncs them. Sync them now if failed
+        // checkpoints have left too many, so that descriptors do not run out.
         if self.unsynced.is_full() {
             self.unsynced.sync().map_err(Error::from)?;
         }
 
-        let uploaded = self.upload(nodes);
+        let uploaded = self.upload(station_count);
         self.has_failed = uploaded.is_err();
         if self.has_failed {
             self.abandon();
@@ -191,11 +200,13 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Pauses the program briefly to track the writes to its new mappings, unless its threads are
-    /// distributed. Returns the number of stations on which it runs.
+    /// Pauses the program briefly, so that the tracker of modified pages starts to watch the
+    /// mappings that are new since the last checkpoint. Skips this if the program's threads are
+    /// distributed over several stations. Returns the number of stations on which the program runs.
     fn prepare_tracking(&mut self) -> Result<usize> {
         let mut tracker = self.tracker.take();
-        // The closure returns its error as a value, so that the tracker always comes back.
+        // The tracker moves to the tracer thread and back. The closure therefore returns its error
+        // inside `Ok`, because an `Err` would drop the tracker.
         let (tracker, nodes) = self.tracer.call(move |tree, host| {
             let mut prepare = || {
                 if tree.node_count() > 1 {
@@ -222,12 +233,18 @@ impl Checkpointer {
         }
     }
 
-    /// Pauses the program, and captures everything but its pages. `flags` has the flags of each
-    /// process's mappings, which are too slow to read during the pause.
+    /// Pauses the program, and captures all of a checkpoint but its pages: the state of the
+    /// processes, the unpublished output, and the positions in the undo log, the input and the
+    /// output. The program stays paused.
+    ///
+    /// `flags` has the flags of each process's mappings by pid, which are too slow to read during
+    /// the pause.
     fn capture(&mut self, flags: Vec<(i32, MappingFlags)>) -> Result<State> {
         let mut tracker = self.tracker.take();
-        // Only output that is published before the pause is certain to precede the checkpoint.
+        // Read this before the pause: only output that is in the heap by then certainly precedes
+        // the checkpoint.
         let output_position = self.shared.heap.state()?.output.end;
+        // The closure returns its error inside `Ok`, so that the tracker always comes back.
         let (tracker, captured) = self.tracer.call(move |tree, host| {
             for (pid, flags) in flags {
                 tree.set_mapping_flags(pid, flags);
@@ -243,6 +260,7 @@ impl Checkpointer {
 
         let input_position = match lock(&self.shared.input).as_ref() {
             Some(feeder) => feeder.consumed()?,
+            // Standard input is not a stream, so its journal is unused.
             None => 0,
         };
         let positions = Positions {
@@ -253,6 +271,7 @@ impl Checkpointer {
         let output = lock(&self.shared.output).clone();
         Ok(State {
             image,
+            // The caller fills this in once it has scanned the pages.
             index: PageIndex::default(),
             output,
             positions,
@@ -261,16 +280,22 @@ impl Checkpointer {
         })
     }
 
-    /// Uploads `state`, commits the checkpoint, and frees what only older checkpoints need.
+    /// Completes a checkpoint whose program pages have been uploaded. Uploads its `state` and the
+    /// page map, which translates addresses to stored page numbers, and commits it. Afterwards,
+    /// releases the output that waited for a checkpoint, and frees what only older ones need.
     fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
         self.zero_unused_pages(&state.index.pages)?;
         self.map.retain(&state.index.pages);
         self.send_encoded(page_source::encode(&state, STATE)?)?;
-        // The table comes last, because the state may have needed new page numbers.
+        // The map comes last, because uploading the state may have added page numbers to it.
         self.send_encoded(page_source::encode(&self.map, TABLE)?)?;
+        // The program's files must be durable before a checkpoint that relies on them is.
         self.unsynced.sync().map_err(Error::from)?;
+        // The reply lists old pages that the page servers want stored again, to free their files.
         let rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
 
+        // Resume the program, in case it has stayed paused for the whole upload. After the last
+        // checkpoint before the job is stopped (`is_final`), it must not continue.
         if !self.is_final {
             self.resume_program()?;
         }
@@ -279,18 +304,25 @@ impl Checkpointer {
         self.map.obsolete.clear();
         self.schedule_rewrite(rewrite);
 
-        // The page servers fall back to the previous checkpoint if the latest one is damaged.
+        // The page servers use the previous checkpoint if this one is damaged, so keep the journals
+        // from that one on, or from the older one that is retained after a restore.
         let previous = std::mem::replace(&mut self.positions, state.positions);
-        let oldest_needed = self.fallback.map_or(previous, |it| it.positions);
+        let oldest_needed = self
+            .fallback
+            .map_or(previous, |fallback| fallback.positions);
         Ok(self.retire(oldest_needed)?)
     }
 
-    /// Overwrites the stored pages that are no longer `used`, and those of freed chunks, with
-    /// zeros. Zero pages take no space, and let the page servers delete old shards.
+    /// Overwrites the stored pages that the checkpoint in progress does not need with zeros. Zero
+    /// pages take no space, and let the page servers delete the old data. `used` has the addresses
+    /// that the program still has.
     fn zero_unused_pages(&mut self, used: &RangeSet) -> Result<(), CheckpointError> {
+        // Pages that the program has freed since the last checkpoint. Empty bytes stand for zeros.
         for pages in self.stored.difference(used).chunks(64 * BATCH_BYTES) {
             self.send(&pages, Bytes::new())?;
         }
+
+        // Page numbers that the map has freed, unless it has since assigned them to new addresses.
         for obsolete in self.map.obsolete.clone() {
             let parts = self.map.addresses(obsolete).map(|(numbers, _)| numbers);
             let still_free = parts.filter(|numbers| self.map.is_free(numbers.start));
@@ -309,20 +341,27 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Makes the next checkpoint include the page numbers that the leader has `requested`, so that
-    /// it can delete the old shards that have them.
+    /// Makes the next checkpoint store the `requested` page numbers again. The leading page server
+    /// requests this in order to delete the old checkpoint files that still hold those pages.
     fn schedule_rewrite(&mut self, mut requested: Vec<Range<u32>>) {
-        requested.sort_by_key(|it| it.start);
-        let parts = Vec::from_iter(requested.into_iter().flat_map(|it| self.map.addresses(it)));
+        requested.sort_by_key(|range| range.start);
+        // Translate the numbers to addresses, because checkpoints select their pages by address.
+        let parts = Vec::from_iter(
+            requested
+                .into_iter()
+                .flat_map(|range| self.map.addresses(range)),
+        );
         let mut in_use = Vec::new();
         for (numbers, addresses) in parts {
             match addresses {
+                // Pinned pages belong to an older, retained checkpoint, and cannot be rewritten.
                 Some(_) if self.map.is_pinned(numbers.start) => {}
                 Some(addresses) => in_use.push(addresses),
+                // No address uses these numbers, so the next checkpoint stores zeros for them.
                 None => self.map.obsolete.push(numbers),
             }
         }
-        in_use.sort_by_key(|it| it.start);
+        in_use.sort_by_key(|range| range.start);
         self.store_again(&in_use.into_iter().collect());
     }
 
@@ -336,12 +375,15 @@ impl Checkpointer {
         self.stored = self.stored.union(pages);
     }
 
-    /// Publishes the progress, and frees the journal entries and backups before `positions`.
+    /// Frees what only a rollback to before `positions` would need: the backups of the program's
+    /// files, and the entries of the job's undo log, input and output. Also publishes the number of
+    /// checkpoints as the job's progress.
     fn retire(&mut self, positions: Positions) -> Result<()> {
         let heap = &self.shared.heap;
         let backups = self.recorder.take_backups(positions.undo);
         if !backups.is_empty() {
-            // A power failure must not return the job to a checkpoint that needs the backups.
+            // Make the commits so far durable first. Otherwise a power failure could return the job
+            // to a checkpoint that needs the deleted backups.
             heap.sync()?;
             Files::delete_backups(backups);
         }
@@ -352,6 +394,8 @@ impl Checkpointer {
 
         heap.trim(|job| &mut job.undo, positions.undo)?;
         heap.trim(|job| &mut job.input, positions.input)?;
+
+        // Output is kept unless it is large, and even then until the client has printed it.
         let retained_output_bytes = if job.is_resumable != 0 {
             RESUMABLE_OUTPUT_BYTES
         } else {

@@ -82,19 +82,25 @@ pub(super) struct RemotePages {
 }
 
 impl Checkpointer {
-    /// Takes a snapshot of those `dirty` pages of the paused program that the stations cache, and
-    /// starts the uploads of the nodes. `pages_by_node` starts with the pages that the home owns.
+    /// Starts to checkpoint the `dirty` pages that the stations cache for a paused program with
+    /// distributed threads. Each station takes a snapshot of the pages that it owns, and uploads
+    /// them as its own *shard* of the checkpoint that `ticket` identifies.
+    ///
+    /// `pages_by_node` has the pages that each station owns. Index 0 is this station, the *home*,
+    /// which uploads its share later in `send_home_share`.
     pub(super) fn begin_shards(
         &mut self,
         ticket: CheckpointTicket,
         pages_by_node: &[RangeSet],
         dirty: &RangeSet,
     ) -> Result<RemotePages> {
+        // `pages` has addresses of the process. Adding `base` gives those in the checkpoint.
         let (pages, base) = self.tracker()?.remote(dirty);
         let mut shares = Vec::new();
         for (node, owned) in (0..).zip(pages_by_node) {
             let share = pages.intersection(owned);
             let mut orders = Vec::new();
+            // Only the home assigns page numbers, so the other stations get theirs in orders.
             if node > 0 {
                 for part in shift_all(&share, base).chunks(PART_BYTES) {
                     let assignment = self.map.delegate(part, self.store.capacity())?;
@@ -122,7 +128,9 @@ impl Checkpointer {
         })
     }
 
-    /// Uploads those of the `remote` pages that the home caches. Returns the number of sent bytes.
+    /// Uploads this station's share of the `remote` pages, which are those that a program with
+    /// distributed threads has in the stations' caches. They are read from the snapshot that
+    /// `begin_shards` has taken. Returns the number of sent bytes.
     pub(super) fn send_home_share(&mut self, remote: &RemotePages) -> Result<u64, CheckpointError> {
         let mut sent = 0;
         let mut remaining = remote.home_bytes;
@@ -130,6 +138,7 @@ impl Checkpointer {
             let parts = self
                 .tracer
                 .call(|tree, host| tree.read_remote_snapshot(host))?;
+            // The snapshot has ended although pages are missing, so treat the program as gone.
             if parts.is_empty() {
                 return Err(Error::Gone.into());
             }
@@ -143,11 +152,16 @@ impl Checkpointer {
         Ok(sent)
     }
 
-    /// Waits until `count` uploaders have sent all their pages, and returns the number of bytes.
-    pub(super) fn await_shards(&mut self, mut count: usize) -> Result<u64, CheckpointError> {
+    /// Waits until the other stations of a distributed program have uploaded their
+    /// `pending_shards`, which are their parts of the checkpoint. Records the digests that they
+    /// report, so that the next checkpoint can skip unchanged pages. Returns their total bytes.
+    pub(super) fn await_shards(
+        &mut self,
+        mut pending_shards: usize,
+    ) -> Result<u64, CheckpointError> {
         let mut sent = 0;
-        while count > 0 {
-            let (reports, has_more) = self
+        while pending_shards > 0 {
+            let (reports, can_report_more) = self
                 .tracer
                 .call(|tree, host| tree.read_upload_reports(host))?;
             for report in reports {
@@ -157,14 +171,16 @@ impl Checkpointer {
                         sent += changed.len();
                         self.map.on_delegated(&changed, digests);
                     }
-                    Report::End { is_complete: true } => count -= 1,
+                    Report::End { is_complete: true } => pending_shards -= 1,
                     Report::End { is_complete: false } => return Err(CheckpointError::NotStored),
                 }
             }
-            if count > 0 && !has_more {
+            if pending_shards > 0 && !can_report_more {
                 return Err(Error::Gone.into());
             }
-            let pause = if count > 0 {
+
+            // Idling also serves this station's connections to the page servers.
+            let pause = if pending_shards > 0 {
                 POLL_PERIOD
             } else {
                 Duration::ZERO
@@ -185,7 +201,9 @@ pub(crate) struct ShardUploader {
 }
 
 impl ShardUploader {
-    /// Starts the thread.
+    /// Starts the thread that uploads this station's part of each checkpoint to `store`, and
+    /// returns the handle for the station's event loop. Events flow to the thread, and requests
+    /// flow back. Each direction has a channel, and a waker that interrupts the receiver's `poll`.
     pub(crate) fn start(store: CheckpointStore) -> Result<Self> {
         let (event_sender, event_receiver) = channel();
         let (request_sender, request_receiver) = channel();
@@ -199,6 +217,7 @@ impl ShardUploader {
             store,
             requests: request_sender,
             node_waker: Arc::clone(&uploader.node_waker),
+            // No snapshot yet. The first event starts one.
             number: 0,
             shard: None,
         };
@@ -257,12 +276,15 @@ struct Shard {
 }
 
 impl UploadThread {
-    /// Handles `events` whenever `waker` announces some, until the cluster fails.
+    /// The body of the upload thread. Serves the connections to the page servers until `waker`
+    /// announces `events`, and then handles those. Returns only with an error.
     fn run(&mut self, events: &Receiver<(u64, UploadEvent)>, waker: &Waker) -> Result<()> {
         loop {
             self.store
                 .idle(Duration::MAX, &[waker.as_fd()])
                 .map_err(host_error)?;
+            // Reset before draining, so that an event that arrives meanwhile wakes the thread
+            // again.
             waker.reset();
             for (number, event) in events.try_iter() {
                 self.handle(number, event)?;
@@ -270,7 +292,12 @@ impl UploadThread {
         }
     }
 
-    /// Handles an event of snapshot `number`, unless the shard of that snapshot has ended.
+    /// Advances the upload of this station's *shard*, its part of a checkpoint, by one event.
+    ///
+    /// The station that takes the checkpoint assigns pages and orders the start. This thread then
+    /// requests the pages from the local snapshot, sends them, and reports the outcome. `number`
+    /// identifies the snapshot: a higher one starts a new shard, and events for an older snapshot
+    /// or an ended shard are ignored.
     fn handle(&mut self, number: u64, event: UploadEvent) -> Result<()> {
         if number > self.number {
             self.number = number;
@@ -293,6 +320,7 @@ impl UploadThread {
                 } => {
                     shard.base = base;
                     self.store.begin_shard(ticket, index);
+                    // Keep several requests in flight, so that reading overlaps with sending.
                     for _ in 0..WINDOW {
                         self.request(UploadRequest::Pages);
                     }
@@ -300,10 +328,12 @@ impl UploadThread {
             },
             UploadEvent::Pages(Some(pages)) => {
                 self.request(UploadRequest::Pages);
+                // The send fails if the checkpoint has been abandoned.
                 if !self.send(&mut shard, &pages)? {
                     return self.report(&Report::End { is_complete: false });
                 }
             }
+            // `None` ends the snapshot. The shard is valid only if every assigned page has arrived.
             UploadEvent::Pages(None) if shard.remaining == 0 => return self.complete(shard),
             UploadEvent::Pages(None) | UploadEvent::Cancel => {
                 self.store.abandon();
@@ -314,32 +344,40 @@ impl UploadThread {
         Ok(())
     }
 
-    /// Sends the changed ones of `pages`. Returns `false` if the checkpoint has been abandoned.
+    /// Uploads those of `pages` that differ from the previous checkpoint, and records them in
+    /// `shard`, which is this station's part of the new one. Returns `false` if the checkpoint has
+    /// been abandoned.
     fn send(&mut self, shard: &mut Shard, pages: &Contents) -> Result<bool> {
         shard.remaining -= pages.pages.bytes() as u64;
         let mut extents = Vec::new();
         for (range, bytes) in pages.shared_runs() {
             let addresses = shift(range, shard.base).into();
-            // The capacity is zero, because only the home assigns page numbers.
+            // A capacity of zero forbids new page numbers. The station that takes the checkpoint
+            // has assigned all of them in advance.
             extents.extend(shard.map.extents(&addresses, bytes, 0)?);
         }
+
+        // Remember the addresses of the changed pages for the final report.
         for (numbers, _) in &extents {
             shard.unreported += numbers.len() as u64;
             for (_, addresses) in shard.map.addresses(numbers.clone()) {
                 shard.changed.extend(addresses);
             }
         }
+        // Report the progress in batches, to limit the number of messages.
         if shard.unreported * PAGE_BYTES >= PART_BYTES / 4 {
             self.report(&Report::Progress(std::mem::take(&mut shard.unreported)))?;
         }
         self.store.send(extents).map_err(host_error)
     }
 
-    /// Ends a shard whose pages have all been sent, and reports its contents to the home.
+    /// Ends this station's `shard` of a checkpoint after all its pages have been sent. Reports to
+    /// the station that takes the checkpoint which pages have changed, and their digests, which the
+    /// next checkpoint compares with. If the checkpoint has been abandoned, reports a failure.
     fn complete(&mut self, mut shard: Shard) -> Result<()> {
         let is_complete = self.store.end_shard().map_err(host_error)?;
         self.report(&Report::Progress(shard.unreported))?;
-        shard.changed.sort_by_key(|it| it.start);
+        shard.changed.sort_by_key(|range| range.start);
         let changed = RangeSet::from_iter(shard.changed);
         if is_complete {
             for part in &shard.parts {

@@ -11,7 +11,7 @@ use plurix_jobs::unmodified::tag;
 use crate::error::CheckpointError;
 use crate::job_heap::JobHeap;
 use crate::tracer_thread::TracerThread;
-use crate::{CompanionError, host_error};
+use crate::{BundleOptions, CompanionError, host_error};
 
 /// Minimum time between two checks.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -46,9 +46,11 @@ pub(super) struct ObstacleWarnings {
 }
 
 impl ObstacleWarnings {
-    pub(super) fn new(are_fatal: bool) -> Self {
+    /// Creates the state of a job with these `options`, for which nothing has prevented a
+    /// checkpoint yet.
+    pub(super) fn new(options: BundleOptions) -> Self {
         Self {
-            are_fatal,
+            are_fatal: options.requires_checkpoints,
             reported: None,
             next_check: Instant::now() + PERIOD,
             found_since: None,
@@ -58,14 +60,19 @@ impl ObstacleWarnings {
         }
     }
 
-    /// Examines the running program if a check is due.
+    /// Checks the running program for an *obstacle*, which is state that a checkpoint cannot
+    /// restore, and warns the user about one that persists for a grace period.
+    ///
+    /// Does nothing before the next check is due, or if a warning has been printed since the latest
+    /// checkpoint.
     pub(super) fn poll(&mut self, tracer: &TracerThread, heap: &JobHeap) -> Result<()> {
         if self.reported.is_some() || Instant::now() < self.next_check {
             return Ok(());
         }
         let (result, cost) = tracer.call(|tree, _| {
             let start = cpu_time();
-            // This reads the same descriptors as the check, and needs the same bound on its cost.
+            // This is unrelated to obstacles. It runs here because it also reads all the program's
+            // descriptors, and so needs the same rate limit.
             tree.poll_lock_files();
             Ok((tree.check(), cpu_time() - start))
         })?;
@@ -78,13 +85,15 @@ impl ObstacleWarnings {
             self.next_check = Instant::now() + PERIOD;
         } else {
             self.found_since = None;
+            // Check an expensive program less often, so that checks take a tiny share of the time.
             self.next_check = Instant::now() + PERIOD.max(cost * COST_FACTOR);
         }
         Ok(())
     }
 
-    /// Records that `cause` has prevented a checkpoint, and reports it once it has lasted. Returns
-    /// the time of the first failed attempt since the latest checkpoint.
+    /// Records that `cause` has prevented a checkpoint. Warns the user once if attempts have been
+    /// failing for a grace period. Returns the time of the first failed attempt since the latest
+    /// checkpoint.
     pub(super) fn on_failed_attempt(
         &mut self,
         heap: &JobHeap,
@@ -95,11 +104,13 @@ impl ObstacleWarnings {
             wants_retry: false,
             is_reported: false,
         });
+        // An obstacle in the program is retried soon. A storage failure waits for the schedule.
         attempts.wants_retry = !matches!(cause, CheckpointError::NotStored);
         let since = attempts.since;
         if !attempts.is_reported && since.elapsed() >= self.attempt_grace {
             attempts.is_reported = true;
-            // An obstacle that recurs must not flood the output.
+            // Wait longer before the next warning, so that a recurring failure cannot flood the
+            // output.
             self.attempt_grace *= 4;
             self.report(heap, cause.to_string())?;
         }
@@ -118,7 +129,8 @@ impl ObstacleWarnings {
         attempts.is_some_and(|it| it.is_reported)
     }
 
-    /// Warns that `cause` prevents checkpoints, or fails if they are required.
+    /// Warns in the job's output that `cause` prevents checkpoints, at most once between two
+    /// checkpoints. With `--require-checkpoints`, returns an error instead, which fails the job.
     fn report(&mut self, heap: &JobHeap, cause: String) -> Result<()> {
         if self.are_fatal {
             return Err(host_error(CompanionError::Unprotected(cause)));
@@ -128,7 +140,8 @@ impl ObstacleWarnings {
         if has_warned {
             return Ok(());
         }
-        // A program that opens a device in a loop must not flood its output.
+        // The next obstacle must last longer before it is reported, so that a program that keeps
+        // opening and closing a device does not flood the output with warnings.
         self.check_grace *= 4;
         heap.notify(tag::WARNING, &text)
     }

@@ -25,6 +25,8 @@ const TABLE_CHUNKS: u32 = 4;
 pub(crate) const TABLE: u64 = 1 << 63;
 /// The address of the encoded state that a checkpoint has in addition to the program's pages.
 pub(crate) const STATE: u64 = TABLE + TABLE_CHUNKS as u64 * CHUNK_BYTES;
+/// The layer of the chunks that are not in the overlay.
+const BASE: u64 = 0;
 /// Marks the entry of a chunk of the overlay.
 const OVERLAY: u64 = 1 << 62;
 /// Maximum number of ranges in the overlay, which are stored in the table.
@@ -63,6 +65,9 @@ pub(crate) struct Assignment {
 type Table = (Vec<Option<u64>>, Option<RangeSet>);
 
 impl From<Table> for PageMap {
+    /// Rebuilds a page map from its stored fields. `addresses` has the address of each chunk of
+    /// page numbers, or `None` for a free chunk; the reverse index and the free list are derived
+    /// from it.
     fn from((addresses, overlay): Table) -> Self {
         let mut chunks = BTreeMap::new();
         let mut free = Vec::new();
@@ -98,9 +103,11 @@ fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
 }
 
 impl PageMap {
-    /// Converts `pages` and their concatenated `bytes`, which are empty for zeros, to the extents
-    /// to upload. Assigns page numbers below `capacity` where necessary, and omits the pages that
-    /// are stored already.
+    /// Converts the contents of the addresses `pages` to *extents* for the upload: ranges of a
+    /// checkpoint's page numbers, with their bytes. Omits the pages whose digests show that they
+    /// are stored already, and assigns new page numbers below `capacity` where necessary.
+    ///
+    /// `bytes` has the concatenated contents of `pages`, or is empty to overwrite them with zeros.
     pub(crate) fn extents(
         &mut self,
         pages: &RangeSet,
@@ -108,9 +115,11 @@ impl PageMap {
         capacity: u32,
     ) -> Result<Vec<Extent>> {
         let mut extents = Vec::new();
+        // Page numbers are contiguous only within a chunk, so handle one chunk at a time.
         for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
             let contents = bytes.split_to(bytes.len().min((part.end - part.start) as usize));
             let changed = if contents.is_empty() {
+                // Zeros are always sent, and invalidate the digests of the former contents.
                 let zeros = RangeSet::from(part.clone());
                 self.digests.remove(&zeros);
                 zeros
@@ -118,6 +127,7 @@ impl PageMap {
                 self.record_digests(part.clone(), &contents)
             };
 
+            // The `min` keeps every slice of empty `contents` empty.
             let offset = |address: u64| contents.len().min((address - part.start) as usize);
             for range in changed.iter() {
                 let contents = contents.slice(offset(range.start)..offset(range.end));
@@ -129,13 +139,14 @@ impl PageMap {
         Ok(extents)
     }
 
-    /// Records the digests of the pages in `range`, whose `contents` are empty for zeros. Returns
-    /// the pages that have changed.
+    /// Hashes the `contents` of the pages at the addresses `range`, stores the digests, and returns
+    /// the pages whose digests have changed. Empty `contents` stand for zeros.
     pub(super) fn record_digests(&mut self, range: Range<u64>, contents: &[u8]) -> RangeSet {
         let zeros = std::iter::repeat(&[0; PAGE_BYTES as usize][..]);
         let contents = contents.chunks(PAGE_BYTES as usize).chain(zeros);
         let pages = range.step_by(PAGE_BYTES as usize).zip(contents);
-        // The table and the state have no digests, and always count as changed.
+        // Addresses from `TABLE` on hold the checkpoint's metadata, which has no digests and always
+        // counts as changed.
         let changed = pages
             .filter(|(address, page)| *address >= TABLE || self.digests.update(*address, page));
         changed
@@ -143,10 +154,14 @@ impl PageMap {
             .collect()
     }
 
-    /// Returns the page numbers for new contents of the addresses `part`, which lie within one
-    /// chunk. They are in the overlay while the other chunks are pinned, except for the table.
+    /// Returns the page numbers under which a checkpoint stores new contents of the addresses
+    /// `part`, which lie within one chunk. Allocates the chunk below `capacity` if it is new.
+    ///
+    /// While an older checkpoint is retained, its chunks must not change, so the new contents go to
+    /// a second layer of chunks, the *overlay*.
     fn assign(&mut self, part: Range<u64>, capacity: u32) -> Result<Option<Range<u32>>> {
-        let mut layer = 0;
+        let mut layer = BASE;
+        // The map's own table never moves, because a restore must find it without a map.
         if let Some(overlay) = &mut self.overlay
             && !(TABLE..STATE).contains(&part.start)
         {
@@ -157,7 +172,9 @@ impl PageMap {
         Ok(self.numbers(part, layer))
     }
 
-    /// Returns the number of the chunk at `address`, and assigns one if necessary.
+    /// Returns the index of the *chunk*, a block of `CHUNK_PAGES` page numbers, that stores the
+    /// memory at `address`, which is in units of chunks. If there is none, assigns a free or a new
+    /// one. Fails if its page numbers would not fit below `capacity`.
     fn chunk(&mut self, address: u64, capacity: u32) -> Result<u32> {
         if let Some(chunk) = self.chunks.get(&address) {
             return Ok(*chunk);
@@ -180,12 +197,19 @@ impl PageMap {
         self.chunks.insert(address, chunk);
     }
 
-    /// Assigns page numbers to `pages` of the program, so that another station can upload them.
-    /// Pass its result to [`on_delegated`](Self::on_delegated).
+    /// Returns what another station needs to upload the program's `pages` for a checkpoint: their
+    /// page numbers, which are assigned below `capacity` if necessary, and their previous digests.
+    /// The digests leave this map until [`on_delegated`](Self::on_delegated) returns them.
     pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
-        let layer = if self.overlay.is_some() { OVERLAY } else { 0 };
-        let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
-        let mut addresses = Vec::from_iter(parts.map(|it| it.start / CHUNK_BYTES));
+        // While an older checkpoint is retained, new contents go to a separate layer of chunks.
+        let layer = if self.overlay.is_some() {
+            OVERLAY
+        } else {
+            BASE
+        };
+        // Page numbers are assigned in whole chunks, so find the chunks that the pages touch.
+        let parts = pages.iter().flat_map(|range| split(range, CHUNK_BYTES));
+        let mut addresses = Vec::from_iter(parts.map(|range| range.start / CHUNK_BYTES));
         addresses.dedup();
         let mut chunks = Vec::new();
         for address in addresses {
@@ -215,23 +239,25 @@ impl PageMap {
         self.digests.merge(digests);
     }
 
-    /// Returns the page numbers of addresses within one chunk. `layer` is zero or [`OVERLAY`].
+    /// Returns the page numbers of addresses within one chunk. `layer` is [`BASE`] or [`OVERLAY`].
     fn numbers(&self, part: Range<u64>, layer: u64) -> Option<Range<u32>> {
         let chunk = self.chunks.get(&((part.start / CHUNK_BYTES) | layer))?;
         let first = chunk * CHUNK_PAGES + (part.start % CHUNK_BYTES / PAGE_BYTES) as u32;
         Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
     }
 
-    /// Returns the page numbers that hold the addresses in `range`, in no particular order, or
-    /// `None` if some address has none.
+    /// Translates the addresses in `range` to the page numbers under which the checkpoint stores
+    /// them, in no particular order. Returns `None` if some address has no page number.
     pub(super) fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
+        // Pages that have changed while an older checkpoint is retained are in a second layer, the
+        // overlay.
         let in_overlay = match &self.overlay {
             Some(overlay) => overlay.within(range.clone()).collect(),
             None => RangeSet::default(),
         };
         let in_base = RangeSet::from(range).difference(&in_overlay);
         let mut numbers = Vec::new();
-        for (pages, layer) in [(in_base, 0), (in_overlay, OVERLAY)] {
+        for (pages, layer) in [(in_base, BASE), (in_overlay, OVERLAY)] {
             for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
                 numbers.push(self.numbers(part, layer)?);
             }
@@ -239,7 +265,9 @@ impl PageMap {
         Some(numbers)
     }
 
-    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free.
+    /// Translates a checkpoint's page `numbers` back to addresses. Only the numbers within one
+    /// chunk of `CHUNK_PAGES` have contiguous addresses, so this yields one part per chunk, with
+    /// `None` as the addresses of a free chunk.
     pub(crate) fn addresses(
         &self,
         numbers: Range<u32>,
@@ -247,6 +275,7 @@ impl PageMap {
         split(numbers.start.into()..numbers.end.into(), CHUNK_PAGES.into()).map(|part| {
             let part = part.start as u32..part.end as u32;
             let addresses = self.entry(part.start).map(|entry| {
+                // An entry is an address in units of chunks, plus a flag for its layer.
                 let chunk_start = (entry & !OVERLAY) * CHUNK_BYTES;
                 let start = chunk_start + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES;
                 start..start + part.len() as u64 * PAGE_BYTES
@@ -283,12 +312,15 @@ impl PageMap {
             || self.overlay.iter().flat_map(RangeSet::iter).count() > OVERLAY_RANGES_MAX
     }
 
-    /// Frees the overlay, and unpins the other chunks. Returns the addresses that have thereby got
-    /// their pinned contents back.
+    /// Reverts the map to the older checkpoint that it has retained, by freeing the *overlay*: the
+    /// chunks of page numbers that hold all later changes. Returns the addresses that thereby have
+    /// their older contents again.
     pub(crate) fn revert(&mut self) -> RangeSet {
+        // `OVERLAY` is the highest bit of a key, so the overlay's chunks sort last.
         for chunk in self.chunks.split_off(&OVERLAY).into_values() {
             self.addresses[chunk as usize] = None;
             self.free.push(chunk);
+            // The page servers still store these pages, until a checkpoint zeros them.
             self.obsolete
                 .push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
         }
@@ -297,7 +329,9 @@ impl PageMap {
         reverted
     }
 
-    /// Frees the chunks that have none of the `needed` pages of the program.
+    /// Frees the chunks of page numbers that hold none of the `needed` addresses of the program,
+    /// and forgets the digests of all other addresses. The chunks of a retained older checkpoint
+    /// (`is_pinned`), and those of the metadata from `TABLE` on, always remain.
     pub(crate) fn retain(&mut self, needed: &RangeSet) {
         self.digests.retain(needed);
         self.chunks.retain(|address, chunk| {

@@ -37,7 +37,8 @@ impl Source<'_> {
         Ok(value)
     }
 
-    /// Fetches the pages in `range`, and waits for all of them.
+    /// Fetches the contents of the addresses `range` from the stored checkpoint, and blocks until
+    /// all of them have arrived, in any order.
     fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let mut missing = bytes.len() as u64;
@@ -46,7 +47,7 @@ impl Source<'_> {
         }
         while missing > 0 {
             for (part, contents) in self.receive(&[])? {
-                // The contents of zero pages are empty.
+                // Zero pages arrive with empty contents, which leaves the buffer's zeros in place.
                 let offset = (part.start - range.start) as usize;
                 bytes[offset..][..contents.len()].copy_from_slice(&contents);
                 missing -= part.end - part.start;
@@ -65,10 +66,13 @@ impl PageSource for Source<'_> {
         Ok(())
     }
 
+    /// Waits until requested pages of the checkpoint arrive, or until a descriptor in `wake` is
+    /// readable. Returns the pages that have arrived, with their addresses.
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
         let mut pages = Vec::new();
         for (numbers, bytes) in self.store.receive(wake).map_err(host_error)? {
-            // Each request lies within one chunk, and so does each reply.
+            // Translate the page numbers to addresses. Each request, and therefore each reply, lies
+            // within one chunk of the map, so there is only one part. A free chunk is skipped.
             let Some((_, Some(addresses))) = self.map.addresses(numbers).next() else {
                 continue;
             };
@@ -80,16 +84,19 @@ impl PageSource for Source<'_> {
     }
 }
 
-/// Encodes `value` as whole pages at `address`.
+/// Serializes `value`, so that a checkpoint can store it like memory at `address`. Returns the
+/// addresses, and the bytes, which are padded to whole pages. Their total length precedes the
+/// value, so that a reader learns from the first page how many more to fetch.
 pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
     let mut bytes = FORMAT.encode(&(Length::default(), value))?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
+    // The page map grows with the program's memory, and must end before the state begins.
     if address == TABLE && length > STATE - TABLE {
         let text = "uses more than 2 TiB of memory";
         return Err(Error::Unsupported(text.to_owned()));
     }
     bytes.resize(length as usize, 0);
-    // Replace the placeholder for the length.
+    // Overwrite the format's header and the zero placeholder, now that the length is known.
     let header = FORMAT.wrap(&length.to_le_bytes());
     bytes[..header.len()].copy_from_slice(&header);
     Ok(((address..address + length).into(), bytes.into()))

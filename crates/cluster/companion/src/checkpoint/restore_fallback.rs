@@ -30,9 +30,13 @@ pub(crate) struct Fallback {
 }
 
 impl Fallback {
-    /// Chooses the fallback of a program that has just been restored from checkpoint `number`, and
-    /// pins its pages. If that checkpoint has a fallback itself, the `inherited` one remains.
-    /// Returns `None` if the pages of an unusable fallback are still pinned.
+    /// Chooses the *fallback* of a program that has just been restored: the checkpoint to return to
+    /// if the restore turns out to have damaged the program. `execution` counts the program's
+    /// starts.
+    ///
+    /// If the restored checkpoint has a fallback itself, that `inherited` one remains. Otherwise
+    /// the restored checkpoint, with this `number` and these journal `positions`, becomes the
+    /// fallback, and its pages are pinned in `map` so that later checkpoints do not overwrite them.
     pub(crate) fn retain(
         inherited: Option<Self>,
         number: u64,
@@ -48,6 +52,7 @@ impl Fallback {
                 ..inherited
             });
         }
+        // The map can pin only one checkpoint, and still pins an older, unusable one.
         if !map.pin() {
             return None;
         }

@@ -33,6 +33,9 @@ impl Checkpoint {
             positions = checkpoint.state.positions;
             latest = Some(checkpoint);
         }
+        // The undo log and the input must still reach back to the checkpoint, or to position zero
+        // if there is none. They do not if they were trimmed for a later checkpoint that is now
+        // lost.
         if job.undo.start > positions.undo || job.input.start > positions.input {
             let text = "the job's latest checkpoints are lost, and its files and input cannot be \
                         rolled back to an earlier one; start over with a new --dir";
@@ -41,9 +44,13 @@ impl Checkpoint {
         Ok(latest)
     }
 
-    /// Loads the latest checkpoint, or its fallback if the program has failed since.
+    /// Loads the page map and the state of the latest checkpoint.
+    ///
+    /// For a while after a restore, checkpoints also contain the one that was restored, their
+    /// *fallback*. If the program has failed since, the restore may have damaged it, so this loads
+    /// the fallback instead.
     fn load(store: &mut CheckpointStore, job: &UnmodifiedState) -> Result<Self> {
-        // The table has fixed page numbers, which an empty map knows.
+        // The stored page map is at fixed page numbers, so a default map suffices to read it.
         let empty = &mut PageMap::default();
         let mut map: PageMap = Source { store, map: empty }.decode(TABLE)?;
         let load_state = |store: &mut _, map: &mut _| Source { store, map }.decode::<State>(STATE);
@@ -51,9 +58,11 @@ impl Checkpoint {
 
         if let Some(fallback) = state.fallback {
             if !fallback.positions.are_retained(job) {
-                // A full disk frees the journals even if no new checkpoint is possible.
+                // The undo log, the input or the output no longer reaches back to the fallback,
+                // which is therefore unusable. This happens after a full disk.
                 state.fallback = None;
             } else if fallback.is_needed(job) {
+                // The reverted map resolves the same address to the fallback's state.
                 map.revert();
                 state = load_state(store, &mut map)?;
                 state.fallback = None;

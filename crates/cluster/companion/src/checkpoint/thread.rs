@@ -70,11 +70,13 @@ struct Due {
 }
 
 impl CheckpointThread {
-    /// Prepares the schedule of `job`. The caller runs it on a new thread.
+    /// Creates the state of the thread that decides when `job` takes a checkpoint. The caller
+    /// spawns that thread, and calls `run` on it.
     pub(crate) fn new(checkpointer: Checkpointer, job: &Job, options: BundleOptions) -> Self {
+        // The interval depends on the cost of a checkpoint, and is shortest for a cost of zero.
         let shortest_interval = checkpointer.policy.schedule.interval(Duration::ZERO);
         Self {
-            obstacles: ObstacleWarnings::new(options.requires_checkpoints),
+            obstacles: ObstacleWarnings::new(options),
             is_enabled: job.checkpoint_policy.is_some(),
             is_frequent: shortest_interval < 10 * IDLE_PERIOD,
             poll_period: POLL_PERIOD,
@@ -99,9 +101,12 @@ impl CheckpointThread {
         self.checkpointer.tracer.call(|_, _| Ok(()))
     }
 
-    /// Takes checkpoints until the program ends or the cluster fails.
+    /// The body of the checkpoint thread. Periodically publishes the program's status, and takes a
+    /// checkpoint when one is due or when the program waits for disk space. Runs until the program
+    /// ends or the cluster fails.
     pub(crate) fn run(&mut self) -> Result<()> {
         self.checkpointer.retain_fallback()?;
+        // Requests to stop the job that predate this thread are ignored.
         self.served_final_request = self.latest_final_request()?;
         loop {
             self.idle(until_tick(self.poll_period))?;
@@ -111,6 +116,7 @@ impl CheckpointThread {
             self.report_program()?;
 
             let shared = &self.checkpointer.shared;
+            // With distributed threads, pages are in the stations' caches instead of the process.
             let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
             let resident_pages = self.resident_pages.max(cached_pages);
             if shared.needs_space.swap(false, Ordering::Relaxed) {
@@ -128,7 +134,8 @@ impl CheckpointThread {
         store.idle(duration, &[]).map_err(host_error)
     }
 
-    /// Looks for obstacles and for requested checkpoints. Returns the job's current state.
+    /// Checks whether the program has state that prevents checkpoints, and lets the store look in
+    /// the heap for a checkpoint that the user has requested. Returns the job's current state.
     fn poll(&mut self) -> Result<UnmodifiedState> {
         let heap = &self.checkpointer.shared.heap;
         if self.is_enabled {
@@ -149,7 +156,9 @@ impl CheckpointThread {
         }
     }
 
-    /// Publishes the obstacle and the processes for `plurix status` and `plurix top`.
+    /// Publishes the program's status for `plurix status` and `plurix top`: its largest processes,
+    /// what prevents checkpoints, and conflicts with other users of its files. Does nothing until
+    /// the next report is due.
     fn report_program(&mut self) -> Result<()> {
         let now = Instant::now();
         if now < self.report_at {
@@ -158,6 +167,7 @@ impl CheckpointThread {
         let ids = self.checkpointer.tracer.call(|tree, _| Ok(tree.ids()))?;
         let start = Instant::now();
         let processes = process_stats::largest(&ids);
+        // Measuring many processes is slow, so the interval grows with the measurement's duration.
         let delay = MEASUREMENT_COST_FACTOR * start.elapsed();
         self.report_at = now + delay.clamp(REPORT_PERIOD, 10 * REPORT_PERIOD);
 
@@ -171,8 +181,12 @@ impl CheckpointThread {
         Ok(())
     }
 
-    /// Decides whether to take a checkpoint now, and when to check again. Besides the schedule, the
-    /// reasons are a retry, long journals, an output commit, and much held output.
+    /// Decides whether to take a checkpoint now, and sets `poll_period` for the next check.
+    ///
+    /// A checkpoint is due by the schedule, as a retry, or for one of three urgent reasons: (1) the
+    /// job's journals (undo log, input and output) are long, and only a checkpoint frees them; (2)
+    /// much output is waiting for a checkpoint; (3) the program has changed files that others may
+    /// build on, so that a rollback must not undo the change (an *output commit*).
     fn check_due(
         &mut self,
         job: &UnmodifiedState,
@@ -181,6 +195,7 @@ impl CheckpointThread {
     ) -> Option<Due> {
         let checkpointer = &mut self.checkpointer;
         let shared = &checkpointer.shared;
+        // Time spent on backing up files counts as a cost of checkpoints in the schedule.
         let saving_time = std::mem::take(&mut *lock(&shared.saving_time));
         checkpointer.store.add_cost(saving_time);
 
@@ -188,11 +203,13 @@ impl CheckpointThread {
         let journal_bytes = job.undo.end + job.input_fetched + output_end;
         let are_journals_long =
             journal_bytes > self.attempted_journal_bytes + journal_growth_max(job, resident_pages);
-        let is_output_commit = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW
-            && checkpointer.recorder.has_published_changes();
+        // Each output commit moves this time into the future, which limits how often they occur.
+        let has_time_budget = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW;
+        let is_output_commit = has_time_budget && checkpointer.recorder.has_published_changes();
         let is_urgent = self.is_enabled
             && (are_journals_long || is_output_commit || shared.has_much_held_output());
 
+        // Poll quickly if the schedule's interval is short, or if the journals are growing fast.
         let is_busy = journal_bytes.abs_diff(self.polled_journal_bytes) >= BUSY_JOURNAL_BYTES;
         self.polled_journal_bytes = journal_bytes;
         self.poll_period = if self.is_frequent || is_busy {
@@ -211,7 +228,11 @@ impl CheckpointThread {
         })
     }
 
-    /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program.
+    /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program. Only
+    /// fatal errors are returned; after others, the thread tries again later.
+    ///
+    /// A checkpoint is *final* if a command has requested it in order to stop the job. The program
+    /// then stays paused while this waits to be killed, and continues only if that does not happen.
     fn take_checkpoint(&mut self, due: &Due, resident_pages: u64, start: Instant) -> Result<()> {
         self.attempted_journal_bytes = due.journal_bytes;
         self.checkpointer.expire_fallback(due.journal_bytes);
@@ -225,6 +246,9 @@ impl CheckpointThread {
             self.served_final_request = self.latest_final_request()?;
         }
         if due.is_output_commit {
+            // This checkpoint was taken early, to make changes to shared files permanent. Charge a
+            // multiple of its duration, so that `check_due` limits such checkpoints to one part in
+            // `OUTPUT_COMMIT_SHARE` of the time.
             let charge = start.elapsed() * OUTPUT_COMMIT_SHARE;
             self.output_commits_paid_at = self.output_commits_paid_at.max(start) + charge;
         }
@@ -240,6 +264,7 @@ impl CheckpointThread {
                 store.report(|status| status.obstacle = None);
                 Ok(())
             }
+            // The program has ended, which the tracer thread handles.
             Err(Process(Error::Gone)) => Ok(()),
             Err(Process(error)) if is_fatal => Err(error),
             Err(error) => self.on_failed_attempt(&error),
@@ -251,10 +276,12 @@ impl CheckpointThread {
         heap.transaction(|tx, _| latest_final_request(tx))
     }
 
-    /// Reports a final checkpoint, and waits for the end of this process.
+    /// Waits after the checkpoint that precedes a stop of the job, until the stopping command ends
+    /// this process. Returns only if that has not happened within `FINAL_PAUSE`.
     fn await_stop(&mut self) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < FINAL_PAUSE {
+            // Show in the cluster's status that no upload is in progress or prevented.
             self.checkpointer.store.report(|status| {
                 status.transfer = None;
                 status.obstacle = None;
@@ -264,9 +291,12 @@ impl CheckpointThread {
         Ok(())
     }
 
-    /// Makes room for a program that waits for disk space. Takes a checkpoint if that is possible
-    /// soon, and deletes the backups that the latest checkpoint does not need.
+    /// Makes room for a program that is blocked on a disk which the backups of its files have
+    /// filled. Tries for up to `WARN_AFTER` to take a checkpoint, which makes the backups
+    /// unnecessary. In any case, deletes those that the latest checkpoint does not need, and
+    /// unblocks the program.
     fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
+        // The older checkpoint that is retained after a restore would keep its backups.
         self.checkpointer.drop_fallback();
         let start = Instant::now();
         let mut has_checkpoint = false;
@@ -286,13 +316,16 @@ impl CheckpointThread {
         self.checkpointer.retire(self.checkpointer.positions)?;
         self.checkpointer.recorder.end_reclaim(has_checkpoint)?;
         if !has_checkpoint && let Some(error) = failure {
-            // The checkpoint then follows as soon as it is possible.
+            // Record the failure, so that the main loop retries the checkpoint.
             self.on_failed_attempt(&error)?;
         }
         Ok(())
     }
 
     /// Records that `cause` has prevented a checkpoint, and waits before the next attempt.
+    ///
+    /// With `--hold-output`, output waits for a checkpoint. If much has accumulated and attempts
+    /// keep failing, it is released anyway, because the program's writes would otherwise block.
     fn on_failed_attempt(&mut self, cause: &CheckpointError) -> Result<()> {
         let shared = &self.checkpointer.shared;
         let failing_since = self.obstacles.on_failed_attempt(&shared.heap, cause)?;
@@ -304,7 +337,7 @@ impl CheckpointThread {
             let accepted = output.accepted();
             output.release(accepted);
         }
-        // Retry less often the longer the obstacle lasts.
+        // Retry less often the longer the attempts have been failing, up to a limit.
         self.idle((failing_since.elapsed() / 16).min(WARN_AFTER / 4))
     }
 }

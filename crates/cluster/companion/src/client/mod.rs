@@ -8,8 +8,8 @@ use std::io;
 use std::path::PathBuf;
 
 pub use output_files::ClientFiles;
-pub use stdin::Input;
 pub(crate) use stdin::WINDOW_BYTES;
+pub use stdin::{Input, JobHosts, ReadAhead};
 pub(crate) use working_directory::history;
 pub use working_directory::{adopt_directory, clean_up};
 

@@ -24,7 +24,11 @@ pub struct ClientFiles {
 }
 
 impl ClientFiles {
-    /// Examines standard output and standard error. Call this before any station is started.
+    /// Finds out whether this command's standard output and standard error are redirected to
+    /// regular files that the job can write itself, given its `access` to them. `policy` has the
+    /// user's rules for the job's other files.
+    ///
+    /// Call this before any station is started, so that the stations inherit the descriptors.
     #[must_use]
     pub fn new(policy: Policy, access: OutputAccess) -> Self {
         let (stdout_file, stdout_descriptor) = OutputFile::find(stdout(), access).unzip();
@@ -53,8 +57,11 @@ impl ClientFiles {
         UnmodifiedState::update(tx, number, |tx, state| self.settings.store(tx, state))
     }
 
-    /// Applies the settings to the existing job `number`, from its next start on. Paths that it
-    /// already shares remain shared, because their changes have no records.
+    /// Updates the file settings of the existing job `number` for the command that resumes it. They
+    /// apply from the program's next start on.
+    ///
+    /// This command's policy replaces the earlier one, but paths that were `--shared` remain so,
+    /// because the undo log has no records with which to roll them back.
     pub fn on_resume(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |tx, state| {
             let mut settings = FileSettings::load(tx, state)?;
@@ -65,6 +72,8 @@ impl ClientFiles {
 
             let has_exited = state.exit != 0;
             if !has_exited {
+                // The job keeps writing a stream directly only if this command redirects it to the
+                // same file. Otherwise the stream passes through the heap from now on.
                 for index in [STDOUT, STDERR] {
                     match self.continued_output(&settings, index) {
                         Some(file) => settings.outputs[index] = Some(file),
@@ -82,56 +91,96 @@ impl ClientFiles {
         file.continuing(earlier.outputs[index].as_ref()?)
     }
 
-    /// Returns for standard output and standard error whether job `number` writes the file itself.
-    /// If the job has finished before this command, prints its output files again.
+    /// Finds out how this command gets the output of the unfinished job `number`. Returns for
+    /// standard output and standard error whether the job writes this command's file itself, so
+    /// that the command need not print that stream.
     ///
-    /// Also returns the path of the file with the start of standard output, if this command does
-    /// not continue it.
+    /// Also returns the path of the file with the start of standard output, if an earlier command
+    /// has redirected it elsewhere.
     pub fn attach(
         &self,
         station: &mut plurix::Station,
         number: u64,
-        has_finished: bool,
     ) -> Result<([bool; 2], Option<PathBuf>), ClientError> {
-        let stored =
-            station.transaction(|tx| FileSettings::load(tx, &UnmodifiedState::get(tx, number)?))?;
-        let is_continued =
-            [STDOUT, STDERR].map(|index| self.continued_output(&stored, index).is_some());
-        let former_path = stored.former_output.as_ref().map(|it| it.path().to_owned());
-        if !has_finished {
-            return Ok((is_continued, former_path));
+        let stored = load_settings(station, number)?;
+        let former_path = stored
+            .former_output
+            .as_ref()
+            .map(|file| file.path().to_owned());
+        Ok((self.continued_streams(&stored), former_path))
+    }
+
+    /// Prints the output that the finished job `number` has written directly to files again, from
+    /// the copies in its `--dir`, because repeating the command may have truncated those files.
+    /// Returns for standard output and standard error whether this command has the job's file.
+    pub fn attach_finished(
+        &self,
+        station: &mut plurix::Station,
+        number: u64,
+    ) -> Result<[bool; 2], ClientError> {
+        let stored = load_settings(station, number)?;
+        if let Some(file) = &stored.former_output {
+            return Err(ClientError::OutputSplit(file.path().to_owned()));
         }
 
-        if let Some(path) = former_path {
-            return Err(ClientError::OutputSplit(path));
-        }
+        let is_continued = self.continued_streams(&stored);
         if let Some(dir) = stored.job_directory() {
             let streams = [stdout(), stderr()];
             for (index, _) in stored.distinct_outputs() {
                 let copy = &output_copies(dir)[index];
-                match print_again(copy, streams[index], is_continued[index]) {
-                    // The job's result does not depend on its messages.
+                let destination = if is_continued[index] {
+                    Destination::JobFile
+                } else {
+                    Destination::Elsewhere
+                };
+                match print_again(copy, streams[index], destination) {
+                    // Standard error is not part of the job's result, so its loss is tolerated.
                     Err(ClientError::OutputLost) if index == STDERR => {}
                     result => result?,
                 }
             }
         }
-        Ok((is_continued, None))
+        Ok(is_continued)
+    }
+
+    /// Returns for standard output and standard error whether this command's file takes the place
+    /// of the one in the job's `stored` settings.
+    fn continued_streams(&self, stored: &FileSettings) -> [bool; 2] {
+        [STDOUT, STDERR].map(|index| self.continued_output(stored, index).is_some())
     }
 }
 
-/// Prints the retained `copy` of a finished job's output file to `stream`, unless `stream` still
-/// has that output. `is_same_file` is set if `stream` takes the place of the job's file.
-fn print_again(copy: &Path, stream: BorrowedFd<'_>, is_same_file: bool) -> Result<(), ClientError> {
+/// Reads the file settings of job `number` from the heap.
+fn load_settings(station: &mut plurix::Station, number: u64) -> plurix::Result<FileSettings> {
+    station.transaction(|tx| FileSettings::load(tx, &UnmodifiedState::get(tx, number)?))
+}
+
+/// Where an output stream of the command that repeats a finished job leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    /// To the file that the job has written, or to one that takes its place.
+    JobFile,
+    Elsewhere,
+}
+
+/// Prints the retained `copy` of a finished job's output to `stream`. Prints nothing if the
+/// stream's `destination` is the job's own file, and that still has the output.
+fn print_again(
+    copy: &Path,
+    stream: BorrowedFd<'_>,
+    destination: Destination,
+) -> Result<(), ClientError> {
+    let is_same_file = destination == Destination::JobFile;
     let mut stream = File::from(stream.try_clone_to_owned().map_err(ClientError::Output)?);
     let size = stream.metadata().map_or(0, |it| it.len());
-    // The copy is still a link if the output was too large to retain.
+    // The job leaves a symbolic link instead of a copy if its output was too large to retain.
     let output = if copy.is_symlink() {
         None
     } else {
         fs::read(copy).ok()
     };
     let Some(output) = output else {
+        // Nothing can be printed. That is harmless if the job's own file is still that large.
         let seems_intact = is_same_file && size > OUTPUT_BYTES_MAX;
         return if seems_intact {
             Ok(())
@@ -140,6 +189,7 @@ fn print_again(copy: &Path, stream: BorrowedFd<'_>, is_same_file: bool) -> Resul
         };
     };
 
+    // Avoid printing the output twice. A file too large to search is assumed to have it.
     let is_too_large_to_search = size > 2 * OUTPUT_BYTES_MAX;
     let contains_output = || {
         fs::read(path_of(&stream))

@@ -31,6 +31,24 @@ const NOT_PIPED: u64 = 0;
 const INHERITED_PIPE: u64 = 1;
 const IN_PIPELINE: u64 = 2;
 
+/// The hosts on which a job may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobHosts {
+    /// Only this host, so the job sees the same files as this process.
+    Local,
+    /// Any host of a cluster.
+    Any,
+}
+
+/// How far the upload of standard input may run ahead of the program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadAhead {
+    /// By a fixed window, for a client that stays until the job ends.
+    Limited,
+    /// Without a limit, for a client that leaves once all input is uploaded.
+    Unlimited,
+}
+
 /// The standard input of this process, as the input of a job.
 #[derive(Debug)]
 pub struct Input {
@@ -50,20 +68,25 @@ pub struct Input {
 }
 
 impl Input {
-    /// Inspects standard input for a job that `is_local` if it runs only on this host. Also returns
-    /// the contents of a file, in case the job cannot open it.
-    pub fn open(is_local: bool) -> io::Result<(Self, Vec<u8>)> {
+    /// Inspects this process's standard input, and decides how a job on these `hosts` gets it: as a
+    /// stream that this process forwards, as a file that the job opens by name, or as a copy that
+    /// is stored with the job.
+    ///
+    /// Also returns the contents to store, which are empty if there is no copy. A small file is
+    /// copied even if the job opens it, in case it is replaced.
+    pub fn open(hosts: JobHosts) -> io::Result<(Self, Vec<u8>)> {
         let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let metadata = file.metadata()?;
         let absolute_path = fs::read_link("/proc/self/fd/0")?;
+        // Pipes and terminals have no offset.
         let offset = file.stream_position().unwrap_or(0);
         let has_name = metadata.is_file() && names_file(&absolute_path, &metadata);
-        // The job has its own `/proc`.
+        // The job has its own `/proc`, in which the same path would name another file.
         let can_open = has_name && !absolute_path.starts_with("/proc");
 
         let has_copy = metadata.is_file() && (metadata.len() <= STORED_BYTES_MAX || !can_open);
         let copy = if has_copy {
-            // Files in `/proc` report a size of zero.
+            // Read beyond the reported size, because files in `/proc` report zero.
             read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
         } else {
             Vec::new()
@@ -78,7 +101,10 @@ impl Input {
             InputKind::Empty
         } else if !metadata.is_file() {
             InputKind::Stream
-        } else if can_open && (is_local || !has_copy || plurix_undo::is_on_file_server(&path)) {
+        } else if can_open
+            && (hosts == JobHosts::Local || !has_copy || plurix_undo::is_on_file_server(&path))
+        {
+            // The job can see the file, or must, because it is too large to store.
             InputKind::File(InputFile {
                 path: path.clone().into(),
                 flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
@@ -139,14 +165,20 @@ impl Input {
         self.ended_at
     }
 
-    /// Passes the end of the stream on to the job, if it was read at least `delay` ago.
+    /// Marks the input of job `number` as complete, if this process has read the end of its
+    /// standard input at least `delay` ago. The program sees the end only after this.
+    ///
+    /// The end is irreversible, and may only mean that the pipe's writer was killed. The delay
+    /// gives the caller time to notice that it is being stopped too.
     pub fn close_after(
         &mut self,
         station: &mut Station,
         number: u64,
         delay: Duration,
     ) -> plurix::Result<()> {
-        let is_due = self.ended_at.is_some_and(|it| it.elapsed() >= delay);
+        let is_due = self
+            .ended_at
+            .is_some_and(|ended_at| ended_at.elapsed() >= delay);
         if is_due && self.is_open() {
             station.transaction(|tx| complete_input(tx, number))?;
             self.stream = None;
@@ -154,10 +186,14 @@ impl Input {
         Ok(())
     }
 
-    /// Records the kind of input in the transaction that creates job `number`.
+    /// Records in the transaction that creates job `number` whether its input is a pipe, and
+    /// whether it is already complete. A command that resumes the job uses this to decide whether
+    /// it must supply the same stream again.
     pub fn on_create(&self, tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |_, state| {
             state.is_input_piped = match self.kind {
+                // A pipe that is not certainly from a shell pipeline may just be inherited, as
+                // under `ssh`.
                 InputKind::Stream if is_in_pipeline() != Some(true) => INHERITED_PIPE,
                 InputKind::Stream => IN_PIPELINE,
                 _ => NOT_PIPED,
@@ -167,8 +203,9 @@ impl Input {
         })
     }
 
-    /// Continues the input of an existing job. The part of a stream that the job already has is
-    /// read again and compared, so this blocks until the stream has delivered it.
+    /// Continues the input of the existing job `number` with this process's standard input. The
+    /// part of a stream that the job already has is read again and compared, so this blocks until
+    /// the stream has delivered that part.
     ///
     /// # Errors
     /// [`ClientError::Mismatch`] if the input differs.
@@ -182,16 +219,22 @@ impl Input {
             return self.verify_stream(station, &job);
         }
 
-        // A pipe that is merely inherited delivers nothing, and matches any other empty input.
+        // The job's input was not a pipe, but this command's is. Accept that if the pipe stays
+        // silent, as one does that is merely inherited, for example from `ssh`.
         let has_data = is_readable(stream, IDLE_TIMEOUT)? && has_more(stream)?;
         self.stream = None;
         if has_data {
             return Err(input_mismatch());
         }
+        // With the stream closed, this takes the path for an input without a pipe.
         self.resume(station, number)
     }
 
-    /// Resumes `job` if standard input is not a pipe, or is one that has been closed.
+    /// Continues the input of `job` for a command whose standard input is not an open pipe. Marks
+    /// the input as complete, unless a terminal can still supply more.
+    ///
+    /// Fails if the job has been reading from a pipe, and either has input that this command has
+    /// not repeated, or would lose what the pipeline has yet to produce.
     fn resume_without_pipe(
         &mut self,
         station: &mut Station,
@@ -200,7 +243,7 @@ impl Input {
     ) -> Result<(), ClientError> {
         let is_complete = job.is_input_complete != 0;
         let has_unverified_input = job.input.end > 0 && job.input.end != self.position;
-        // A producer that has written nothing yet may have been about to.
+        // An unfinished shell pipeline is needed even if it has written nothing so far.
         let lacks_producer =
             job.is_input_piped == IN_PIPELINE && !is_complete && self.kind != InputKind::Stream;
         if job.is_input_piped != NOT_PIPED && (has_unverified_input || lacks_producer) {
@@ -216,7 +259,9 @@ impl Input {
         Ok(())
     }
 
-    /// Reads the part of the stream that `job` already has, and compares its checksum.
+    /// Checks that a resumed `job` gets the same standard input as before: consumes as many bytes
+    /// as the job already has, and compares their checksum. If the job has seen the end of its
+    /// input, the stream must end there too.
     fn verify_stream(
         &mut self,
         station: &mut Station,
@@ -229,6 +274,7 @@ impl Input {
             }
             let count = self.unsent.len().min((end - self.position) as usize);
             if count == 0 {
+                // The stream is shorter than the job's input.
                 self.ended_at = Some(Instant::now());
                 return Err(input_mismatch());
             }
@@ -236,6 +282,7 @@ impl Input {
             self.position += count as u64;
         }
 
+        // A wrong checksum is the more useful error, so excess input is reported after it.
         let mut is_longer = false;
         if job.is_input_complete != 0
             && let Some(mut rest) = self.stream.take()
@@ -251,8 +298,11 @@ impl Input {
         Ok(())
     }
 
-    /// Reads the bytes of the next entry of `journal` from the stream to `unsent`, and repairs the
-    /// entry if a power failure has damaged it.
+    /// While a job is resumed, reads the next part of standard input into `unsent`, so that the
+    /// caller can compare it with the job's earlier input.
+    ///
+    /// The part matches one entry of the job's input `journal` if possible. Such entries are not
+    /// always synced, so this also rewrites the entry if a power failure has damaged it.
     fn read_entry_again(
         &mut self,
         station: &mut Station,
@@ -260,7 +310,8 @@ impl Input {
     ) -> Result<(), ClientError> {
         let position = self.position;
         let entry_length = station.transaction(|tx| journal.length_at(tx, position))?;
-        // Without an entry at this position, read at most up to the first one that remains.
+        // Old entries may have been trimmed. Do not read past the first remaining one, so that
+        // later reads line up with the entries.
         let boundary = if position < journal.start {
             journal.start
         } else {
@@ -274,20 +325,22 @@ impl Input {
         Ok(())
     }
 
-    /// Uploads the input that arrives within `timeout`. If the job `is_attached`, this stops once
-    /// the upload is well ahead of the program. The end is left to [`Self::close_after`].
+    /// Uploads the standard input that arrives within `timeout` to job `number`. Call this
+    /// repeatedly. The end of the input is only noted; [`Self::close_after`] passes it on.
     pub fn forward(
         &mut self,
         station: &mut Station,
         number: u64,
         timeout: Duration,
-        is_attached: bool,
+        read_ahead: ReadAhead,
     ) -> Result<(), ClientError> {
         while self.ended_at.is_none()
             && let Some(stream) = &self.stream
         {
             let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-            if is_attached && job.input.end >= job.input_fetched + WINDOW_BYTES {
+            // Compare what has been uploaded with what the job has fetched for its program.
+            let is_far_ahead = job.input.end >= job.input_fetched + WINDOW_BYTES;
+            if read_ahead == ReadAhead::Limited && is_far_ahead {
                 break;
             }
             let has_ended = fill_entry(stream, &mut self.unsent, timeout)?;
@@ -298,7 +351,8 @@ impl Input {
             let is_entry_full = self.unsent.len() >= ENTRY_BYTES;
             self.upload_unsent(station, number, &job)?;
             self.ended_at = has_ended.then(Instant::now);
-            // Return to the caller, which has other work, unless the stream is fast.
+            // Only a stream that fills whole entries keeps this loop going, because the caller has
+            // other work.
             if !is_entry_full {
                 break;
             }
@@ -310,18 +364,22 @@ impl Input {
         Ok(())
     }
 
-    /// Appends the `unsent` bytes to the input journal of `job`, and updates the checksum.
+    /// Appends the `unsent` bytes of standard input to the input journal of `job`, and extends the
+    /// checksum of all input, with which a resuming command verifies its stream. After an error,
+    /// the bytes remain unsent.
     fn upload_unsent(
         &mut self,
         station: &mut Station,
         number: u64,
         job: &UnmodifiedState,
     ) -> plurix::Result<()> {
+        // The spool is a set of files for large entries, which keeps them out of the heap.
         let mut spool = station.transaction(|tx| job.spool_of(tx, &job.input))?;
         if self.kind == InputKind::Stream {
-            // Resuming the job supplies the stream again.
+            // Syncing is unnecessary, because a command that resumes the job repeats the stream.
             spool.relax_durability(plurix_undo::is_on_file_server);
         }
+        // Staging writes a large entry to the spool, and computes its checksum.
         let staged = spool.stage([&self.unsent[..]]).remove(0);
         let length = self.unsent.len() as u64;
         let mut crc = self.crc.clone();
@@ -358,8 +416,9 @@ fn has_more(stream: &mut File) -> io::Result<bool> {
     Ok(stream.read(&mut [0])? > 0)
 }
 
-/// Appends bytes from `stream` to `entry` until it is full, or until the stream pauses. Waits up to
-/// `timeout` for the first byte. Returns whether the stream has ended.
+/// Reads from `stream` until `entry` has `ENTRY_BYTES`, or until the stream pauses, so that one
+/// commit carries many bytes. Waits up to `timeout` for the first byte, but only a moment for later
+/// ones. Returns whether the stream has ended.
 fn fill_entry(stream: &File, entry: &mut Vec<u8>, timeout: Duration) -> io::Result<bool> {
     while entry.len() < ENTRY_BYTES {
         let timeout = if entry.is_empty() {
@@ -375,6 +434,7 @@ fn fill_entry(stream: &File, entry: &mut Vec<u8>, timeout: Duration) -> io::Resu
             return Ok(true);
         }
         if entry.len() < ENTRY_BYTES {
+            // Let the writer refill the pipe, so that many writes cost this thread one wake-up.
             std::thread::sleep(PIPE_DELAY);
         }
     }
@@ -393,14 +453,16 @@ fn is_in_pipeline() -> Option<bool> {
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
         ancestor = Path::new("/proc").join(parent.trim());
     }
-    // The shell that creates a pipeline keeps neither end of the pipe.
+    // A shell that creates a pipeline keeps neither end of the pipe. If the ancestor still holds an
+    // end, it has therefore created the pipe for its own use.
     let mut descriptors = fs::read_dir(ancestor.join("fd")).ok()?.flatten();
     let is_pipe = stdin.to_str()?.starts_with("pipe:");
     Some(is_pipe && !descriptors.any(|descriptor| is_stdin(&descriptor.path())))
 }
 
-/// Reads `file` from `offset` to its end, or to about `end`. The file's offset does not move,
-/// because a shell loop may share it.
+/// Reads `file` from `offset` until its end, or until the position has passed `end`. Uses `pread`,
+/// so that the file's offset does not move, because the shell may share it, as in a `while read`
+/// loop.
 fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut part = vec![0; ENTRY_BYTES];
@@ -423,7 +485,7 @@ fn complete_input(tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Resu
 
 /// Waits up to `timeout` until `stream` can be read without blocking, and returns whether it can.
 fn is_readable(stream: &File, timeout: Duration) -> io::Result<bool> {
-    // Reading a terminal from the background would stop this process.
+    // A background process that reads its terminal is stopped by `SIGTTIN`, so report no input.
     if rustix::termios::tcgetpgrp(stream)
         .is_ok_and(|foreground| foreground != rustix::process::getpgrp())
     {

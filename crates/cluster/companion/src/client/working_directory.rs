@@ -11,7 +11,9 @@ use plurix_jobs::unmodified::UnmodifiedState;
 use super::ClientError;
 use crate::host_error;
 
-/// Lets a job continue in `current` if its directory has been moved there.
+/// Makes `current` the working directory of job `number`, which is being resumed. It must be the
+/// directory in which the job has run, or else that directory must no longer exist, in which case
+/// it is assumed to have been moved to `current`.
 ///
 /// # Errors
 /// [`ClientError::Mismatch`] if the job's directory is elsewhere.
@@ -26,7 +28,8 @@ pub fn adopt_directory(
         let difference = format!("the working directory, {}", stored.display());
         return Err(ClientError::Mismatch(difference));
     }
-    let inode = fs::metadata(current).map_or(0, |it| it.ino());
+    // The inode lets the job recognize its directory. Zero stands for an unknown one.
+    let inode = fs::metadata(current).map_or(0, |metadata| metadata.ino());
     Ok(station.transaction(|tx| {
         UnmodifiedState::update(tx, number, |tx, state| {
             state.directory_inode = inode;
@@ -35,9 +38,11 @@ pub fn adopt_directory(
     })?)
 }
 
-/// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job
-/// that will not be resumed. It does nothing for other kinds of job, or if this host lacks the
-/// job's directory.
+/// Deletes the backups that job `number` has made of files before deleting or overwriting them. The
+/// job cannot roll back afterwards, so call this only if it will not be resumed.
+///
+/// Does nothing for a Rust job, which has no backups, or if this host cannot open the job's working
+/// directory.
 pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     if !station.transaction(|tx| UnmodifiedState::exists(tx, number))? {
         return Ok(());
@@ -49,8 +54,10 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     };
     let state = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
     let job = plurix_jobs::poll(station, number).map_err(host_error)?;
+    // The history identifies the job, and the end of its undo log.
     let root = root.with_history(history(&job, &state));
 
+    // The undo log names the backups, and is read backwards through this function.
     let mut undo_record_before = |end| {
         let last =
             station.transaction(|tx| UnmodifiedState::get(tx, number)?.undo.last(tx, 0..end));

@@ -20,8 +20,18 @@ use crate::shared_state::Shared;
 use crate::streams::stdin_feeder::Feeder;
 use crate::{host_error, lock};
 
-/// Fetches the executable and creates the standard streams. `saved` is the state to restore, if
-/// there is one. Also returns the companion's ends of the output streams, which must stay open.
+/// Whether a program that starts from its beginning has been started before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Execution {
+    First,
+    Restart,
+}
+
+/// Assembles what is needed to start or restore `program`: fetches its executable from `bundle`,
+/// and creates its standard streams. `saved` is the checkpoint's state for a restore, and `home` is
+/// set if the program's threads may run on several stations.
+///
+/// Also returns this process's ends of the two output streams, which must stay open.
 pub(super) fn prepare(
     shared: &Shared,
     bundle: &mut Bundle,
@@ -33,6 +43,7 @@ pub(super) fn prepare(
         bundle.skip_startup();
     }
     let name = program.arguments[0].clone();
+    // A script runs as an argument of its interpreter, which is the bundled executable.
     if let Some(script) = &bundle.manifest.script {
         program.path = script.interpreter.clone().into();
         program.arguments.splice(..1, script.command.clone());
@@ -54,13 +65,16 @@ pub(super) fn prepare(
         umask: manifest.umask,
         streams: [stdin, stdout.program_end, stderr.program_end],
         is_distributed: home.is_some(),
+        // The bytes that a restore may load on this host. Only a distributed program has a limit.
         room: home.map_or(u64::MAX, Home::room),
         is_profiling: home.is_some() && manifest.options.is_profiling,
     };
     Ok((launch, [stdout.companion_end, stderr.companion_end]))
 }
 
-/// Creates the program's standard input. `copy` has the contents of a file that the job stores.
+/// Creates the descriptor for the standard input of a program that starts, or that is restored from
+/// `saved`. A stream becomes a pipe, which is fed from the checkpoint's position on. For a file,
+/// `copy` has the contents that were stored with the job, if any.
 fn input_stream(
     shared: &Shared,
     kind: &InputKind,
@@ -81,27 +95,31 @@ fn input_stream(
             // Opening the file again makes it read-only, and starts at its beginning.
             File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))
         }
-        // A checkpoint has the files that the program has open. See also `open_input`.
+        // The input is empty, or this is a placeholder: a restore reopens the program's files
+        // itself, and for a new program `open_input` substitutes the real file.
         _ => File::open("/dev/null"),
     };
     Ok(file.map_err(host_error)?.into())
 }
 
-/// Gives a new program the file on standard input instead of its copy. Call this after the
-/// rollback, because an earlier execution may have changed the file. Returns a warning if the
-/// program must read the copy.
+/// If the standard input of a starting program is a named file, opens it relative to the working
+/// directory `root`, and puts it into `launch`. Call this after the files have been rolled back,
+/// because an earlier execution may have changed the file.
+///
+/// If the file is missing or has changed, `launch` keeps the copy that was stored with the job, and
+/// this returns a warning. Without such a copy, it fails.
 pub(super) fn open_input(
     launch: &mut Launch,
     input: &InputKind,
     root: &Root,
-    is_restart: bool,
+    execution: Execution,
 ) -> Result<Option<String>> {
     let InputKind::File(input) = input else {
         return Ok(None);
     };
     let directory = root.duplicate()?;
     let path = plurix_checkpointer::path_of(&directory).join(&input.path);
-    let error = match reopen_input(input, &path, is_restart) {
+    let error = match reopen_input(input, &path, execution) {
         Ok(file) => {
             launch.streams[0] = file.into();
             return Ok(None);
@@ -120,16 +138,20 @@ pub(super) fn open_input(
     Ok(Some(warning))
 }
 
-/// Opens the file at `path` with the client's flags and offset, if it is still the job's `input`.
-fn reopen_input(input: &InputFile, path: &Path, is_restart: bool) -> io::Result<File> {
+/// Opens the file at `path` as the program's standard input, with the flags and the offset that it
+/// had at submission. Fails unless its inode, size and modification time show that it is still the
+/// file that `input` describes.
+fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Result<File> {
     // Opening the file first could block, because the name may now belong to a FIFO.
     let found = path.metadata()?;
     let is_unchanged = file_version(&found) == input.version;
     let is_input = if found.ino() == input.inode {
-        // The client keeps the inode open during the first start, so its number is not reused.
-        is_unchanged || !is_restart
+        // During the first execution the submitting command keeps the file open, so the inode
+        // number cannot have been reused, and suffices as proof.
+        is_unchanged || execution == Execution::First
     } else {
-        // The user may have copied the job's directory.
+        // The user may have copied the job's directory, so accept a file that looks the same. If
+        // the job stores a copy, refuse it, because the copy certainly has the right contents.
         is_unchanged && !input.has_copy
     };
     if !is_input {
@@ -138,6 +160,7 @@ fn reopen_input(input: &InputFile, path: &Path, is_restart: bool) -> io::Result<
 
     let flags = OFlags::from_bits_retain(input.flags) | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(path, flags, 0.into())?);
+    // Another file may have replaced this one between the check above and the `open`.
     let is_replaced = file.metadata()?.ino() != found.ino();
     file.seek(SeekFrom::Start(input.offset))?;
     if is_replaced {
@@ -146,26 +169,31 @@ fn reopen_input(input: &InputFile, path: &Path, is_restart: bool) -> io::Result<
     Ok(file)
 }
 
-/// Gives the program the output files of `root` instead of its pipes. Call this after the
-/// rollback. `is_start` is set if the program starts from its beginning.
+/// If standard output or standard error is redirected to a file, replaces its pipe in `launch` with
+/// that file, so that the program writes it directly. `root` holds the open files. Call this after
+/// the files have been rolled back.
+///
+/// `saved` is the state to restore. Without one, the program starts from its beginning, so the
+/// files are positioned where its output starts.
 pub(super) fn pass_outputs(
     launch: &mut Launch,
     settings: &FileSettings,
     root: &Root,
-    is_start: bool,
+    saved: Option<&State>,
 ) -> io::Result<()> {
     for (index, output) in settings.outputs.iter().enumerate() {
         let Some((output, file)) = output.as_ref().zip(root.output_file(index)) else {
             continue;
         };
-        if is_start {
+        if saved.is_none() {
             output.rewind(file)?;
         }
+        // Stream 0 is standard input.
         launch.streams[1 + index] = file.try_clone()?.into();
     }
     if let Some(dir) = settings.job_directory() {
         for (index, output) in settings.distinct_outputs() {
-            // Only `plurix logs` follows the link.
+            // Link to the file from the job's `--dir`. A failure only affects `plurix logs`.
             let _ = output.link(dir, index);
         }
     }
@@ -179,7 +207,8 @@ struct OutputStream {
 }
 
 impl OutputStream {
-    /// Creates a pseudo-terminal of the given size, or else a pipe.
+    /// Creates the channel for one of the program's output streams: a pseudo-terminal if the user's
+    /// stream is a `terminal`, so that the program behaves as it would there, and otherwise a pipe.
     fn create(terminal: Option<TerminalSize>) -> io::Result<Self> {
         let Some(terminal) = terminal else {
             let (reader, writer) = io::pipe()?;

@@ -44,9 +44,14 @@ pub fn run_companion() -> ! {
     }
 }
 
-/// Enters the job's namespaces, joins the cluster, and acts as the home or as a node.
+/// The body of a *companion*, the worker process of a job that runs an unmodified executable.
+/// Enters the job's namespaces, and joins the cluster. In worker slot 0, the *home*, it then runs
+/// the program. In other slots, the *nodes*, it runs threads on the home's behalf.
+///
+/// Sets `stage` once the program runs, because that affects the exit code after an error.
 fn run(stage: &mut Stage) -> Result<()> {
-    // This comes first, because the keys may be links into `/proc`, which the namespaces replace.
+    // Read this first: the paths of the credentials may point into `/proc`, which the namespaces
+    // replace.
     let environment = WorkerEnvironment::read()
         .map_err(|error| host_error(CompanionError::Environment(error.to_string())))?;
     let namespaces = plurix_checkpointer::enter_namespaces(environment.parent)?;
@@ -56,9 +61,11 @@ fn run(stage: &mut Stage) -> Result<()> {
     let number = environment.job;
     let slot = environment.slot;
     let Some(station) = join(environment, &namespaces)? else {
+        // The job has already ended.
         return Ok(());
     };
-    // Pages pass through buffers that would otherwise be mapped and unmapped each time.
+    // Keep freed memory in the allocator, because the buffers for pages would otherwise be mapped
+    // and unmapped for each batch.
     plurix::retain_freed_memory();
     if slot > 0 {
         let Err(error) = node_connections::run_node(station, &namespaces, number, slot);
@@ -78,17 +85,20 @@ fn raise_descriptor_limit() -> Result<()> {
     setrlimit(Resource::Nofile, limit).map_err(host_error)
 }
 
-/// Joins the cluster, and registers in the job's worker slot. Returns `None` if the job has ended.
+/// Joins the cluster, and registers this process as the job's worker in its slot. The worker in
+/// slot 0, which runs the program, also waits until its predecessor has left. Returns `None` if the
+/// job has ended.
 fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Option<Station>> {
     let mut options = Options::default();
     options.observer = true;
     options.cache_bytes = CACHE_BYTES;
-    // The program occupies the cores, and a thread that sleeps gets one sooner than one that
-    // yields.
+    // Sleep instead of spinning. The program occupies the cores, and the scheduler prefers a thread
+    // that wakes up to one that has yielded.
     options.spin = Duration::ZERO;
     options.service_period = IDLE_PERIOD;
     options.credentials = environment.credentials;
-    // A full log must not cost the work since the checkpoint.
+    // Wait indefinitely if the page server's log is full, because failing would lose the work since
+    // the last checkpoint.
     options.log_full_timeout = Duration::MAX;
     let mut station = Station::join(&environment.address, options).map_err(host_error)?;
 
@@ -99,14 +109,16 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
         return Ok(None);
     };
     if slot == 0 {
-        // The previous home may still be changing the program's files.
+        // The previous worker may change the program's files until it notices its replacement.
         let timeout = station.failure_timeout() + PREDECESSOR_GRACE;
         plurix_jobs::await_predecessor(&mut station, predecessor, timeout).map_err(host_error)?;
     }
     Ok(Some(station))
 }
 
-/// Takes job `number` over from the previous companion, if it had one, and runs it to its end.
+/// Runs job `number` as its *home*, the worker that has the program's processes. Takes over from
+/// the previous worker, if any, and runs the program to its end. Calls `on_started` once the
+/// program has been started or restored.
 fn run_home(
     mut station: Station,
     number: u64,
@@ -114,6 +126,7 @@ fn run_home(
     on_started: impl FnOnce(),
 ) -> Result<()> {
     let take_over = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
+        // Continue the output in new files, because the previous worker may still write to the old.
         state.output.fence();
         Ok(*state)
     };
@@ -121,7 +134,7 @@ fn run_home(
         .transaction(|tx| UnmodifiedState::update(tx, number, take_over))
         .map_err(host_error)?;
     if state.exit != 0 {
-        // The previous companion has failed between the program's exit and the end of the job.
+        // The program has exited, but the previous worker failed before it could end the job.
         crate::clean_up(&mut station, number).map_err(host_error)?;
         return program_exit::end_job(&mut station, number, state.exit);
     }
@@ -132,7 +145,11 @@ fn run_home(
     run_program(startup, program, namespaces, on_started)
 }
 
-/// Starts or restores the program, calls `on_started`, and traces the program until it ends.
+/// Starts or restores the program, calls `on_started`, and traces the program until it ends. On
+/// success, the process exits in `program_exit::finish`.
+///
+/// If the job has several stations, this one is the *home* of the program's processes, and runs
+/// some threads on the others, the *nodes*. A *link* is the connection to a node.
 fn run_program(
     mut startup: Startup,
     program: Program,
@@ -148,14 +165,17 @@ fn run_program(
     let home = startup.create_home(&program)?;
     let new_links = match &home {
         Some(home) => node_connections::connect(&shared, &tracer, home.offer(), slots)?,
+        // A disconnected channel, which never yields a link.
         None => channel().1,
     };
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
     let mut links = Vec::new();
     if home.is_some() {
+        // A new program waits for the nodes, so that its number of threads can match their CPUs.
         if !is_restore {
             links = node_connections::wait_for_all(&shared, &new_links, slots)?;
         }
+        // The library makes OpenMP threads synchronize by messages instead of through memory.
         preload_library(&mut launch.environment)?;
         set_default_thread_count(&mut launch.environment, &links);
     }

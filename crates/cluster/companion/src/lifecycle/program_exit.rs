@@ -23,8 +23,11 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Added to the program's exit code in the heap. Smaller values are the numbers of fatal signals.
 const EXITED: u64 = 256;
 
-/// Stores the remaining output and the result of a program that has ended, and exits the companion.
-/// `restored_at` is the time at which this companion has restored the program, if it has.
+/// Completes the job after its program has ended with `exit`: syncs the files, publishes the
+/// remaining output, records the result, and exits this process. Returns only with an error.
+///
+/// If Plurix may have caused a failure (a *suspicion*), the job may instead be suspended with its
+/// checkpoint. `restored_at` is the time at which this process has restored the program, if it has.
 pub(super) fn finish(
     tree: &mut ProcessTree,
     host: &JobHost,
@@ -38,14 +41,16 @@ pub(super) fn finish(
     let status = encode_exit(exit, &host.bundle.manifest.cpu)?;
 
     let mut unsynced = tree.files().finish()?;
-    // A job that is recorded as finished does not run again after a power failure.
+    // A finished job does not run again after a power failure, so its files must be durable first.
     if !options.is_temporary {
         unsynced.sync()?;
     }
 
+    // Keep the stream thread from publishing output concurrently.
     let _publisher = lock(&shared.publisher);
     let replayed = lock(&shared.output).finish();
-    // A program that has failed early need not have repeated all of its output.
+    // A restored program must have repeated the output that it printed before the rollback, unless
+    // it has failed prematurely.
     if suspicion.is_none() {
         replayed?;
     }
@@ -67,33 +72,39 @@ pub(super) fn finish(
         state.exit = status;
         Ok(())
     })?;
-    // The backups are deleted next, so the program must not run again.
+    // Make the exit durable before deleting the backups, without which no rollback is possible.
     if !options.is_temporary {
         heap.sync()?;
     }
     tree.files().clean_up_own();
-    // The other threads stop at this lock, so that they do not mistake the end for a failure.
+    // Hold this lock until the exit. The other threads then block, instead of finding the job ended
+    // and reporting that as a failure.
     let mut station = heap.station();
     end_job(&mut station, heap.number, status)?;
     station.leave_handle().leave();
     std::process::exit(0)
 }
 
-/// Ends the job of a program whose exit `status` is recorded in the heap.
+/// Marks job `number` as ended in its record, which is what clients and stations see. `status` is
+/// the program's exit code or fatal signal, as `encode_exit` has encoded it.
 pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result<()> {
     let ending = Ending::decode(status);
     let exit = JobExit {
         observer: station.incarnation(),
         exit_code: ending.code,
         failure: ending.crash.as_deref(),
+        // All output is already in the job's journal.
         output_tail: &[],
     };
     plurix_jobs::finish(station, number, &exit).map_err(host_error)?;
     Ok(())
 }
 
-/// Returns the status that the heap records for `exit`. Fails if the program should run again,
-/// because it was killed, or because this host lacks features of the submitting host's `cpu`.
+/// Encodes the program's `exit` for the heap: `EXITED` plus its exit code, or the number of the
+/// fatal signal.
+///
+/// Fails if the exit is not the job's result, so that the program runs again: it was killed from
+/// outside, or it got `SIGILL` on a host that lacks features of the submitting host's `cpu`.
 fn encode_exit(exit: Exit, cpu: &CpuFeatures) -> Result<u64> {
     match exit {
         Exit::Code(code) => Ok(EXITED + code as u64),
@@ -117,7 +128,8 @@ struct Ending {
 }
 
 impl Ending {
-    /// Decodes a result of [`encode_exit`].
+    /// Converts a stored exit `status` to a shell's exit code, with a description of a crash. The
+    /// status is `EXITED` plus the program's exit code, or the number of a fatal signal.
     fn decode(status: u64) -> Self {
         if status >= EXITED {
             return Self {
@@ -136,7 +148,9 @@ impl Ending {
     }
 }
 
-/// If Plurix may have caused the program's failure, returns a phrase that names the circumstance.
+/// Checks whether Plurix may have caused the program's failure, in which case the job should keep
+/// its checkpoint. Plurix's backups may have filled the disk, or the restore at `restored_at` may
+/// have damaged the program. Returns a phrase that names the circumstance for the user.
 fn find_suspicion(
     tree: &mut ProcessTree,
     heap: &JobHeap,
@@ -162,13 +176,15 @@ fn is_restore_suspect(exit: Exit, restored_at: Instant) -> bool {
     }
 }
 
-/// Returns whether the disk or the quota of a resumable job's directory is nearly exhausted.
+/// Returns whether the disk or the quota of the job's working directory is nearly exhausted. Always
+/// `false` for a job that is not resumable, which has no `--dir` that could have taken the space.
 fn is_disk_full(heap: &JobHeap) -> Result<bool> {
     let (dir, job) = heap.transaction(|tx, job| Ok((job.directory(tx)?, *job)))?;
     let is_nearly_full = rustix::fs::statvfs(&dir).is_ok_and(|disk| {
+        // Virtual file systems report no blocks at all.
         disk.f_blocks > 0 && disk.f_bavail < FREE_BYTES_MIN / disk.f_frsize.max(1)
     });
-    // Only a write reveals a quota.
+    // `statvfs` does not show a quota, so try to write a file with a name unique to this job.
     let probe = dir.join(format!(".plurix-space-{:x}", job.team));
     let is_out_of_space = |kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     let is_write_refused = || write_probe(&probe).is_err_and(|error| is_out_of_space(error.kind()));
@@ -192,8 +208,12 @@ enum Verdict {
     End,
 }
 
-/// Suspends a job whose program has failed in a suspicious `circumstance`. Returns `false` if the
-/// job must end instead, because it is temporary, or because it was submitted and has not crashed.
+/// Tries to keep a job's checkpoint after a failure of the program that Plurix may have caused, as
+/// `circumstance` describes. A first crash moves the job to another station, if there is one.
+/// Otherwise the job is *suspended*, and this returns `true`: it waits until the user resumes it
+/// or, if it has crashed and is not temporary, until a new station starts.
+///
+/// Returns `false` if neither is possible, so that the failure is the job's result.
 ///
 /// # Errors
 /// [`Error::Incompatible`] if another station should try first.
@@ -212,7 +232,8 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
 
     let verdict = heap.update(|tx, job| {
         let is_first_failure = job.failed_execution == 0;
-        // The next restore uses the fallback, which invalidates the later checkpoints.
+        // Mark this execution as failed. The next restore then returns to the checkpoint that this
+        // execution was restored from, because later ones may contain the damage.
         job.failed_execution = job.starts;
         tx.durable();
         if can_move && is_first_failure {
@@ -231,7 +252,8 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
     }
 }
 
-/// Copies the output files of a job that has ended to its `--dir`.
+/// Copies the files to which a finished job has written its standard output and standard error into
+/// its `--dir`, if it has one, so that repeating the command can print the output again.
 fn retain_outputs(heap: &JobHeap, root: &Root) -> Result<()> {
     let settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
     let Some(dir) = settings.job_directory() else {
@@ -239,7 +261,8 @@ fn retain_outputs(heap: &JobHeap, root: &Root) -> Result<()> {
     };
     for (index, output) in settings.distinct_outputs() {
         if let Some(file) = root.output_file(index) {
-            // A command that needs a missing copy reports that.
+            // A failed copy must not fail the job. A later command that needs it reports its
+            // absence.
             let _ = output.retain(file, dir, index);
         }
     }

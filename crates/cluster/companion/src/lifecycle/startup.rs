@@ -37,7 +37,9 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    /// Loads job `number` and its latest checkpoint, without the program's pages.
+    /// Loads what is needed to start or restore job `number`: its record, the manifest of its
+    /// executable and libraries, its latest checkpoint without the pages, and its unpublished
+    /// output.
     pub(super) fn load(
         mut station: Station,
         number: u64,
@@ -51,6 +53,7 @@ impl Startup {
         let heap = JobHeap::new(station, number, store.failure_timeout());
 
         let latest = Checkpoint::load_latest(&mut store, &state)?;
+        // Show the coming restore and its size in the cluster's status.
         let transfer = latest.as_ref().map(|checkpoint| Transfer {
             is_restore: true,
             bytes: 0,
@@ -63,11 +66,13 @@ impl Startup {
             Some(checkpoint) => checkpoint.state.output.clone(),
             None => Output::default(),
         };
+        // The program will repeat what it has printed since the checkpoint, so prepare to drop
+        // that.
         let mut output = output.resume(&heap)?;
         if options.holds_output && job.checkpoint_policy.is_some() {
             output.hold();
         }
-        let shared = Arc::new(Shared::new(heap, output, !options.is_temporary)?);
+        let shared = Arc::new(Shared::new(heap, output, options)?);
         Ok(Self {
             job,
             state,
@@ -77,14 +82,16 @@ impl Startup {
         })
     }
 
-    /// Prepares to distribute the program's threads. Returns `None` if the job has only one
-    /// station, or, after a warning, if this host cannot distribute threads.
+    /// Creates the *home*, the state with which this station runs the program's threads on the
+    /// job's other stations. Returns `None` if the job has only one station, or, after a warning,
+    /// if this host cannot distribute threads.
     pub(super) fn create_home(&mut self, program: &Program) -> Result<Option<Home>> {
         if self.job.workers == 1 {
             return Ok(None);
         }
         let job_options = self.host.bundle.manifest.options;
         let options = HomeOptions {
+            // The home is the worker in slot 0.
             name: node_connections::slot_name(0),
             team_size: program.environment.iter().find_map(openmp_team_size),
             modified_pages: Arc::clone(&self.host.shared.modified_pages),
@@ -121,8 +128,9 @@ impl Startup {
         )
     }
 
-    /// Rolls the files back, and restores the program, or starts it if it has no checkpoint. Also
-    /// returns the loader of the pages that a restored program still lacks.
+    /// Rolls the program's files back, and restores the program from the latest checkpoint, or
+    /// starts it if there is none. A restored program may run before all its pages have arrived;
+    /// the returned loader then fetches the rest.
     pub(super) fn start_program(
         &mut self,
         namespaces: Namespaces,
@@ -133,9 +141,11 @@ impl Startup {
                 self.host.warn(warning);
             }
         }
+
+        // The following steps can block on files, in which case the watchdog warns the user.
         let shared = Arc::clone(&self.host.shared);
         spawn("plurix-watchdog", move || shared.watchdog.run(&shared.heap))?;
-        self.host.set_waiting(true);
+        self.host.shared.watchdog.start_wait();
 
         let files = self.prepare_files(launch)?;
         let (tree, loader) = if let Some(Checkpoint { map, state }) = &mut self.latest {
@@ -145,8 +155,11 @@ impl Startup {
             image.restore(namespaces, launch, files, &state.index, source)?
         } else {
             let input = &self.host.bundle.manifest.input;
-            let is_restart = self.state.starts > 0;
-            if let Some(warning) = launch::open_input(launch, input, files.root(), is_restart)? {
+            let execution = match self.state.starts {
+                0 => launch::Execution::First,
+                _ => launch::Execution::Restart,
+            };
+            if let Some(warning) = launch::open_input(launch, input, files.root(), execution)? {
                 self.host.warn(warning);
             }
             (ProcessTree::start(namespaces, launch, files)?, None)
@@ -154,18 +167,20 @@ impl Startup {
         for warning in tree.warnings() {
             self.host.warn(warning);
         }
-        self.host.set_waiting(false);
+        self.host.shared.watchdog.end_wait();
         Ok((tree, loader))
     }
 
-    /// Rolls the program's files back to the checkpoint, or to the start of the job, and adds the
-    /// output files to `launch`.
+    /// Undoes the program's changes to files since the latest checkpoint, or since the start of the
+    /// job if there is none. Adds the files on standard output and standard error to `launch`.
+    /// Returns the state with which further changes are recorded.
     fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
         let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
         let root = open_root(&mut self.host)?
             .with_outputs(outputs)?
             .with_history(client::history(&self.job, &self.state));
 
+        // The rollback gets the checkpoint's image, and a source from which to read its pages.
         let mut source;
         let checkpoint = match &mut self.latest {
             Some(Checkpoint { map, state }) => {
@@ -184,8 +199,8 @@ impl Startup {
             &launch.environment,
         )?;
 
-        let is_start = self.latest.is_none();
-        launch::pass_outputs(launch, &settings, files.root(), is_start).map_err(host_error)?;
+        let saved = self.latest.as_ref().map(|latest| &latest.state);
+        launch::pass_outputs(launch, &settings, files.root(), saved).map_err(host_error)?;
         Ok(files)
     }
 
@@ -198,13 +213,15 @@ impl Startup {
         tree.load_on_nodes(&mut self.host, &mut Source { store, map })
     }
 
-    /// Counts this start of the program, and notifies the user unless it is the first.
+    /// Counts this start of the program in the heap. Unless it is the first, also brings the next
+    /// checkpoint forward, and reports the recovery in the job's output.
     pub(super) fn record_start(&mut self) -> Result<()> {
         let heap = &self.host.shared.heap;
         heap.update(|_, job| {
             job.starts += 1;
             Ok(())
         })?;
+        // `self.state` was read before the increment.
         let is_first_start = self.state.starts == 0;
         if is_first_start {
             return Ok(());
@@ -221,7 +238,10 @@ impl Startup {
         heap.notify(tag::RECOVERY, &text)
     }
 
-    /// Starts the threads that serve the program. Returns the state that the tracer thread keeps.
+    /// Starts the threads that take the running program's checkpoints, move its input and output,
+    /// and watch its signals. The checkpoint thread first runs `loader`, which fetches the pages
+    /// that a restored program still lacks. Returns the state that the calling thread needs for
+    /// tracing.
     pub(super) fn spawn_threads(
         self,
         tracer: &TracerThread,
@@ -239,7 +259,8 @@ impl Startup {
         );
         let mut thread = CheckpointThread::new(checkpointer, &self.job, options);
         spawn("plurix-checkpoint", move || {
-            // A failure must end the process while the loader exists, or missing pages become zero.
+            // Exit here instead of returning the error. Returning would drop the loader, and the
+            // program's missing pages would then read as zeros.
             if let Some(mut loader) = loader
                 && let Err(error) = thread.load_pages(&mut loader)
                 && !matches!(error, Error::Gone)
@@ -252,7 +273,7 @@ impl Startup {
         let shared = Arc::clone(&self.host.shared);
         let stream_tracer = tracer.clone();
         spawn("plurix-streams", move || {
-            streams::run(&shared, &stream_tracer, options.is_attached)
+            streams::run(&shared, &stream_tracer, options)
         })?;
         blocked_signals::watch(tracer.clone())?;
         Ok(self.host)
@@ -265,11 +286,15 @@ fn openmp_team_size<T: std::str::FromStr>(variable: &OsString) -> Option<T> {
     sizes.split(',').next()?.trim().parse().ok()
 }
 
-/// Returns the job's settings, and the files on its standard output and standard error. A stream
-/// whose file this companion cannot open passes through the heap from now on.
+/// Opens the files to which the job's standard output and standard error are redirected, and
+/// returns them with the job's file settings. If this host cannot open one, the stored settings are
+/// changed so that the stream passes through the heap from now on.
 fn open_outputs(heap: &JobHeap) -> Result<(FileSettings, [Option<File>; 2])> {
     let mut settings = heap.transaction(|tx, state| FileSettings::load(tx, state))?;
-    let files = settings.outputs.each_ref().map(|it| it.as_ref()?.open());
+    let files = settings
+        .outputs
+        .each_ref()
+        .map(|output| output.as_ref()?.open());
     for (index, file) in files.iter().enumerate() {
         if file.is_none() && settings.outputs[index].is_some() {
             settings.abandon_output(index);
@@ -279,7 +304,9 @@ fn open_outputs(heap: &JobHeap) -> Result<(FileSettings, [Option<File>; 2])> {
     Ok((settings, files))
 }
 
-/// Opens the job's working directory. If this host lacks it, warns and substitutes a deleted one.
+/// Opens the job's working directory, which is recognized by its inode at submission or at the
+/// latest resume. If that fails, warns and substitutes a deleted directory, so that a program that
+/// uses no relative paths can still run on this host.
 fn open_root(host: &mut JobHost) -> Result<Root> {
     let heap = &host.shared.heap;
     let (path, inode_at_resume) =

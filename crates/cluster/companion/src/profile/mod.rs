@@ -58,10 +58,14 @@ impl Cost {
         self.false_sharing += page.false_sharing;
     }
 
-    /// Formats a row of the table of data.
+    /// Formats the row for the data or source line `name` in the profile: its page faults, the time
+    /// spent waiting for them, and the dominant kind of sharing. Sharing is *true* if another
+    /// station had changed the accessed word, and *false* if it had changed only other parts of the
+    /// page.
     fn row(&self, name: &str) -> String {
-        // The other faults are first accesses, or only ask for write permission.
+        // First accesses and requests for write permission are of neither kind.
         let classified = self.true_sharing + self.false_sharing;
+        // Name a kind if at least a tenth of the faults have one, and two thirds of those agree.
         let sharing = if 10 * classified < self.faults {
             "-"
         } else if 3 * self.false_sharing <= classified {
@@ -76,9 +80,10 @@ impl Cost {
     }
 }
 
-/// Adds the report to the job's standard error.
+/// Adds the `--profile` report to the job's standard error. Addresses are named with the symbols of
+/// the executable and the libraries that the program has mapped; unreadable ones are skipped.
 pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Result<()> {
-    // The program has mapped its executable and its libraries from in-memory copies.
+    // The program has mapped bundled files from in-memory copies, so fetch those from the bundle.
     let read = |path: &Path| match path.to_str()?.strip_prefix("/memfd:") {
         Some(name) => bundle.contents(&mut heap.station(), name.as_ref()),
         None => std::fs::read(path).ok(),
@@ -94,15 +99,17 @@ pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Resul
     heap.notify(tag::WARNING, &report(profile, &Symbols(modules.collect())))
 }
 
-/// Formats the whole report: the table of times, the table of data, and their legends.
+/// Formats the `--profile` report of a program with distributed threads: how each station has spent
+/// its time, and which data has caused the most page transfers.
 fn report(profile: &Profile, symbols: &Symbols<'_>) -> String {
-    if profile.nodes.iter().all(|it| it.usage.faults == 0) {
+    // Without any page fault, the threads have never been distributed.
+    if profile.nodes.iter().all(|node| node.usage.faults == 0) {
         let text = "no profile: the program has run on one station; --profile needs --stations 2 \
                     or more, and a program with several threads";
         return text.to_owned();
     }
     let mut lines = vec![TIMES.to_owned()];
-    lines.extend(profile.nodes.iter().map(|it| time_row(it, symbols)));
+    lines.extend(profile.nodes.iter().map(|node| time_row(node, symbols)));
     lines.push(TIMES_LEGEND.to_owned());
     lines.extend(data_rows(profile, symbols));
     lines.push(DATA_LEGEND.to_owned());
@@ -116,17 +123,21 @@ fn seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
-/// Formats a station's row of the table of [`TIMES`].
+/// Formats one station's row in the profile's table of times, in seconds. The columns are
+/// computation, page faults, page faults in synchronization functions, locks, barriers, spin loops
+/// and system calls.
 fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
     let usage = node.usage;
     let sync_faults = node
         .pages
         .iter()
         .filter(|page| symbols.is_synchronization(page.instruction));
+    // This is subtracted from the total time in faults below, so it must not exceed that.
     let sync_faulting = usage
         .faulting
         .min(sync_faults.map(|page| page.waiting).sum());
     let running = seconds(usage.running);
+    // Spinning is not timed, but estimated from its share of the samples.
     let spinning = running * usage.spinning_samples as f64 / usage.samples.max(1) as f64;
     format!(
         "{:13.3} {:12.3} {:12.3} {:8.3} {:9.3} {spinning:11.3} {:13.3}  {}",
@@ -140,7 +151,8 @@ fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
     )
 }
 
-/// Returns the variable, the stack or the heap blocks that `address` belongs to.
+/// Identifies the data at `address` for the profile: a global variable, a thread's stack, or the
+/// heap blocks that one call site has allocated. All other memory counts as one object.
 fn object_at(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
     if let Some(module) = symbols.module(address) {
         let unnamed = || format!("unnamed data of {}", module.name);
@@ -185,7 +197,8 @@ fn largest<'a, K: Ord>(
     groups
 }
 
-/// Formats the objects with the most faults, each followed by the source lines that cause them.
+/// Formats the profile's table of data: the variables, stacks and allocations with the most page
+/// faults, each followed by the source lines that cause most of its faults.
 fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
     // Looking up a source line is slow, so the results are cached.
     let mut known_lines = BTreeMap::new();
@@ -205,6 +218,7 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
             Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),
         };
         rows.push(group.cost.row(&name));
+        // Omit lines with at most 5 % of the object's faults, or with at most two.
         let negligible_faults = (group.cost.faults / 20).max(2);
         for (line, Group { cost, .. }) in largest(group.pages, LINES_MAX, &mut source_line) {
             if cost.faults > negligible_faults {

@@ -44,11 +44,16 @@ pub(super) struct Module<'a> {
 }
 
 impl<'a> Module<'a> {
-    /// Parses an ELF file whose first segment is mapped at `start`.
+    /// Reads the symbols, the source lines and the unwind tables of the ELF file `contents`, whose
+    /// first segment is mapped at `start` in the process. Returns `None` if the file is malformed.
     pub(super) fn parse(name: &'a str, start: u64, contents: &'a [u8]) -> Option<Self> {
         let elf = ElfFile64::<object::Endianness>::parse(contents).ok()?;
-        let lowest = elf.segments().map(|it| it.address()).min()?;
-        let end = elf.segments().map(|it| it.address() + it.size()).max()?;
+        let lowest = elf.segments().map(|segment| segment.address()).min()?;
+        let end = elf
+            .segments()
+            .map(|segment| segment.address() + segment.size())
+            .max()?;
+        // Adding the bias to an address in the file gives the address in the process.
         let bias = start.wrapping_sub(lowest & !(PAGE_BYTES - 1));
 
         let mut symbols = BTreeMap::new();
@@ -63,14 +68,17 @@ impl<'a> Module<'a> {
             }
         }
 
-        // A compressed section counts as missing.
-        let section = |name| match elf.section_by_name(name).map(|it| it.uncompressed_data()) {
+        // A compressed section would need its own buffer, and is treated as missing.
+        let section = |name| match elf
+            .section_by_name(name)
+            .map(|header| header.uncompressed_data())
+        {
             Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
             _ => Reader::new(&[], LittleEndian),
         };
         let dwarf = Dwarf::load(|id| Ok::<_, ()>(section(id.name()))).ok()?;
-        let frames = elf.section_by_name(".eh_frame").map(|it| {
-            let bases = BaseAddresses::default().set_eh_frame(it.address());
+        let frames = elf.section_by_name(".eh_frame").map(|header| {
+            let bases = BaseAddresses::default().set_eh_frame(header.address());
             (EhFrame::from(section(".eh_frame")), bases)
         });
         Some(Self {
@@ -95,16 +103,19 @@ impl<'a> Module<'a> {
         self.symbol(address).map(demangle)
     }
 
-    /// Returns the function and the source line of an instruction. Inlined functions of the C++
-    /// standard library count as their caller.
+    /// Describes `instruction` as `function (file:line)`, from the debug information. Code that was
+    /// inlined from the C++ standard library is attributed to its caller, which the user can
+    /// change.
     fn source(&self, instruction: u64) -> Option<String> {
         let lookup = self.lines.as_ref()?.find_frames(instruction - self.bias);
         // The frames are the inlined calls at the instruction, the innermost first.
         let mut frames = lookup.skip_all_loads().ok()?;
         std::iter::from_fn(|| frames.next().ok()?).find_map(|frame| {
             let location = frame.location?;
-            let path = location.file.filter(|it| !it.contains("/include/c++/"))?;
-            let function = match frame.function.as_ref().map(|it| it.raw_name()) {
+            let path = location
+                .file
+                .filter(|path| !path.contains("/include/c++/"))?;
+            let function = match frame.function.as_ref().map(|function| function.raw_name()) {
                 Some(Ok(name)) => demangle(&name),
                 _ => self.name_at(instruction)?,
             };
@@ -122,7 +133,8 @@ impl<'a> Module<'a> {
             || is_c_allocator
     }
 
-    /// Returns how to find the caller of the function that is executing `instruction`.
+    /// Looks up in `.eh_frame` how to find the caller of the function that is executing
+    /// `instruction`. The result is cached, because the search is linear.
     fn frame_rule(&self, instruction: u64) -> Option<FrameRule> {
         let find = || {
             let (frames, bases) = self.frames.as_ref()?;
@@ -169,8 +181,9 @@ impl<'a> Symbols<'a> {
         })
     }
 
-    /// Unwinds the `stack` of a [block](plurix_checkpointer::Origin::Block), and returns the
-    /// innermost call that is outside the allocator.
+    /// Returns the address of the call with which the program has allocated a heap block.
+    /// `registers` (`rip`, `rsp`, `rbp`) and `stack` were copied during the allocation, and are
+    /// unwound up to the first frame outside the allocator. Returns `None` if that fails.
     pub(super) fn allocation_site(&self, registers: [u64; 3], stack: &[u8]) -> Option<u64> {
         let mut frame = Frame::new(registers);
         let stack_start = frame.stack_pointer;
@@ -179,7 +192,7 @@ impl<'a> Symbols<'a> {
             bytes.first_chunk().map(|word| u64::from_le_bytes(*word))
         };
         for _ in 0..FRAMES_MAX {
-            // The preceding byte belongs to the call instruction.
+            // A return address follows its call, so the preceding byte lies within the call.
             let call = frame.next_instruction.checked_sub(1)?;
             let module = self.module(call)?;
             if !module.is_allocator(call) {
@@ -196,12 +209,13 @@ fn has_prefix(name: &str, prefixes: &str) -> bool {
     prefixes.split(' ').any(|it| name.starts_with(it))
 }
 
-/// Demangles the name of a C++, Rust or GNU Fortran symbol.
+/// Returns the readable name of a C++, Rust or GNU Fortran symbol, truncated to `NAME_CHARS_MAX`.
 fn demangle(symbol: &str) -> String {
+    // GNU Fortran names a member of a module `__module_MOD_name`.
     let fortran = symbol.strip_prefix("__");
-    let name = match fortran.and_then(|it| it.split_once("_MOD_")) {
+    let name = match fortran.and_then(|rest| rest.split_once("_MOD_")) {
         Some((module, name)) => format!("{module}::{name}").into(),
-        // The demanglers would read a C name such as `i` as a type.
+        // Demangle only C++ and Rust prefixes. A C name such as `i` would be read as a type.
         None if has_prefix(symbol, "_Z _R") => addr2line::demangle_auto(symbol.into(), None),
         None => symbol.into(),
     };

@@ -19,7 +19,7 @@ use self::stdin_feeder::PIPE_DELAY;
 use crate::job_heap::JobHeap;
 use crate::shared_state::Shared;
 use crate::tracer_thread::TracerThread;
-use crate::{CompanionError, host_error, lock};
+use crate::{BundleOptions, CompanionError, host_error, lock};
 
 /// Maximum delay of output, and of input while it is flowing.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
@@ -30,8 +30,13 @@ pub(crate) const BACKLOG_BYTES: u64 = 16 << 20;
 /// The limit for unprinted bytes that are in files. It covers several time slices of bulk output.
 const SPOOLED_BACKLOG_BYTES: u64 = 48 << 20;
 
-/// The body of the stream thread. The job `is_attached` if `plurix run` prints its output.
-pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> Result<()> {
+/// The body of the stream thread. Moves the program's output to the heap, and input and signals
+/// from the heap to the program. Returns only with an error.
+///
+/// If the job is *attached*, `plurix run` prints its output, and the program's writes wait while
+/// that falls behind. Otherwise the output accumulates, and the job fails if there is too much.
+pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions) -> Result<()> {
+    let is_attached = options.is_attached;
     let heap = &shared.heap;
     let mut traffic = ClientTraffic::new();
     loop {
@@ -50,6 +55,7 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> 
         if !is_attached && unprinted > RETAINED_BYTES {
             return Err(host_error(CompanionError::TooMuchOutput));
         }
+        // These count the pending `SIGUSR1` and `SIGUSR2`.
         if job.signals != [0, 0] {
             deliver_signals(heap, tracer)?;
         }
@@ -63,6 +69,7 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, is_attached: bool) -> 
         } else {
             IDLE_PERIOD
         };
+        // During a long sleep, the tracer thread must wake this one for new output.
         let is_idle = period == IDLE_PERIOD;
         shared.are_streams_idle.store(is_idle, Ordering::Relaxed);
         wait(shared, full_pipe.as_ref(), period);
@@ -78,7 +85,8 @@ fn backlog_limit(job: &UnmodifiedState) -> u64 {
     }
 }
 
-/// Sends the program the signals that the client has forwarded through the heap.
+/// Sends the program the `SIGUSR1` and `SIGUSR2` that `plurix run` has received and counted in the
+/// heap, and resets the counts. Repetitions of a signal are merged, as the kernel does.
 fn deliver_signals(heap: &JobHeap, tracer: &TracerThread) -> Result<()> {
     let counts = heap.update(|_, job| Ok(std::mem::take(&mut job.signals)))?;
     tracer.call(move |tree, _| {
@@ -91,11 +99,13 @@ fn deliver_signals(heap: &JobHeap, tracer: &TracerThread) -> Result<()> {
     })
 }
 
-/// Waits for up to `period`, until the thread is woken or the input's `full_pipe` is writable.
+/// Sleeps for up to `period`, until another thread wakes the stream thread, or until `full_pipe`,
+/// the program's standard input, is writable again.
 fn wait(shared: &Shared, full_pipe: Option<&PipeWriter>, period: Duration) {
     let timeout = Timespec::try_from(until_tick(period)).expect("the period is short");
     let mut fds = vec![PollFd::new(&shared.stream_waker, PollFlags::IN)];
     if let Some(pipe) = full_pipe {
+        // Let the program drain the pipe first, so that many reads cost this thread one wake-up.
         std::thread::sleep(PIPE_DELAY);
         fds.push(PollFd::new(pipe, PollFlags::OUT));
     }
@@ -122,7 +132,8 @@ impl ClientTraffic {
         }
     }
 
-    /// Records the time if the client has supplied input or printed output since the last call.
+    /// Notes whether the client has supplied input or printed output of `job` since the last call.
+    /// The stream thread polls more often for a while after such traffic.
     fn observe(&mut self, job: &UnmodifiedState) {
         let transferred = job.input.end + job.output_printed;
         if transferred != self.transferred {

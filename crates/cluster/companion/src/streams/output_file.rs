@@ -55,8 +55,11 @@ fn id(metadata: &fs::Metadata) -> [u64; 2] {
 }
 
 impl OutputFile {
-    /// Examines `stream`, and lets all later child processes inherit the returned descriptor.
-    /// Returns `None` unless this is a file that the user can read and write by its name.
+    /// Checks whether the job can write directly to the file on this process's output `stream`. It
+    /// must be a regular file that the job can obtain with this `access`, and that the user can
+    /// read and write by its name, as a rollback needs to.
+    ///
+    /// If so, returns a description, and a descriptor that all later child processes inherit.
     pub(crate) fn find(stream: BorrowedFd<'_>, access: OutputAccess) -> Option<(Self, OwnedFd)> {
         let mut file = File::from(stream.try_clone_to_owned().ok()?);
         let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
@@ -64,18 +67,22 @@ impl OutputFile {
         let is_appending = flags.contains(OFlags::APPEND);
         let is_reachable = match access {
             OutputAccess::None => false,
+            // A reopened file does not share this offset, which is harmless only in append mode.
             OutputAccess::Reopened => is_appending,
             OutputAccess::Inherited => flags & OFlags::RWMODE != OFlags::RDONLY,
         };
         if !is_reachable {
             return None;
         }
+
+        // The name must still refer to this file.
         let path = fs::read_link(path_of(&file)).ok()?;
         let named = File::options().read(true).write(true).open(&path).ok()?;
         if id(&named.metadata().ok()?) != id(&metadata) {
             return None;
         }
 
+        // The offset of the job's first byte.
         let start = if is_appending {
             metadata.len()
         } else {
@@ -91,6 +98,7 @@ impl OutputFile {
             start,
             starts_at_end: start >= metadata.len(),
         };
+        // Clear close-on-exec.
         fcntl_setfd(&file, FdFlags::empty()).ok()?;
         Some((found, file.into()))
     }
@@ -111,8 +119,9 @@ impl OutputFile {
         })
     }
 
-    /// Returns the file in a companion, which has either inherited the client's descriptor, or can
-    /// open a file in append mode again.
+    /// Obtains this output file in the job's worker: through the descriptor inherited from the
+    /// submitting command, or else by name, if the file is in append mode. Returns `None` if
+    /// neither leads to the same file, as on another host.
     pub(crate) fn open(&self) -> Option<File> {
         let is_same = |file: &File| file.metadata().is_ok_and(|found| id(&found) == self.id);
         if let Ok(inherited) = plurix_checkpointer::duplicate_descriptor(self.descriptor)
@@ -130,6 +139,7 @@ impl OutputFile {
             .custom_flags(OFlags::NONBLOCK.bits() as i32)
             .open(&self.path)
             .ok()?;
+        // Clear `O_NONBLOCK` again.
         rustix::fs::fcntl_setfl(&file, OFlags::APPEND).ok()?;
         is_same(&file).then_some(file)
     }
@@ -151,8 +161,11 @@ impl OutputFile {
         })
     }
 
-    /// Replaces the [link](Self::link) with the job's part of `file`, unless that is too large.
+    /// Saves what a finished job has written to `file`, its output stream `index`, in the job
+    /// directory `dir`, so that it can be printed again. The copy replaces a symbolic link to the
+    /// file. If the output exceeds `OUTPUT_BYTES_MAX`, nothing is saved, and the link remains.
     pub(crate) fn retain(&self, file: &File, dir: &Path, index: usize) -> io::Result<()> {
+        // Open the file again, because `file` may be write-only, and its offset is shared.
         let mut source = File::open(path_of(file))?;
         if source.metadata()?.len() > self.start + OUTPUT_BYTES_MAX {
             return Ok(());
@@ -171,8 +184,8 @@ impl OutputFile {
     }
 }
 
-/// Atomically replaces the copy of stream `index` in the job directory `dir`. `create` makes the
-/// new one at the temporary path that it gets.
+/// Atomically replaces the file in the job directory `dir` that keeps a copy of, or links to, the
+/// job's output stream `index`. `create` makes the new file at the temporary path that it gets.
 fn replace_copy(
     dir: &Path,
     index: usize,
@@ -181,7 +194,7 @@ fn replace_copy(
     let path = &output_copies(dir)[index];
     let draft: PathBuf = path.with_extension("new");
     private::create_dir(&path.with_file_name(""))?;
-    // An interrupted companion may have left the draft.
+    // An interrupted attempt may have left the temporary file, but usually it does not exist.
     let _ = fs::remove_file(&draft);
     let replaced = create(&draft).and_then(|()| fs::rename(&draft, path));
     if replaced.is_err() {

@@ -54,7 +54,9 @@ struct Stream {
 }
 
 impl Output {
-    /// Reconciles the output of a checkpoint, or of a new program, with what the heap already has.
+    /// Reconciles the output state of a checkpoint, or of a new program, with the heap, which may
+    /// have output that was published later. Those bytes are dropped from the queue, or are
+    /// filtered out when the program prints them again, so that the user sees everything once.
     pub(crate) fn resume(mut self, heap: &JobHeap) -> Result<Self> {
         let job = heap.state()?;
         self.drop_published(job.output_bytes);
@@ -64,6 +66,7 @@ impl Output {
             stream.dequeued = job.output_bytes[index];
             stream.is_concurrent |= job.is_concurrent[index] != 0;
         }
+        // Nothing is held back until the caller asks for that again.
         self.released = None;
         Ok(self)
     }
@@ -73,11 +76,14 @@ impl Output {
         self.released = Some(self.accepted());
     }
 
-    /// Removes the queued messages, and the queued bytes that were published after the checkpoint.
-    /// `published` is the number of bytes of each stream that the heap has.
+    /// Removes from a restored queue what was published after its checkpoint, so that it does not
+    /// appear twice. `published` is the number of bytes of each stream that the heap has. Queued
+    /// messages from Plurix are removed as well.
     fn drop_published(&mut self, published: [u64; 2]) {
         self.seal();
         for entry in &mut self.queue {
+            // An entry's first byte is its tag: the index of a stream, or a higher value for a
+            // message.
             let index = usize::from(entry[0]);
             if let Some(stream) = self.streams.get_mut(index) {
                 let duplicates = published[index].saturating_sub(stream.dequeued);
@@ -90,9 +96,11 @@ impl Output {
             .retain(|entry| entry.len() > 1 && entry[0] <= tag::STDERR);
     }
 
-    /// Passes the output that the program has printed after the checkpoint to the replay filters,
-    /// because the program will print it again. The journal is read backwards from its end.
+    /// Passes the bytes that the program has printed after the restored checkpoint to each stream's
+    /// replay filter. The program will print them again, and the filter then drops them.
     fn expect_repetition(&mut self, heap: &JobHeap, job: &UnmodifiedState) -> Result<()> {
+        // The number of such bytes per stream. They are the last in the job's output journal, which
+        // is therefore read backwards.
         let mut missing = [STDOUT, STDERR].map(|index| {
             job.output_bytes[index].saturating_sub(self.streams[index].accepted) as usize
         });
@@ -102,6 +110,8 @@ impl Output {
             let last = heap.transaction(|tx, job| job.output.last(tx, 0..end))?;
             let (position, mut entry) =
                 last.ok_or_else(|| host_error(CompanionError::Lost("the job's output")))?;
+            // An entry's first byte is its tag. Messages from Plurix have no stream, and are
+            // skipped.
             let index = usize::from(entry[0]);
             if let Some(missing) = missing.get_mut(index) {
                 // Take the missing bytes from the end of the entry, but never its tag.
@@ -145,26 +155,35 @@ impl Output {
         }
     }
 
-    /// Queues what the program has written to stream `index`, unless it has written it before. The
-    /// writer `is_alone` if the job has no other thread.
-    pub(crate) fn write(&mut self, index: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
+    /// Records that stream `index` is written while the job has several threads, so that the order
+    /// of its lines may differ between executions. Even a single writer may print the results of
+    /// other threads as they arrive.
+    pub(crate) fn mark_concurrent(&mut self, index: usize) {
+        self.streams[index].is_concurrent = true;
+    }
+
+    /// Queues `bytes` that the program has written to stream `index`. After a rollback, the replay
+    /// filter drops what the program had already printed before.
+    pub(crate) fn write(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
         let stream = &mut self.streams[index];
-        // Even a single writer may print the results of other threads as they arrive.
-        stream.is_concurrent |= !is_alone;
+        // The filter compares whole lines, so a line that a full stdio buffer has split waits for
+        // the next write.
         let (lines, partial) = split_partial_line(bytes);
-        let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+        let earlier_partial = std::mem::replace(&mut stream.partial_line, partial.to_vec());
         if stream.replay.is_idle() {
-            self.push(index, &earlier);
+            self.push(index, &earlier_partial);
             self.push(index, lines);
             return Ok(());
         }
         self.push_filtered(index, |replay, is_ordered, output| {
-            replay.filter(&earlier, is_ordered, output)?;
+            replay.filter(&earlier_partial, is_ordered, output)?;
             replay.filter(lines, is_ordered, output)
         })
     }
 
-    /// Queues the remaining output of a program that has ended, and releases everything.
+    /// Queues the incomplete last lines of a program that has ended, and whatever the replay
+    /// filters still hold. Also releases the output that was waiting for a checkpoint. Fails if a
+    /// restored program's output has diverged from what it had printed before.
     pub(crate) fn finish(&mut self) -> Result<()> {
         self.released = None;
         for index in [STDOUT, STDERR] {
@@ -177,9 +196,11 @@ impl Output {
         Ok(())
     }
 
-    /// Queues the new output that `apply` gets from the replay filter of stream `index`, and warns
-    /// if repeated output has differed. The flag for `apply` is set if the lines have a fixed
-    /// order.
+    /// Runs `apply` on the replay filter of stream `index`, which drops output that a restored
+    /// program repeats, and queues the bytes that pass. Warns if the repeated text has differed.
+    ///
+    /// `apply` gets the filter, whether the stream's lines have a reproducible order, and the
+    /// buffer for the bytes that pass.
     fn push_filtered(
         &mut self,
         index: usize,
@@ -188,7 +209,7 @@ impl Output {
         let stream = &mut self.streams[index];
         let mut new = Vec::new();
         apply(&mut stream.replay, !stream.is_concurrent, &mut new).map_err(host_error)?;
-        // Standard error usually has timings, which always differ.
+        // Warn only for standard output. Standard error usually has timings, which always differ.
         if stream.replay.take_difference() && index == STDOUT {
             let text = format!(
                 "plurix: warning: the program has repeated some of its output with different \
@@ -201,7 +222,9 @@ impl Output {
         Ok(())
     }
 
-    /// Queues `bytes` under a tag, which for a stream is its index.
+    /// Queues `bytes` for publication. `tag` is the index of their stream, or marks a message from
+    /// Plurix. Consecutive writes with the same tag are merged in the `open` entry, whose first
+    /// byte is that tag, until it reaches `ENTRY_BYTES`.
     fn push(&mut self, tag: usize, bytes: &[u8]) {
         if let Some(stream) = self.streams.get_mut(tag) {
             stream.accepted += bytes.len() as u64;
@@ -212,7 +235,8 @@ impl Output {
                 self.seal();
                 self.open.extend_from_slice(&[tag as u8]);
             } else if self.open.len() > ENTRY_BYTES / 16 {
-                // Repeated growth would copy bulk output once more.
+                // This looks like bulk output. Reserve a full entry now, to avoid copying on
+                // growth.
                 self.open.reserve(ENTRY_BYTES - self.open.len());
             }
             self.open.extend_from_slice(part);
@@ -226,13 +250,16 @@ impl Output {
         }
     }
 
-    /// Returns the next entries that may be published, up to about `bytes_max`. The last one is
-    /// partial if the rest of it is held back.
+    /// Returns the next entries to publish, up to about `bytes_max`, and leaves them in the queue
+    /// for `consume`. An entry is a tag byte followed by text. Output that waits for a checkpoint
+    /// is left out, so the last entry may be partial.
     fn peek(&mut self, bytes_max: usize) -> Vec<Bytes> {
+        // The bytes that each stream may still publish. There is no limit unless output is held.
         let released = self.released.unwrap_or([u64::MAX; 2]);
         let mut allowed = [STDOUT, STDERR]
             .map(|index| released[index].saturating_sub(self.streams[index].dequeued));
-        // During bulk output, the open entry stays open until it is full.
+        // Queue the entry that is still growing, so that small writes appear promptly. During bulk
+        // output, let it fill up instead.
         let is_bulk = self
             .queue
             .back()
@@ -251,6 +278,7 @@ impl Output {
                 *allowed -= length;
             }
             if length > 0 {
+                // The inclusive range covers the tag and `length` bytes of text.
                 batch.push(entry.slice(..=length as usize));
             }
             batch_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
@@ -261,7 +289,8 @@ impl Output {
         batch
     }
 
-    /// Removes the entries that [`peek`](Self::peek) has returned. The last one may be partial.
+    /// Removes a `batch` that [`peek`](Self::peek) has returned from the queue, once it is
+    /// published. Each entry is a tag byte, which selects the stream, followed by text.
     fn consume(&mut self, batch: &[Bytes]) {
         for published in batch {
             if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
@@ -270,6 +299,7 @@ impl Output {
             if let Some(entry) = self.queue.pop_front()
                 && entry.len() > published.len()
             {
+                // Only the start of this entry was published, so requeue the rest.
                 self.queue.push_front(skip(&entry, published.len() - 1));
             }
         }
@@ -293,9 +323,12 @@ fn split_partial_line(bytes: &[u8]) -> (&[u8], &[u8]) {
     (bytes, &[])
 }
 
-/// Moves the next released entries of `output` to the heap. Returns whether it should be called
-/// again without a delay. Only one thread may call this at a time.
+/// Moves the next batch of the program's `output` from its queue to the job's journal in the heap.
+/// Returns whether more is queued, so that the caller should repeat this without a delay. Only one
+/// thread may call this at a time.
 pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Result<bool> {
+    // The spool is a set of files that keeps large entries out of the heap. If writing to it needs
+    // a sync, a larger batch shares that cost.
     let mut spool = heap.transaction(|tx, job| job.spool_of(tx, &job.output))?;
     let bytes_max = if spool.is_synced() {
         BATCH_BYTES
@@ -304,7 +337,10 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     };
     let (batch, is_concurrent) = {
         let mut output = lock(output);
-        let is_concurrent = output.streams.each_ref().map(|it| it.is_concurrent.into());
+        let is_concurrent = output
+            .streams
+            .each_ref()
+            .map(|stream| stream.is_concurrent.into());
         (output.peek(bytes_max), is_concurrent)
     };
     if batch.is_empty() {
@@ -312,15 +348,19 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     }
 
     let staged = spool.stage(batch.iter().map(|entry| &entry[..]));
-    // The size of a commit is limited, and the heap may have to take the bytes.
+    // Entries that the spool has not taken go into the commit, whose size is limited, so the batch
+    // may need several transactions.
     let mut published = 0;
     while published < batch.len() {
         published += heap.update(|tx, job| {
+            // A restored program needs to know whether each stream's lines can come in another
+            // order.
             job.is_concurrent = is_concurrent;
             let mut count = 0;
             let mut commit_bytes = 0;
             for (entry, staged) in batch.iter().zip(&staged).skip(published) {
                 job.output.push_staged(tx, staged)?;
+                // The first byte is the tag, which selects the stream and is not counted.
                 if let Some(stream_bytes) = job.output_bytes.get_mut(usize::from(entry[0])) {
                     *stream_bytes += entry.len() as u64 - 1;
                 }
@@ -336,7 +376,7 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
 
     let mut output = lock(output);
     output.consume(&batch);
-    // Let small writes accumulate until the next call.
+    // Ignore the entry that is still growing, so that small writes accumulate in it.
     Ok(!output.queue.is_empty())
 }
 
@@ -349,7 +389,8 @@ mod tests {
         let mut output = Output::default();
         output.streams[0].replay.expect(b"1 1\n1 2\n");
         for line in ["2 1\n", "2 2\n", "1 1\n", "1 2\n"] {
-            output.write(0, line.as_bytes(), false).unwrap();
+            output.mark_concurrent(0);
+            output.write(0, line.as_bytes()).unwrap();
         }
         assert_eq!(output.peek(ENTRY_BYTES).last().unwrap(), "\x002 1\n2 2\n");
     }

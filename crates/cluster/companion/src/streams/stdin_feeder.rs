@@ -46,9 +46,11 @@ enum Source {
 }
 
 impl Source {
-    /// Writes as much of `range` to `pipe` as fits without blocking.
+    /// Writes as much of this input entry's `range` to the non-blocking `pipe` as fits, and returns
+    /// the number of bytes. A file is spliced, which avoids a copy.
     fn write_to(&self, pipe: &PipeWriter, range: Range<u64>) -> rustix::io::Result<usize> {
         match self {
+            // The range always extends to the end of the entry.
             Self::Memory(bytes) => rustix::io::write(pipe, &bytes[range.start as usize..]),
             Self::File(file) => {
                 let mut offset = range.start;
@@ -67,10 +69,12 @@ impl Source {
 }
 
 impl Feeder {
-    /// Creates a pipe for the input from `position` on. Also returns the program's end of it.
+    /// Creates the pipe for the program's standard input, and the feeder that fills it with the
+    /// job's stored input from byte `position` on. Also returns the program's end of the pipe.
     pub(crate) fn new(position: u64) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = io::pipe()?;
         fcntl_setfl(&writer, OFlags::NONBLOCK)?;
+        // The feeder keeps a read end too, to measure how much the program has not read yet.
         let stream = reader.try_clone()?.into();
         let feeder = Self {
             reader,
@@ -88,7 +92,9 @@ impl Feeder {
         Ok(self.position - rustix::io::ioctl_fionread(&self.reader).map_err(host_error)?)
     }
 
-    /// Writes as much input as possible. If the pipe is full, returns it for polling.
+    /// Writes as much of the job's stored input as possible to the program's standard input,
+    /// without blocking. If the pipe is full, returns its write end, so that the caller can poll
+    /// for room. Returns `None` if no more input is available.
     pub(crate) fn feed(&mut self, heap: &JobHeap) -> Result<Option<PipeWriter>> {
         while let Some(writer) = &self.writer {
             if self.remaining.is_empty() {
@@ -100,7 +106,8 @@ impl Feeder {
             match self.source.write_to(writer, self.remaining.clone()) {
                 Err(Errno::AGAIN) => return writer.try_clone().map(Some).map_err(host_error),
                 Ok(0) | Err(_) if matches!(self.source, Source::File(_)) => {
-                    // Reading the entry instead either succeeds or explains the failure.
+                    // Splicing from the entry's file has failed. From now on, read entries into
+                    // memory and verify them, which either succeeds or gives a precise error.
                     self.remaining = 0..0;
                     self.verified_end = Some(u64::MAX);
                 }
@@ -114,11 +121,13 @@ impl Feeder {
         Ok(None)
     }
 
-    /// Makes the journal entry at the current position the source. Returns `false` if there is none
-    /// yet, and also closes the pipe if the input has ended.
+    /// Loads the entry of the job's input journal that contains the current position, as the next
+    /// data for the program's pipe. Returns `false` if there is none yet. If the input has ended,
+    /// also closes the pipe, so that the program sees the end.
     fn fetch_entry(&mut self, heap: &JobHeap) -> Result<bool> {
         let position = self.position;
         let job = heap.state()?;
+        // Entries that existed at the first call may have been damaged by a power failure.
         let needs_checksum = position < *self.verified_end.get_or_insert(job.input.end);
         if position >= job.input.end {
             if job.is_input_complete != 0 {
@@ -127,7 +136,7 @@ impl Feeder {
             return Ok(false);
         }
         if position >= job.input_fetched + WINDOW_BYTES / 4 {
-            // Let the client upload more.
+            // Publish the position, because the client uploads only a limited amount beyond it.
             heap.update(|_, job| {
                 job.input_fetched = position;
                 Ok(())
@@ -135,6 +144,7 @@ impl Feeder {
         }
 
         let entry = heap.transaction(|tx, job| {
+            // An entry in a file can be spliced. Otherwise, read it, which verifies its checksum.
             if !needs_checksum && let Some((file, range)) = job.input.locate(tx, position)? {
                 return Ok(Some((Source::File(file), range)));
             }
@@ -151,7 +161,7 @@ impl Feeder {
         self.remaining = range;
 
         if is_bulk && let Some(writer) = &self.writer {
-            // This fails for a user who has reached the limit on pipe buffers.
+            // A larger pipe needs fewer wake-ups. It is optional, and fails at the user's limit.
             let _ = rustix::pipe::fcntl_setpipe_size(writer, ENTRY_BYTES);
         }
         Ok(true)

@@ -106,7 +106,9 @@ impl Journal {
         !self.spool.is_null()
     }
 
-    /// Moves one spooled entry to the heap. If there is none, ends spooling and returns `true`.
+    /// Moves the first entry that is *spooled*, meaning stored in a file, into the heap, and
+    /// returns `false`. Once none is left, stops using files, and returns `true`. Call this in one
+    /// transaction per entry, because the size of a commit is limited.
     pub fn unspool(&mut self, tx: &mut Transaction<'_>) -> Result<bool> {
         let Some((position, mut entry)) = self.first_spooled(tx)? else {
             tx.free(std::mem::replace(&mut self.spool, Ptr::new_zeroed()))?;
@@ -118,8 +120,10 @@ impl Journal {
         Ok(false)
     }
 
-    /// Returns the first entry that is spooled, with its position.
+    /// Returns the first entry whose bytes are in a file (*spooled*) instead of in the heap, with
+    /// its position in the journal.
     fn first_spooled(&self, tx: &Transaction<'_>) -> Result<Option<(u64, Entry)>> {
+        // No part of the files is in use, so the search is unnecessary.
         if self.spool_start >= self.spool_end {
             return Ok(None);
         }
@@ -132,7 +136,9 @@ impl Journal {
         Ok(None)
     }
 
-    /// Returns the journal's segments. Writes to them are not synced.
+    /// Returns a handle to the *spool*, the files that keep the journal's large entries out of the
+    /// heap. If the journal has no directory for them, the handle leaves all entries to the heap.
+    /// Writes through this handle are not synced.
     pub(crate) fn spool(&self, tx: &Transaction<'_>) -> Result<Spool> {
         let directory = if self.is_spooling() {
             Some(OsStr::from_bytes(tx.get(self.spool)?).into())
@@ -164,8 +170,10 @@ impl Journal {
         self.push_staged(tx, &unspooled)
     }
 
-    /// Appends a result of [`Spool::stage`], and returns its position. The results must be appended
-    /// in their order.
+    /// Appends an entry that [`Spool::stage`] has prepared, and returns its position. If staging
+    /// has written the bytes to a file, the heap stores only their offset and checksum, and
+    /// otherwise the bytes themselves. Entries must be appended in the order in which they were
+    /// staged.
     pub fn push_staged(&mut self, tx: &mut Transaction<'_>, staged: &Staged<'_>) -> Result<u64> {
         let position = self.end;
         let mut entry = Entry::new_zeroed();
@@ -192,8 +200,11 @@ impl Journal {
         Ok(Some((*position, self.read(tx, *entry)?)))
     }
 
-    /// If the entry at `position` is spooled, returns its segment and its range in that file. The
-    /// checksum is not verified.
+    /// If the entry that starts at `position` is stored in a file, returns that file and the
+    /// entry's range in it, so that the caller can splice it without a copy. The checksum is not
+    /// verified.
+    ///
+    /// Also returns `None` if the file cannot be opened. Reading the entry then reports the error.
     pub fn locate(
         &self,
         tx: &Transaction<'_>,
@@ -223,8 +234,9 @@ impl Journal {
         Ok(self.entries.get(tx, position)?.map(|it| it.length.into()))
     }
 
-    /// Spools the entry at `position` again if a power failure has damaged it, and if `bytes` have
-    /// its checksum.
+    /// Rewrites the entry at `position` in its file, if a power failure has damaged it there.
+    /// `bytes` are the contents as their source has supplied them again. Does nothing if the entry
+    /// is intact or in the heap, or if `bytes` do not match its checksum.
     pub fn repair(&self, tx: &Transaction<'_>, position: u64, bytes: &[u8]) -> Result<()> {
         let entry = self.entries.get(tx, position)?;
         let Some(entry) = entry.filter(|entry| entry.is_spooled()) else {
@@ -234,6 +246,8 @@ impl Journal {
         if spool.read(*entry).is_ok() || crc32fast::hash(bytes) != entry.crc {
             return Ok(());
         }
+        // `write` appends at `used.end`, so point this local handle at the entry. The map of files
+        // to sync is discarded, because the entry can be repaired again.
         spool.used.end = entry.offset;
         let path = spool.segment(entry.offset);
         let written = spool.write(bytes, &mut BTreeMap::new());
@@ -248,11 +262,13 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes the entries that end at or before `position`, but only as many as suit one
-    /// transaction. Returns whether all of them are removed.
+    /// Removes the entries that end at or before `position`, but at most `TRIM_ENTRIES`, to keep
+    /// the transaction small. Returns `false` if the caller must repeat this in another
+    /// transaction. Files whose entries are removed become unused, but are not deleted here.
     pub(crate) fn trim(&mut self, tx: &mut Transaction<'_>, position: u64) -> Result<bool> {
         for _ in 0..TRIM_ENTRIES {
             let Some((&start, &entry)) = self.entries.first(tx)? else {
+                // The journal is empty, so no part of its files is in use.
                 self.spool_start = self.spool_end;
                 return Ok(true);
             };

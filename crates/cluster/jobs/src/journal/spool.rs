@@ -56,8 +56,11 @@ impl Spool {
         self.is_durable &= self.directory.as_deref().is_some_and(is_on_file_server);
     }
 
-    /// Writes the large ones of `entries` to segments, and returns all of them for the transaction
-    /// that adds them to the journal. The heap takes those that cannot be written or synced.
+    /// Prepares `entries` for a journal, before the transaction that appends them. Large ones are
+    /// written to files now, so that the heap needs only their offsets and checksums.
+    ///
+    /// This cannot fail: an entry that is small, or cannot be written or synced, gets no offset,
+    /// which makes the heap store its bytes.
     pub fn stage<'a>(&mut self, entries: impl IntoIterator<Item = &'a [u8]>) -> Vec<Staged<'a>> {
         let mut unsynced = BTreeMap::new();
         let mut staged = Vec::new();
@@ -71,7 +74,9 @@ impl Spool {
                 offset: is_spooled.then_some(offset),
             });
         }
-        if self.is_durable && unsynced.values().try_for_each(File::sync_data).is_err() {
+        let has_sync_failed =
+            self.is_durable && unsynced.values().try_for_each(File::sync_data).is_err();
+        if has_sync_failed {
             for entry in &mut staged {
                 entry.offset = None;
             }
@@ -85,7 +90,9 @@ impl Spool {
         directory.join((offset / SEGMENT_BYTES).to_string())
     }
 
-    /// Appends `bytes` to a segment, and adds that segment to the `unsynced` ones.
+    /// Appends a journal entry's `bytes` to the *segment*, the numbered file in which the next
+    /// offset falls. An entry is never split, so it may extend beyond the segment's nominal size.
+    /// Adds the file to `unsynced`, so that the caller can sync each file once per batch.
     pub(super) fn write(
         &mut self,
         bytes: &[u8],
@@ -95,7 +102,8 @@ impl Spool {
         let path = self.segment(self.used.end);
         let file = private::open_with(&path, OFlags::WRONLY | OFlags::CREATE)?;
         if self.is_durable && file.metadata()?.len() == 0 {
-            // Make the names of the new segment and of its directory durable.
+            // The file is new. Sync its directory and that one's parent, so that both names survive
+            // a power failure.
             for ancestor in directory.ancestors().take(2) {
                 File::open(ancestor)?.sync_all()?;
             }
@@ -106,7 +114,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Reads the bytes of a spooled `entry`, and verifies their checksum.
+    /// Reads the bytes of a journal `entry` that is stored in a file, and verifies them against the
+    /// checksum in the heap, which also detects a truncated file.
     pub(super) fn read(&self, entry: Entry) -> Result<Vec<u8>, JobError> {
         let path = self.segment(entry.offset);
         let mut bytes = Vec::with_capacity(entry.length as usize);
@@ -148,7 +157,9 @@ impl Spool {
         }
     }
 
-    /// Lists the existing segments whose numbers are below `end`. Errors make the list incomplete.
+    /// Lists the journal's existing *segments*, which are files with numbers as names, whose
+    /// numbers are below `end`. Errors only make the list incomplete, which at worst delays a
+    /// deletion.
     fn segments_before(&self, end: u64) -> Vec<PathBuf> {
         let Some(Ok(files)) = self.directory.as_ref().map(std::fs::read_dir) else {
             return Vec::new();

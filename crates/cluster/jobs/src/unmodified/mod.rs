@@ -85,6 +85,15 @@ pub struct UnmodifiedState {
     directory: Ptr<[u8]>,
 }
 
+/// Where the large entries of a job's input and output are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamStorage {
+    /// In files in the job's directory. The heap has only their offsets and checksums.
+    Files,
+    /// In the heap, so that a backup of the heap contains them.
+    Heap,
+}
+
 /// What a worker needs to start the program of an unmodified job.
 #[derive(Debug)]
 pub struct Program {
@@ -112,10 +121,13 @@ fn state_root(number: u64) -> String {
 }
 
 impl UnmodifiedState {
-    /// Creates the state of the new job `number`, which starts in `directory`.
+    /// Creates the heap state of the new job `number`, which runs an unmodified executable in the
+    /// working `directory`. Its undo log, input and output start empty.
     pub(crate) fn create(tx: &mut Transaction<'_>, number: u64, directory: &Path) -> Result<()> {
         let mut state = Self::new_zeroed();
-        // Random, because job numbers repeat after the heap was restored from a checkpoint.
+        // `team` identifies the job's checkpoints at the page servers. It is random, because job
+        // numbers repeat after the heap has been restored from a checkpoint. Its top bit is always
+        // set.
         let random = RandomState::new().hash_one(number);
         state.team = (1 << 63) | (random >> 2);
         for journal in [&mut state.undo, &mut state.input, &mut state.output] {
@@ -136,7 +148,8 @@ impl UnmodifiedState {
         Ok(*tx.get(tx.root::<Self>(&state_root(number))?)?)
     }
 
-    /// Applies `change` to the state of job `number`.
+    /// Reads the state of the unmodified job `number`, lets `change` modify it, and writes it back.
+    /// `change` works on a copy, so that it can use the transaction too.
     pub fn update<T>(
         tx: &mut Transaction<'_>,
         number: u64,
@@ -148,19 +161,22 @@ impl UnmodifiedState {
         Ok(result)
     }
 
-    /// Removes the entries that end at or before `position` from the `journal` of job `number`, and
-    /// deletes their segments. A `position` of `u64::MAX` means that no entries will be added.
+    /// Removes the entries that end at or before `position` from one of the journals (undo log,
+    /// input or output) of job `number`, and deletes the files that held them. `journal` selects
+    /// it. A `position` of `u64::MAX` means that no entries will be added, so all files can go.
     pub fn trim(
         station: &mut Station,
         number: u64,
         journal: fn(&mut Self) -> &mut Journal,
         position: u64,
     ) -> Result<()> {
+        // Removes a limited number of entries, and returns whether the work is complete.
         let trim_some = |tx: &mut Transaction<'_>| {
             let Some(mut state) = find_in(tx, number)? else {
                 return Ok(true);
             };
             let Journal { start, end, .. } = *journal(&mut state);
+            // Nothing is left to remove, so avoid a write.
             if start >= position.min(end) {
                 return Ok(true);
             }
@@ -170,8 +186,9 @@ impl UnmodifiedState {
         Self::delete_segments(station, number, journal, position)
     }
 
-    /// Deletes or reuses the segments that the `journal` of job `number` no longer needs, after it
-    /// has been trimmed to `position`.
+    /// Deletes the *segments*, the files with a journal's large entries, that are unused after the
+    /// `journal` of job `number` has been trimmed to `position`. Where that is safe, a file is
+    /// renamed for reuse instead, which saves allocating its pages again.
     fn delete_segments(
         station: &mut Station,
         number: u64,
@@ -183,21 +200,26 @@ impl UnmodifiedState {
                 return Ok((Vec::new(), None));
             };
             let spool = journal(&mut state).spool(tx)?;
+            // `u64::MAX` means that no entries will be added, so files for future ones can go too.
             let garbage = if position == u64::MAX {
                 spool.final_garbage()
             } else {
                 spool.garbage()
             };
             if state.is_resumable != 0 && !garbage.is_empty() {
-                // A power failure must not bring back entries whose segments are deleted.
+                // Make the trim durable first, or a power failure could bring back entries whose
+                // files are deleted.
                 tx.durable();
             }
-            // A pipe may still refer to pages of the input, and a rename would not be durable.
+            // Reuse only output files, because the program's pipe may still refer to spliced pages
+            // of the input. A resumable job reuses none, because the rename would not be durable.
             let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx)?;
             Ok((garbage, can_reuse.then_some(spool)))
         })?;
         for path in garbage {
-            let is_reused = reusing_spool.as_ref().is_some_and(|it| it.recycle(&path));
+            let is_reused = reusing_spool
+                .as_ref()
+                .is_some_and(|spool| spool.recycle(&path));
             if !is_reused {
                 // After an error, the next call tries again.
                 let _ = std::fs::remove_file(path);
@@ -206,31 +228,35 @@ impl UnmodifiedState {
         Ok(())
     }
 
-    /// Stores the bulk of the streams of job `number` in `directory`, which its worker must see. If
-    /// that is not `is_wanted`, moves them from there to the heap.
+    /// Chooses the `storage` for the large entries of the input and output of job `number`.
+    /// `directory` is the job's directory, which its worker must see. With `StreamStorage::Heap`,
+    /// the entries that an earlier run has left in files there are moved to the heap.
     pub fn spool(
         station: &mut Station,
         number: u64,
         directory: &Path,
-        is_wanted: bool,
+        storage: StreamStorage,
     ) -> Result<()> {
         let input_path = directory.join("input.spool");
         let output_path = directory.join("output.spool");
-        if is_wanted {
-            // Without these directories, the heap takes the entries.
+        if storage == StreamStorage::Files {
+            // A failure is harmless: entries that cannot be written to files go to the heap.
             let _ = plurix::private::create_dir(&input_path);
             let _ = plurix::private::create_dir(&output_path);
         }
         // Each transaction moves at most one entry of each journal to the heap.
         let change = |tx: &mut Transaction<'_>, state: &mut Self| {
+            // Continue the input in new files, in case an earlier client still writes to the old.
             state.input.fence();
             let mut is_complete = true;
             for (journal, path) in [
                 (&mut state.input, &input_path),
                 (&mut state.output, &output_path),
             ] {
+                // Moving entries to the heap needs the path too, because the directory may have
+                // moved.
                 journal.set_spool(tx, path)?;
-                if !is_wanted {
+                if storage == StreamStorage::Heap {
                     is_complete &= journal.unspool(tx)?;
                 }
             }
@@ -262,10 +288,12 @@ impl UnmodifiedState {
         Ok(())
     }
 
-    /// Returns the program of job `number`, unless the job's memory has been freed.
+    /// Returns what a worker needs to start the program of job `number`: its executable, input,
+    /// arguments and environment. Returns `None` if the job has ended and those have been freed.
     pub fn program(station: &mut Station, number: u64) -> Result<Option<Program>> {
         station.transaction(|tx| {
-            let Some(record) = load(tx, number)?.filter(|it| !it.executable.is_null()) else {
+            let Some(record) = load(tx, number)?.filter(|record| !record.executable.is_null())
+            else {
                 return Ok(None);
             };
             let invocation = Invocation::decode(tx.get(record.invocation)?);
@@ -308,7 +336,9 @@ pub(crate) fn output_bytes(tx: &Transaction<'_>, number: u64) -> Result<u64> {
     Ok(find_in(tx, number)?.map_or(0, |it| it.output.end - it.output.start))
 }
 
-/// Frees the state and the output of a job, if it is an unmodified job.
+/// Frees all that the heap still has for the unmodified job `number`, apart from its record: its
+/// journals, including the output, the addresses of its `workers`, and its state. Does nothing for
+/// other kinds of job.
 pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> Result<()> {
     let Some(state) = find_in(tx, number)? else {
         return Ok(());
@@ -325,9 +355,12 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> R
     tx.remove_root(&state_root(number))
 }
 
-/// Appends the output of job `number` from position `next` on to `entries`, and advances `next`.
-/// Other kinds of job have none. Stops after about `bytes_max`, and returns whether it has reached
-/// the end. The entries whose tag is `skipped_tag` are left out.
+/// Appends the output of the unmodified job `number` to `entries`, from byte position `next` of its
+/// output journal on, and advances `next`. Stops after about `bytes_max`, and returns whether it
+/// has reached the end. Other kinds of job have no such output.
+///
+/// An entry's first byte is its *tag*, which names the stream or the kind of message from Plurix.
+/// Entries with the `skipped_tag` are left out.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,
@@ -342,6 +375,7 @@ pub(crate) fn read_output(
         let sequence = *next;
         let mut bytes = station.transaction(|tx| {
             let output = UnmodifiedState::get(tx, number)?.output;
+            // Look up the entry that starts exactly here. It is missing if it has been trimmed.
             let found = output.last(tx, sequence..sequence + 1)?;
             let (_, bytes) = found.ok_or_else(|| tx.abort(JobError::OutputDiscarded(number)))?;
             Ok(bytes)

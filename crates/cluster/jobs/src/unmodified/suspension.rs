@@ -14,8 +14,9 @@ pub(crate) const NEW_STATION: &str = "a new station, which tries the job's check
                                       'plurix cluster cancel'";
 
 impl UnmodifiedState {
-    /// Stops the job after a failure with exit `code`, but keeps its checkpoints and its undo log,
-    /// and adds the `reason` to its output. No station runs the job until `suspension` is reset.
+    /// Puts the job on hold after a failure with exit `code`, instead of ending it, so that its
+    /// checkpoints and its undo log survive for another attempt. Adds the `reason` and advice to
+    /// its output. No station runs the job until `suspension` is reset.
     pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<()> {
         let remedy = if self.is_resumable != 0 {
             "run the same command to try again, here or on another host, or accept this result by \
@@ -27,6 +28,7 @@ impl UnmodifiedState {
             "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
              checkpoint; {remedy}\n"
         );
+        // Zero would mean that the job is not suspended.
         self.suspension = code.max(1) as u64;
         let entry = [&[tag::WARNING], text.as_bytes()].concat();
         self.output.push(tx, &entry)?;
@@ -42,12 +44,14 @@ pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
     }
 }
 
-/// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does
-/// nothing for other kinds of job.
+/// Records that the user can resume job `number` by repeating its command. If the job was suspended
+/// after a failure, lets the stations run it again. Does nothing unless the job runs an unmodified
+/// executable.
 pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     if suspension(tx, number)?.is_some()
         && let Some(at) = record(tx, number)?
     {
+        // Free all worker slots, so that stations take them and start new workers.
         tx.get_mut(at)?.claims.fill(0);
     }
     if let Some(at) = tx.find_root::<UnmodifiedState>(&state_root(number))? {

@@ -36,13 +36,16 @@ struct Session {
 }
 
 impl Presence {
-    /// Starts a thread that joins the cluster, with the station number `number` if one is given.
+    /// Starts a thread that keeps this host's agent joined to the cluster as an observer, so that
+    /// the cluster's failure detector monitors the host. The thread joins under the station number
+    /// `number`, or any number if that is `None`, and sends the changes that it sees to `inputs`.
     pub(super) fn spawn(
         cluster: Cluster,
         number: Option<u32>,
         liveness: Arc<JobLiveness>,
         inputs: Sink<Input>,
     ) -> io::Result<Self> {
+        // The thread holds only a weak reference, by which it notices that `Self` has been dropped.
         let alive = Arc::new(());
         let session = Session {
             number,
@@ -56,18 +59,23 @@ impl Presence {
 }
 
 impl Session {
-    /// Joins the cluster again whenever the session ends, until the [`Presence`] is dropped.
+    /// Keeps the agent joined to the cluster: joins, watches the cluster until the session ends,
+    /// and joins again with a back-off. Reports a long outage once. Returns when the agent has
+    /// dropped its [`Presence`] handle.
     fn rejoin_loop(&self, cluster: &Cluster) {
         let mut options = observer_options(cluster.credentials.clone());
         options.station = self.number;
+        // Disable the library's own retries, because this loop retries and reports the error.
         options.join_timeout = Duration::ZERO;
         let mut outage_start = Instant::now();
         let mut is_reported = false;
         while self.presence.strong_count() > 0 {
             match Station::join(&cluster.address(), options.clone()) {
                 Ok(mut station) => {
-                    // A lasting problem also prevents the next join, which reports it.
+                    // An error only ends this session. If its cause persists, the next join fails
+                    // too, and that failure is reported below.
                     let _ = self.observe(&mut station);
+                    // `None` informs the agent that it has no session.
                     (self.inputs)(Input::Event(Event::Session(None)));
                     outage_start = Instant::now();
                     is_reported = false;
@@ -82,13 +90,17 @@ impl Session {
         }
     }
 
-    /// Reports changes until the session ends or the [`Presence`] is dropped.
+    /// Watches the cluster through the agent's observer `station`. Sends the agent an event
+    /// whenever the job's layout (its hosts and page servers, as stored in the heap) or the number
+    /// of live stations changes. Returns when the session ends or the [`Presence`] is dropped.
     fn observe(&self, station: &mut Station) -> plurix::Result<()> {
         let incarnation = station.incarnation();
         let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
-        let mut stored = Vec::new();
-        let mut members = None;
-        // A removed station rejoins automatically, possibly under another number.
+        let mut reported_layout = Vec::new();
+        let mut reported_count = None;
+        // A station that the cluster has removed rejoins automatically, as a new incarnation and
+        // possibly under another number. Return in that case, so that the caller reports the lost
+        // session and joins under the right number.
         while self.presence.strong_count() > 0
             && self.number.is_none_or(|it| it == station.number())
             && station.incarnation() == incarnation
@@ -96,18 +108,21 @@ impl Session {
             let polled_at = Instant::now();
             // This transaction also refreshes the member list.
             let bytes = station.transaction(|tx| Ok(layout::read(tx)?.to_vec()))?;
-            if bytes != stored
+            if bytes != reported_layout
                 && let Some(layout) = Layout::decode(&bytes)
             {
-                stored = bytes;
+                reported_layout = bytes;
                 (self.inputs)(Input::Event(Event::Layout(Box::new(layout))));
             }
-            if members != Some(station.members()) {
-                members = Some(station.members());
-                (self.inputs)(Input::Event(Event::Session(members)));
+            if reported_count != Some(station.members()) {
+                reported_count = Some(station.members());
+                (self.inputs)(Input::Event(Event::Session(reported_count)));
             }
+
+            // A daemon without a launcher asks whether any work is left, to decide when to exit.
             let is_idle = self.liveness.wants_idle.load(Ordering::Relaxed) && !has_work(station)?;
             self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
+
             sleep(pacer.pause_after(polled_at.elapsed()));
             station.wait_for_update(PERIOD_MAX)?;
         }

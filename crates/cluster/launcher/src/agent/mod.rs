@@ -77,7 +77,9 @@ struct JsonLine {
 }
 
 impl Agent {
-    /// Starts to run the members of `job` that belong on `host`.
+    /// Starts the agent of host number `host`: a thread that starts, restarts and stops the page
+    /// servers and stations of `job` on this host. `site` provides their executable, directory and
+    /// keys. The agent reports to `replies`, and its last reply is `Reply::Stopped`.
     pub(crate) fn spawn(job: Job, host: usize, site: Site, replies: Sink<Reply>) -> Result<Self> {
         crate::signals::retain_exit_statuses()?;
         let (sender, inbox) = channel();
@@ -97,10 +99,15 @@ impl Agent {
             site,
             inputs,
         };
+
+        // On several hosts, the agent joins the cluster too, so that the loss of its host is
+        // detected.
         if !driver.supervisor.job().is_local {
             driver.join(Some(agent_number(host)))?;
         }
-        // The members get their parent-death signal when this thread ends.
+
+        // All processes are started from this thread. They get their parent-death signal when it
+        // ends, so they do not outlive even an agent that panics.
         let thread = std::thread::Builder::new().name("plurix-agent".to_owned());
         let thread = thread.spawn(move || {
             if catch_unwind(AssertUnwindSafe(|| driver.run(&inbox))).is_err() {
@@ -140,7 +147,9 @@ struct Driver {
 }
 
 impl Driver {
-    /// Passes events to the supervisor and executes its commands, until it orders the exit.
+    /// The agent's event loop. Passes each event to the supervisor, a state machine without I/O
+    /// that decides which of the job's processes run on this host, and executes the commands that
+    /// it returns. Ends when the supervisor orders the exit.
     fn run(mut self, inbox: &Receiver<Input>) {
         let mut clock = ActiveClock::new();
         loop {
@@ -150,7 +159,7 @@ impl Driver {
             for command in self.supervisor.handle(clock.now(), event) {
                 match command {
                     Command::Start(member) => self.start(member),
-                    // A suspended process handles a signal only after SIGCONT.
+                    // Also send SIGCONT, because a suspended process would not handle the signal.
                     Command::ShutDown(member) => self.signal(member, &[SHUT_DOWN, Signal::CONT]),
                     Command::Kill(member) => self.signal(member, &[Signal::KILL]),
                     Command::PollStatus(period) => self.probe.poll_every(period),
@@ -174,24 +183,31 @@ impl Driver {
         self.translate(input, clock.now())
     }
 
-    /// Returns the supervisor's event for `input`, if it calls for a decision.
+    /// Converts an `input` from another thread into an event for the supervisor, which makes the
+    /// agent's decisions. An input that needs no decision is handled here, and yields `None`. `now`
+    /// is the time on the supervisor's clock.
     fn translate(&mut self, input: Input, now: Duration) -> Option<Event> {
         match input {
             Input::Event(event) => return Some(event),
             Input::Line(member, line) => return self.handle_line(member, line),
             Input::Closed(member) => return self.reap(member),
             Input::Status(requested_at, Ok(status)) => {
+                // This shows the daemon that the job is alive, even if no launcher is attached.
                 if status.stations.iter().any(|it| !it.observer) {
                     self.liveness.has_stations.store(true, Ordering::Relaxed);
                 }
+                // Convert the instant to the supervisor's clock.
                 let requested_at = now.saturating_sub(requested_at.elapsed());
                 return Some(Event::Status(requested_at, status));
             }
             Input::Request(Request::Start { job, .. }) => {
+                // The agent already runs the job, so the only news is that its start-up is
+                // complete.
                 return job.is_committed.then_some(Event::Committed);
             }
             Input::Request(Request::Kill) => return Some(Event::Kill),
             Input::Request(Request::Stop) => {
+                // The peak memory use can be read only while the processes still exist.
                 for (member, process) in &self.processes {
                     (self.replies)(Reply::Memory(*member, process.peak_bytes().unwrap_or(0)));
                 }
@@ -201,27 +217,34 @@ impl Driver {
                 let process = self.processes.values_mut().find(|it| it.pid() == pid);
                 process?.inject(fault);
             }
+            // The old checkpoints are deleted later, after the page servers have stopped.
             Input::Request(Request::Shrink(commit)) => self.final_commit = Some(commit),
             Input::Notice(text) => self.reply(Reply::Notice(text)),
+            // The daemon handles the other requests, and the probe repeats a failed status request.
             Input::Request(_) | Input::Status(_, Err(_)) => {}
         }
         None
     }
 
-    /// Forwards a line of a member's output to the launchers. Returns an event if the member
-    /// reports that it is ready.
+    /// Handles a line that the process of `member` (a station or page server) has printed, and
+    /// forwards it to the launchers. A line is an alert in JSON, another JSON message, or plain
+    /// text. Returns `Event::Ready` if the line announces that the member is ready.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
             self.reply(Reply::Alert(member, alert));
             return None;
         }
         let json = serde_json::from_str::<JsonLine>(&line).ok();
+        // The last line of plain text serves as the error message if the process exits.
         if json.is_none() {
             self.processes.get_mut(&member)?.last_line.clone_from(&line);
         }
+
         let ready = json.filter(|it| it.ready.is_some());
-        // A page server that is seeding restarts immediately, so it is not reported as ready.
-        if ready.is_none() || !self.supervisor.is_seeding() {
+        // A seeding page server runs only to forget the peers of an earlier run. It restarts as
+        // soon as it is ready, so the launchers must not consider it ready yet.
+        let is_seed_ready = ready.is_some() && self.supervisor.is_seeding();
+        if !is_seed_ready {
             self.reply(Reply::Member(member, Report::Line(line)));
         }
         let addresses = ready?.addresses;
@@ -230,10 +253,13 @@ impl Driver {
         Some(Event::Ready(member))
     }
 
-    /// Collects the exit status of a member's process, and completes an injected disk loss.
+    /// Reaps the exited process of `member`, and returns the event that reports the exit to the
+    /// supervisor. If fault injection has killed a page server to simulate a disk loss, also
+    /// deletes that server's directory, before the server can be restarted.
     fn reap(&mut self, member: MemberId) -> Option<Event> {
         let mut process = self.processes.remove(&member)?;
         let cause = process.wait();
+        // A process normally reports a stop signal itself, but this one had no handler yet.
         if let ExitCause::StopSignal(_) = cause {
             self.reply(Reply::Alert(member, Alert::Signaled));
         }
@@ -253,7 +279,9 @@ impl Driver {
         Some(Event::Exited(member, cause, message.to_owned()))
     }
 
-    /// Starts a process for `member`. A failure reaches the supervisor as a fatal exit.
+    /// Starts the process of `member` (a station or page server), and reports its pid to the
+    /// launchers. If the process cannot be started, the supervisor instead receives an exit with
+    /// the fatal exit code, so that it does not try again.
     fn start(&mut self, member: MemberId) {
         let job = self.supervisor.job();
         let is_seeding = self.supervisor.is_seeding();
@@ -279,11 +307,14 @@ impl Driver {
         }
     }
 
-    /// Sends `reply` to the launchers, after applying its consequences on this host.
+    /// Sends `reply` to the launchers. Two replies also need an action on this host first:
+    /// `Retired` (the host can no longer run stations) and `Layout` (the job's page servers may
+    /// have changed).
     fn reply(&mut self, reply: Reply) {
         match reply {
-            // Release the agent's station number, so that the other hosts take its stations over.
-            // The new session only follows the layout, so the job can continue without it.
+            // The other hosts take this host's stations over once its agent's station number has
+            // left the cluster, so rejoin under an arbitrary number. A failure is harmless, because
+            // the new session only watches for layout changes.
             Reply::Retired(_) => drop(self.join(None)),
             Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
             _ => {}
@@ -301,20 +332,25 @@ impl Driver {
         Ok(())
     }
 
-    /// Runs `task` on a new thread, and passes its result to the supervisor.
+    /// Runs `task`, a slow operation on the cluster, on a new thread, so that the agent stays
+    /// responsive. The supervisor always receives `Event::Finished`, even if no thread can start.
     fn spawn_task(&self, task: Task) {
         let job = self.supervisor.job().clone();
         let host = self.host;
         let cluster = self.site.cluster.clone();
         let inputs = self.inputs.clone();
-        let finished = move |is_ok| Input::Event(Event::Finished(task, is_ok));
-        let run = move || inputs(finished(run_task(task, job, host, &cluster)));
+        let run = move || {
+            let is_ok = run_task(task, job, host, &cluster);
+            inputs(Input::Event(Event::Finished { task, is_ok }));
+        };
         if spawn("plurix-task", run).is_err() {
-            (self.inputs)(finished(false));
+            (self.inputs)(Input::Event(Event::Finished { task, is_ok: false }));
         }
     }
 
-    /// Deletes the data of this host's stopped page servers, as far as it is no longer needed.
+    /// Frees disk space after this host's page servers have stopped. If the host has been drained
+    /// (removed from the job), deletes their directories. If the job has ended with `final_commit`,
+    /// deletes only the shards and the old checkpoints. Otherwise keeps everything for a resume.
     fn free_space(&self) {
         let job = self.supervisor.job();
         for server in job.all_servers().filter(|it| it.host == self.host) {
@@ -332,13 +368,16 @@ impl Driver {
     }
 }
 
-/// Executes a task for the agent on `host`, and returns whether it has succeeded.
+/// Executes a blocking operation on the cluster for the agent on `host`: the checkpoint before a
+/// station moves, the redistribution of workers after a move, or a change of the Raft voters.
+/// Returns whether it has succeeded. The supervisor repeats a task that has failed.
 fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> bool {
     match task {
         Task::Checkpoint => {
             let request = plurix::team::request_checkpoint;
             let result = checkpoint::take(cluster, request, HANDOVER_TIMEOUT, None);
-            // A job that has failed has no work to lose.
+            // A job that has failed has no work to lose, so its stations may move without a
+            // checkpoint.
             matches!(result, Ok(()) | Err(CheckpointError::JobFailed))
         }
         Task::Rebalance => {
@@ -349,8 +388,11 @@ fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> bool {
     }
 }
 
-/// Executes `action` if the latest layout and status still call for it. The agent's own layout may
-/// be outdated, for example after a partition.
+/// Executes one step in replacing a lost Raft voter: `Replace` makes the page server on `host` a
+/// voter in the job's layout, and `Invite` and `Remove` change the Raft membership to match.
+///
+/// The agent may have chosen `action` from an outdated layout, for example after a partition. The
+/// step is therefore executed only if the latest layout and status still call for it.
 fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -> Result<()> {
     let mut station = cluster.join()?;
     let status = cluster.status()?;
@@ -362,6 +404,7 @@ fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -
             Ok(())
         }),
         Action::Invite(subject) | Action::Remove(subject) => {
+            // Load the latest layout from the heap.
             station.latest()?;
             station.transaction(|tx| job.refresh(tx))?;
             if let Some(server) = job.server_on(subject)

@@ -26,15 +26,20 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts `command`, and a thread that passes its lines and the end of its output to `inputs`.
+    /// Starts `command` as the process of `member` (a station or page server). A thread passes each
+    /// line of its output to `inputs`, and finally `Input::Closed`, by which the agent learns that
+    /// the process has exited.
     pub(super) fn start(
         member: MemberId,
         mut command: Command,
         inputs: Sink<Input>,
     ) -> Result<Self> {
         // A single pipe for stdout and stderr preserves the order of their lines.
-        let ((reader, writer), oom) = (io::pipe()?, OomWatch::start());
+        let (reader, writer) = io::pipe()?;
+        // This later distinguishes the OOM killer from other senders of SIGKILL.
+        let oom = OomWatch::start();
         let child = command
+            // The member only reports SIGTERM, so that the job can take a final checkpoint.
             .arg("--report-signals")
             .arg(format!("--supervisor={}", std::process::id()))
             .envs(crate::lease::environment())
@@ -93,7 +98,8 @@ impl Process {
         }
     }
 
-    /// Reaps the process, after it has closed its output.
+    /// Reaps the process, which has closed its output, and returns why it has ended. A SIGKILL is
+    /// attributed to an injected fault, to the OOM killer, or else to an unknown sender.
     pub(super) fn wait(&mut self) -> ExitCause {
         let Ok(status) = self.child.wait() else {
             return ExitCause::Unknown;

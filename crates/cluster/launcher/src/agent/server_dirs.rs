@@ -24,13 +24,16 @@ const IDENTITY: &str = "cluster";
 /// Name of the subdirectory in which a page server stores its shards.
 const SHARDS: &str = "shards";
 
-/// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
+/// Finds the replica from which a job should resume: among the page server directories that earlier
+/// runs have left in the data directory `dir`, the one with the most recent checkpoint. Returns
+/// `None` if there is no such directory.
 ///
 /// # Errors
 /// If there are replicas but none is readable. Starting over would discard their progress.
 pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
     let mut replicas = Vec::new();
     let mut failure = None;
+    // The standalone page server of a local run uses `dir` itself.
     for name in names(dir).chain([".".to_owned()]) {
         let path = dir.join(&name);
         if !path.join(IDENTITY).exists() {
@@ -50,10 +53,12 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
             Err(error) => failure = Some((path, error)),
         }
     }
+
     let newest = replicas.iter().max_by_key(|it| it.commit);
     if let Some(newest) = newest {
         newest.check_same_job(&replicas)?;
     }
+    // An unreadable replica matters only if there is no readable one.
     match failure {
         Some((path, error)) if replicas.is_empty() => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
@@ -69,8 +74,9 @@ pub(crate) fn with_shards(dir: &Path) -> Vec<String> {
     names.filter(|it| is_available(&dir.join(it))).collect()
 }
 
-/// Moves the shards that `server` inherits into its directory. If this is interrupted, each shard
-/// is in one of the two directories, where the next launch finds it.
+/// Moves the checkpoint shards from the old directories that `server` has been assigned into its
+/// own directory, so that it can serve them. All are within the data directory `dir`. If this is
+/// interrupted, each shard is in one of the two places, where the next launch finds it.
 pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
     let target = dir.join(&server.name).join(SHARDS);
     for name in &server.inherited {
@@ -78,7 +84,8 @@ pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
         let inherit = || -> io::Result<()> {
             plurix::private::create_dir(&target)?;
             let sync = |path: &Path| File::open(path)?.sync_all();
-            // The new directories must survive a power failure before they hold the only copies.
+            // Sync the server's directory and `dir`, so that the new directory entries survive a
+            // power failure before the only copies of the shards are moved there.
             for parent in target.ancestors().skip(1).take(2) {
                 sync(parent)?;
             }
@@ -101,15 +108,17 @@ fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
     entries.flatten().filter(is_shard)
 }
 
-/// Removes, in the background, the directories of earlier launches that no page server is using.
-/// Shards that no page server has inherited are retained for the next launch.
+/// Deletes, in the background, the page server directories that earlier launches of the job have
+/// left in `dir`. Keeps the `current` ones, those that a running page server has locked, and those
+/// that still contain checkpoint shards, which the next launch can take over.
 pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
-    // What cannot be removed now is removed after the next launch.
+    // Errors are ignored, because the next launch tries again.
     let _ = spawn("plurix-remove", move || {
         for name in names(&dir).filter(|it| has_launch_id(it) && !current.contains(it)) {
             let path = dir.join(name);
             if let Some(_lock) = lock(&path) {
-                // Remove the identity first, so that a partly removed directory is not a replica.
+                // Remove the identity file first, so that no launch resumes from a partly deleted
+                // or outdated directory.
                 let _ = fs::remove_file(path.join(IDENTITY));
                 if shard_files(&path).next().is_none() {
                     let _ = fs::remove_dir_all(&path);

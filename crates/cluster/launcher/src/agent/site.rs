@@ -32,16 +32,19 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Prepares one of several hosts for `job`.
+    /// Prepares what the processes of `job` need on one of several hosts: a temporary directory
+    /// with links to the executable and to the job's TLS keys, and the data directory.
     pub(crate) fn of_daemon(job: &Job) -> Result<Self> {
         let runtime = temporary_dir()?;
         let [executable, keys] = ["plurix", "keys"].map(|it| runtime.pinned_path().join(it));
-        // The daemon's executable may be an unlinked copy, or be replaced during a long job.
+        // Start the processes through `/proc`, because the daemon's executable may be an unlinked
+        // copy, or be replaced during a long job.
         symlink(format!("/proc/{}/exe", std::process::id()), &executable)?;
         let key_files = if job.revision == 0 {
             job.keys.expose(&keys)?
         } else {
-            // The job's certificate may not name this host.
+            // The job's layout has changed since its start, so this host may have been added later
+            // and be missing from the job's certificate. Issue one for this host's addresses.
             let addresses = local_addresses().iter().map(ToString::to_string).collect();
             job.keys.reissue(addresses)?.expose(&keys)?
         };
@@ -52,6 +55,7 @@ impl Site {
             cluster: Cluster::new(job.address(), credentials),
             security: vec!["--keys".into(), keys.into()],
             emulated: Vec::new(),
+            // The links work only while the directory exists and the key files are open.
             _runtime: Some((runtime, key_files)),
         })
     }
@@ -70,21 +74,28 @@ impl Site {
         }
     }
 
-    /// Returns the command that starts `member`. First moves the shards that a page server inherits
-    /// into its directory. A page server that `is_seeding` runs standalone.
+    /// Builds the `plurix` command line for `member`, which is a page server or a station. For a
+    /// page server, first moves the checkpoint shards that it takes over into its directory.
+    ///
+    /// `is_seeding` is set for the first start of the page server from whose data a job resumes.
+    /// That server then runs standalone, so that it forgets the Raft peers of the earlier run.
     pub(super) fn command(&self, job: &Job, member: MemberId, is_seeding: bool) -> Result<Command> {
         let mut command = Command::new(&self.executable);
         let mut join = self.cluster.address();
+        // On an emulated network, a wrapper runs the executable in the member's network namespace,
+        // from where the page server is reached at its emulated address.
         if let Some(wrapper) = self.emulated.get(member.number() as usize) {
             command = Command::new(wrapper.get_program());
             join = job.address();
             command.args(wrapper.get_args());
         }
+
         if let Some(server) = job.server(member) {
             server_dirs::inherit_shards(&self.dir, server)?;
             command.arg("page-server");
             command.arg("--dir").arg(self.dir_of(server));
-            // A standalone server rejects the replicated levels of durability.
+            // A standalone server rejects the replicated levels of durability, so omit that option
+            // while seeding.
             let is_durability = |it: &OsString| it.as_encoded_bytes().starts_with(b"--durability=");
             let arguments = job.settings.server_arguments.iter();
             command.args(arguments.filter(|it| !is_seeding || !is_durability(it)));
@@ -105,7 +116,9 @@ impl Site {
         Ok(command)
     }
 
-    /// Adds the addresses of a voting page server, and its options for restores and backups.
+    /// Adds the arguments of a page server that stores the heap: where it listens, its Raft peers,
+    /// and the options for restores and backups. While it `is_seeding`, the server runs alone once,
+    /// to forget the peers of the run from which the job resumes.
     fn add_voter_arguments(
         &self,
         command: &mut Command,
@@ -116,23 +129,31 @@ impl Site {
         let listen = format!("--listen={}", server.address);
         let peers = job.address();
         if is_seeding {
-            // The server only has to forget its earlier peers, so no member may connect to it.
+            // No station may connect to this short-lived server, so it listens on a separate
+            // socket.
             command.arg(format!("--listen=unix:@plurix-seed-{:x}", job.id));
             command.arg("--force-new-cluster");
         } else if matches!(peers, Address::Any(_)) {
+            // One of several replicated page servers.
             command.arg(listen).arg(format!("--peers={peers}"));
         } else if job.is_local {
+            // The only page server of a local run. On an emulated network, it needs a second
+            // address for the members in the other namespaces.
             command.arg(format!("--listen={}", self.cluster.address()));
             if !self.emulated.is_empty() {
                 command.arg(listen);
             }
         } else {
-            // The only page server may resume from a replica of a larger cluster.
+            // The only page server of a run on several hosts. Its data may come from a replicated
+            // cluster, whose peers it must forget.
             command.arg(listen).arg("--force-new-cluster");
         }
+
+        // Only the initial start may roll the heap back. A restart must keep the job's progress.
         if !job.is_committed {
             command.args(&job.settings.restore_arguments);
         }
+        // Replicas count from 1, and each gets its own backup location. A standalone server is 0.
         if let Some((location, arguments)) = &job.settings.backup {
             command.args(arguments).arg(match server.member.number() {
                 0 => format!("--backup-to={location}"),

@@ -2,13 +2,14 @@
 //! executes the requests of launchers, and decides when to exit if none is connected.
 
 mod relay;
+mod reservation;
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -23,9 +24,9 @@ use crate::cluster::Cluster;
 use crate::decisions::stop_signal::{Reaction, StopSignal};
 use crate::doctor::{check_resume, examine};
 use crate::error::{Context, Error, Result};
-use crate::hosts::addresses::{Responder, reach};
+use crate::hosts::addresses::{Responder, Search, reach};
 use crate::job::{Job, cpus};
-use crate::lease::Lease;
+use crate::lease::{Lease, LeaseState};
 use crate::member::{Alert, Failure};
 use crate::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
@@ -110,14 +111,18 @@ struct Daemon {
     stop_signal: Option<StopSignal>,
 }
 
-/// Serves launchers until the job is over. Standard input is the listening socket. With `in_step`,
-/// the daemon stays inside its Slurm job step, so that it ends with the allocation.
+/// Runs the daemon that manages a job's processes on this host, for the launchers (`plurix run`)
+/// that connect to it. Returns when the job is over. Standard input is the listening socket.
+///
+/// With `in_step`, the daemon stays inside its Slurm job step, so that it ends with the allocation.
+/// Otherwise it starts a new session, so that it outlives the SSH connection.
 pub fn serve(in_step: bool) -> Result<()> {
     if in_step {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(io::Error::from)?;
     } else {
         setsid().map_err(io::Error::from)?;
     }
+
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (inputs, inbox) = channel();
     let terminate = inputs.clone();
@@ -131,10 +136,12 @@ pub fn serve(in_step: bool) -> Result<()> {
                 Ok(stream) if is_same_user(&stream) => {
                     drop(accepted.send(Input::Connected(stream)))
                 }
+                // Pause after an error or another user's connection, so that this cannot spin.
                 _ => std::thread::sleep(WAIT_MAX),
             }
         }
     })?;
+
     let mut daemon = Daemon {
         inputs,
         clock: ActiveClock::new(),
@@ -156,7 +163,8 @@ pub fn serve(in_step: bool) -> Result<()> {
 }
 
 impl Daemon {
-    /// Stops the members, releases the lease, and delivers the last replies.
+    /// Ends the daemon: stops the job's processes on this host, releases the lease that reserves
+    /// the data directory, and delivers the agent's last replies to the connected launchers.
     fn shut_down(mut self, inbox: &Receiver<Input>) {
         self.stop_members();
         self.lease = None;
@@ -165,15 +173,18 @@ impl Daemon {
                 self.broadcast(&reply);
             }
         }
-        // Connections close only when the process exits, so a launcher that sees the close knows
-        // that all members have stopped.
+        // Dropping `replies` makes the writer thread send its queue and end, which `flushed`
+        // awaits. The connections close only when the process exits, so a launcher that sees the
+        // close knows that the job's processes have stopped.
         for launcher in self.launchers.into_values() {
             drop(launcher.replies);
             let _ = launcher.flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 
-    /// Handles inputs and timeouts until the daemon should exit.
+    /// The daemon's event loop. Handles the inputs from launchers and from the agent, and checks
+    /// the timeouts after each batch. Returns when the daemon should exit: on request, after a stop
+    /// signal, or because no launcher has been attached for too long.
     fn serve(&mut self, inbox: &Receiver<Input>) -> Result<()> {
         loop {
             let first = inbox.recv_timeout(WAIT_MAX);
@@ -182,7 +193,10 @@ impl Daemon {
                     return Ok(());
                 }
             }
+
             let now = self.clock.now();
+            // The agent sets this flag whenever a leader reports stations. Record the time, by
+            // which the timeouts below recognize a job that is still alive.
             if let Some(members) = &mut self.members
                 && let liveness = &members.agent.liveness
                 && liveness.has_stations.swap(false, Ordering::Relaxed)
@@ -190,15 +204,23 @@ impl Daemon {
                 members.status_at = now;
             }
             self.update_lease(now);
-            if self.poll_stop_signal(now)? == Next::Exit || self.is_abandoned(now) {
+            if self.poll_stop_signal(now)? == Next::Exit {
+                return Ok(());
+            }
+            self.disconnect_silent_launchers(now);
+            if self.poll_abandonment(now) == Next::Exit {
                 return Ok(());
             }
         }
     }
 
-    /// Executes the reaction to a stop signal that is due, if any.
+    /// Executes the next step, if one is due, in handling a stop signal (such as SIGTERM) on this
+    /// host: reports the signal to the launchers, takes a checkpoint in the background, and finally
+    /// exits or continues.
     fn poll_stop_signal(&mut self, now: Duration) -> io::Result<Next> {
+        // A holding launcher takes the final checkpoint and stops the job itself.
         let is_held = self.launchers.values().any(|it| it.is_holding);
+        // Only a job that has fully started can take a checkpoint.
         let members = self.members.as_ref().filter(|it| it.job.is_committed);
         let signal = self.stop_signal.as_mut();
         let reaction = signal.and_then(|it| it.poll(now, members.is_some(), is_held));
@@ -220,16 +242,20 @@ impl Daemon {
         Ok(Next::Continue)
     }
 
-    /// Passes on a reply of the agent for the job `id`.
+    /// Passes a `reply` of this host's agent on to all launchers, and returns `Next::Exit` if the
+    /// agent has ended. Ignores the reply if the agent's job `id` has since been replaced by
+    /// another.
     fn forward(&mut self, id: u64, reply: &Reply) -> Next {
         let Some(members) = self.members.as_mut().filter(|it| it.job.id == id) else {
             return Next::Continue;
         };
         match reply {
+            // Start to handle the signal. `poll_stop_signal` reports it to the launchers later.
             Reply::Alert(_, Alert::Signaled) => {
                 self.stop_signal.get_or_insert_default();
                 return Next::Continue;
             }
+            // Remember the state that launchers need if they attach later.
             Reply::Layout(layout) => _ = members.job.adopt(*layout.clone()),
             Reply::Stations(_) => members.stations = Some(reply.clone()),
             Reply::Retired(_) => members.retired = Some(reply.clone()),
@@ -242,8 +268,10 @@ impl Daemon {
         }
     }
 
-    /// Handles one input event.
+    /// Handles one input from the daemon's other threads, and returns whether the daemon continues.
+    /// In the inputs, `number` identifies the connection of a launcher.
     fn handle(&mut self, input: Input) -> Result<Next> {
+        // An attempt to acquire the lease on the data directory has ended, whatever its outcome.
         if matches!(input, Input::Reserved(..)) {
             self.contenders -= 1;
         }
@@ -254,6 +282,7 @@ impl Daemon {
                 if let Some(launcher) = self.launchers.get_mut(&number) {
                     launcher.last_seen = self.last_seen;
                 }
+                // A message without a request is a heartbeat.
                 if let Some(request) = request {
                     return self.execute(number, request);
                 }
@@ -283,12 +312,14 @@ impl Daemon {
                     let _ = launcher.stream.shutdown(Shutdown::Both);
                 }
             }
+            // The daemon itself was signaled, so it leaves the job after a checkpoint.
             Input::Terminate => self.stop_signal.get_or_insert_default().is_leaving = true,
         }
         Ok(Next::Continue)
     }
 
-    /// Starts to serve a new launcher, and greets it with the job that this host runs, if any.
+    /// Starts to serve a launcher that has connected on `stream`: starts the threads that read its
+    /// requests and write its replies, and greets it with the job that this host runs, if any.
     fn attach(&mut self, stream: UnixStream) -> io::Result<()> {
         self.connections += 1;
         self.last_seen = self.clock.now();
@@ -297,6 +328,7 @@ impl Daemon {
         let reader = BufReader::new(stream.try_clone()?);
         spawn("plurix-requests", move || {
             for line in reader.split(b'\n').map_while(Result::ok) {
+                // A line that is not a request, such as an empty one, counts as a heartbeat.
                 let _ = inputs.send(Input::Received(number, serde_json::from_slice(&line).ok()));
             }
             let _ = inputs.send(Input::Closed(number));
@@ -310,6 +342,8 @@ impl Daemon {
             is_holding: false,
         };
         self.launchers.insert(number, launcher);
+
+        // A launcher can attach only to a committed job, which is one that has fully started.
         let job = self.members.as_ref().map(|it| &it.job);
         let job = job.filter(|job| job.is_committed).cloned();
         self.reply(number, Reply::Hello(job.map(Box::new)));
@@ -319,7 +353,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Executes a request of the launcher `number`.
+    /// Executes a `request` of the launcher whose connection has the id `number`, and sends any
+    /// answer to that launcher. Returns whether the daemon continues.
     fn execute(&mut self, number: u64, request: Request) -> Result<Next> {
         match request {
             Request::Reserve { dir, run } => self.reserve(number, dir.into(), run)?,
@@ -330,7 +365,14 @@ impl Daemon {
             Request::Reach {
                 endpoints,
                 is_thorough,
-            } => self.reply(number, Reply::Reached(reach(&endpoints, is_thorough)?)),
+            } => {
+                let search = if is_thorough {
+                    Search::Thorough
+                } else {
+                    Search::Quick
+                };
+                self.reply(number, Reply::Reached(reach(&endpoints, search)?));
+            }
             Request::Examine { endpoints } => {
                 self.reply(number, Reply::Examined(examine(&endpoints)?));
             }
@@ -343,8 +385,11 @@ impl Daemon {
                     (members.agent.requests)(request);
                 }
             }
+            // These are sent only to the agent of a local run, which has no daemon.
             Request::Kill | Request::Inject(..) => {}
+            // The relay process forwards a stop signal that it has received.
             Request::Signal => return self.handle(Input::Terminate),
+            // The launcher takes the final checkpoint, so a stop signal must not end this daemon.
             Request::Hold => {
                 if let Some(launcher) = self.launchers.get_mut(&number) {
                     launcher.is_holding = true;
@@ -358,9 +403,12 @@ impl Daemon {
         Ok(Next::Continue)
     }
 
-    /// Stops the current job, reserves a port, and describes this host and its data in `dir`.
+    /// Prepares this host for a new cluster: stops the current job, and reserves a TCP port for a
+    /// page server. Returns what the launcher needs to plan the cluster: this host's addresses and
+    /// CPU, and the data that earlier runs have left in the data directory `dir`.
     fn prepare(&mut self, dir: Option<&Path>) -> Result<HostInfo> {
         self.stop_members();
+        // The responder holds the port, and answers the other hosts' connection tests.
         let responder = Responder::start().context("cannot listen on a TCP port")?;
         let mut info = HostInfo {
             endpoint: self.responder.insert(responder).endpoint.clone(),
@@ -375,7 +423,10 @@ impl Daemon {
         Ok(info)
     }
 
-    /// Executes [`Request::Start`] for the launcher `number`.
+    /// Runs `job` as its host number `host`, at the request of the launcher `number`, and replaces
+    /// any other job. A launcher sends the request twice: first to start the processes, and then
+    /// with `is_committed` once the whole cluster has formed. It repeats the request on
+    /// reconnecting.
     fn start(&mut self, number: u64, job: Box<Job>, host: usize) -> Result<()> {
         if let Some(dir) = &job.dir {
             self.ensure_lease(number, Path::new(dir), job.lease)?;
@@ -384,8 +435,10 @@ impl Daemon {
             Some(members) => members,
             None => self.replace_members(&job, host)?,
         };
+
         if job.is_committed {
             let was_committed = std::mem::replace(&mut members.job.is_committed, true);
+            // The new cluster has formed, so the directories of earlier launches can be deleted.
             if !was_committed && let Some(dir) = &job.dir {
                 let current = job.all_servers().map(|it| it.name.clone());
                 server_dirs::remove_obsolete(dir.into(), current.collect());
@@ -393,16 +446,20 @@ impl Daemon {
             (members.agent.requests)(Request::Start { job, host });
             self.reply(number, Reply::Committed);
         }
-        if let Some(retired) = self.members.insert(members).retired.clone() {
+
+        let members = self.members.insert(members);
+        // The launcher may have missed the report that this host cannot run stations.
+        if let Some(retired) = members.retired.clone() {
             self.reply(number, retired);
         }
         Ok(())
     }
 
-    /// Stops the current job, and starts an agent for `job` as its host number `host`.
+    /// Stops the processes of the current job, if any, and starts an agent that runs `job` as its
+    /// host number `host`. Returns the state of the new job on this host, for the caller to store.
     fn replace_members(&mut self, job: &Job, host: usize) -> Result<Members> {
         self.stop_members();
-        // This frees the port for the page server.
+        // The responder has reserved the page server's port, so drop it to free the port.
         self.responder = None;
         let site = Site::of_daemon(job)?;
         let id = job.id;
@@ -417,66 +474,6 @@ impl Daemon {
             status_at: now,
             busy_at: now,
         })
-    }
-
-    /// Starts to acquire a lease for the launcher `number`, which has found no job with a quorum.
-    /// The remains of a job are stopped, unless another launcher is working on them.
-    fn reserve(&mut self, number: u64, dir: PathBuf, run: u64) -> io::Result<()> {
-        self.contenders += 1;
-        self.update_lease(self.last_seen);
-        let replies = self.launchers.get(&number).map(|it| it.replies.clone());
-        let inputs = self.inputs.clone();
-        spawn("plurix-reserve", move || {
-            let report = |text| {
-                if let Some(replies) = &replies {
-                    replies(Reply::Waiting(text));
-                }
-            };
-            let _ = inputs.send(Input::Reserved(number, Lease::acquire(&dir, run, report)));
-        })
-    }
-
-    /// Acquires the lease of `run` if this host joins the run late or its agent was restarted.
-    fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> Result<()> {
-        let lease = match self.lease.take_if(|held| held.lease.run == run) {
-            Some(held) => held.lease,
-            None => {
-                self.stop_members();
-                self.lease = None;
-                Lease::acquire(dir, run, |text| self.reply(number, Reply::Notice(text)))?
-            }
-        };
-        self.lease = Some(HeldLease {
-            lease,
-            launcher: number,
-        });
-        Ok(())
-    }
-
-    /// Releases an unused lease, and lets other runs wait for a job that cannot continue.
-    fn update_lease(&mut self, now: Duration) {
-        let Some(held) = &self.lease else {
-            // Without a lease, no launcher is known to be working on the job.
-            if self.contenders > 0 {
-                self.stop_members();
-            }
-            return;
-        };
-        let launcher = self.launchers.get(&held.launcher);
-        let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
-        if self.contenders > 0 && silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT {
-            self.stop_members();
-            self.lease = None;
-        } else if self.members.is_none() && launcher.is_none() {
-            self.lease = None;
-        } else {
-            let is_running = self.members.as_ref().is_some_and(|members| {
-                members.job.is_committed && now - members.status_at < FAILURE_TIMEOUT
-            });
-            // A launcher that has just failed must not cause the refusal of its successor.
-            held.lease
-                .set_active(is_running || silence < FAILURE_TIMEOUT / 2);
-        }
     }
 
     fn reply(&self, number: u64, reply: Reply) {
@@ -494,34 +491,50 @@ impl Daemon {
 
     fn stop_members(&mut self) {
         if let Some(held) = &self.lease {
-            held.lease.set_active(false);
+            held.lease.set_state(LeaseState::Ending);
         }
         if let Some(members) = self.members.take() {
             members.agent.stop();
         }
     }
 
-    /// Disconnects silent launchers. Returns whether no launcher is attached, and there is no
-    /// reason to wait for one any longer.
-    fn is_abandoned(&mut self, now: Duration) -> bool {
-        let job = self.members.as_ref().map(|it| &it.job);
-        let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.settings.failure_timeout);
-        // Without a data directory no other launcher can attach and collect the result, so such a
-        // job ends with its launcher.
-        let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
-        let short = SHORT_GRACE_TIMEOUTS * timeout;
-        let long = LONG_GRACE_TIMEOUTS * timeout;
+    /// Returns the failure timeout of the current job, or the default without a job.
+    fn failure_timeout(&self) -> Duration {
+        let members = self.members.as_ref();
+        members.map_or(FAILURE_TIMEOUT, |it| it.job.settings.failure_timeout)
+    }
+
+    /// Closes the connections of the launchers that have sent no heartbeat for a long time.
+    fn disconnect_silent_launchers(&mut self, now: Duration) {
+        let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
         self.launchers.retain(|_, launcher| {
-            let is_alive = now - launcher.last_seen < long;
+            let is_alive = now - launcher.last_seen < silence_max;
             if !is_alive {
+                // The connection may already be closed.
                 let _ = launcher.stream.shutdown(Shutdown::Both);
             }
             is_alive
         });
+    }
+
+    /// Decides whether the daemon exits because no launcher attends to it any longer. A fully
+    /// started job with a data directory continues without a launcher until it is finished or
+    /// blocked. Any other job gets only a short grace period for its launcher to reconnect.
+    fn poll_abandonment(&mut self, now: Duration) -> Next {
+        let job = self.members.as_ref().map(|it| &it.job);
+        let timeout = self.failure_timeout();
+        // Without a data directory no other launcher can attach and collect the result, so such a
+        // job ends with its launcher.
+        let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
+        let short_grace = SHORT_GRACE_TIMEOUTS * timeout;
+        let long_grace = LONG_GRACE_TIMEOUTS * timeout;
         let unattended = now - self.last_seen;
-        match &mut self.members {
-            None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
+
+        let is_abandoned = match &mut self.members {
+            // Without a job, wait only for the first launcher, and only briefly.
+            None => self.launchers.is_empty() && (self.connections > 0 || unattended > short_grace),
             Some(members) if outlives_launcher => {
+                // Without a launcher, have the agent check whether the heap has unfinished work.
                 let liveness = &members.agent.liveness;
                 let wants_idle = unattended > timeout;
                 liveness.wants_idle.store(wants_idle, Ordering::Relaxed);
@@ -531,10 +544,16 @@ impl Daemon {
                 // Keep a finished job's page servers up for a while, so that the other agents can
                 // also see that the job is over.
                 let is_over = now - members.busy_at > 2 * timeout;
-                let is_blocked = now - members.status_at > long;
-                unattended > short && (is_over || is_blocked)
+                // For a long time, no leader has reported any station.
+                let is_blocked = now - members.status_at > long_grace;
+                unattended > short_grace && (is_over || is_blocked)
             }
-            Some(_) => self.launchers.is_empty() && unattended > short,
+            Some(_) => self.launchers.is_empty() && unattended > short_grace,
+        };
+        if is_abandoned {
+            Next::Exit
+        } else {
+            Next::Continue
         }
     }
 }

@@ -27,17 +27,23 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time that the relay waits for its daemon to exit after the connection has closed.
 const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Connects the standard streams to the daemon `name`. See [`serve`](super::serve) for `in_step`.
+/// Runs the relay, which a launcher starts on a host through `ssh` or `srun`. It copies bytes
+/// between its standard streams and the socket of the host's daemon `name`, and starts that daemon
+/// if necessary. `in_step` is set if the daemon must stay inside the Slurm job step.
 pub fn relay(name: &str, in_step: bool) -> Result<()> {
     let mut daemon = None;
     let mut stream = connect(name, in_step, &mut daemon)?;
-    // Slurm may signal only this process, and kills the rest of the step when it exits.
+
+    // Slurm may signal only this process, and kills the rest of the step when it exits. So survive
+    // stop signals, and pass each one to the daemon on a separate connection.
     let address = stream.peer_addr()?;
     signals::on_signals(signals::stop_signals(), move |_| {
         // The daemon may already have exited.
         let _ = UnixStream::connect_addr(&address)
             .and_then(|mut it| writeln!(it, "{}", serde_json::json!(Request::Signal)));
     })?;
+
+    // Copy in both directions. An error means the same as the end of the input: one side has left.
     let mut upstream = stream.try_clone()?;
     spawn("plurix-relay", move || {
         let _ = forward(&mut io::stdin(), &mut upstream);
@@ -46,12 +52,15 @@ pub fn relay(name: &str, in_step: bool) -> Result<()> {
     })?;
     let _ = forward(&mut stream, &mut io::stdout());
     let _ = stream.shutdown(Shutdown::Both);
+
+    // If this process has started the daemon, reap it. Over SSH, wait only briefly, because the
+    // daemon may continue the job without a launcher.
     let deadline = Instant::now() + REAP_TIMEOUT;
     while let Some(daemon) = &mut daemon
         && daemon.try_wait()?.is_none()
     {
         if in_step {
-            // Slurm ends the step, and with it the daemon, when this process exits.
+            // Wait without a limit, because Slurm would kill the daemon when this process exits.
             daemon.wait()?;
         } else if Instant::now() > deadline {
             break;
@@ -71,8 +80,9 @@ fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Connects to the daemon and forwards the first byte of its greeting. If this starts the daemon,
-/// its process is stored in `daemon`.
+/// Connects to the daemon `name` at its abstract Unix socket. If no daemon runs, starts one, and
+/// stores its process in `daemon`. Retries until a daemon sends the first byte of its greeting,
+/// because a daemon that is shutting down may accept a connection but never serve it.
 fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<UnixStream> {
     let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
     let address = SocketAddr::from_abstract_name(&socket)?;
@@ -80,6 +90,7 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<Unix
     while Instant::now() < deadline {
         // Binding succeeds only if no daemon runs.
         if let Ok(listener) = UnixListener::bind_addr(&address) {
+            // An earlier iteration has started a daemon, and its socket is free again.
             if let Some(daemon) = daemon {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
             }
@@ -100,6 +111,8 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<Unix
             let mut first = [0];
             if stream.read_exact(&mut first).is_ok() {
                 stream.set_read_timeout(None)?;
+                // Forward the consumed byte. The newline separates the greeting from anything that
+                // the host's login scripts have printed.
                 io::stdout().write_all(&[b'\n', first[0]])?;
                 return Ok(stream);
             }

@@ -65,7 +65,10 @@ pub(crate) enum Event {
     Session(Option<usize>),
     Layout(Box<Layout>),
     /// A task has ended, and whether it has succeeded.
-    Finished(Task, bool),
+    Finished {
+        task: Task,
+        is_ok: bool,
+    },
     /// See [`Job::is_committed`].
     Committed,
     Stop,
@@ -152,10 +155,14 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates the supervisor for host number `host`. If that host has the replica from which a
-    /// replicated job resumes, it first runs that page server standalone.
+    /// Creates the supervisor, which decides which processes of `job` run on host number `host`.
+    ///
+    /// If a replicated job resumes from this host's page server (the seed), the supervisor begins
+    /// in the seeding phase: it runs that server standalone once, so that it forgets its earlier
+    /// peers.
     pub(crate) fn new(job: Job, host: usize) -> Self {
         let is_seed = job.server_on(host).is_some_and(|it| it.is_seed);
+        // A committed job has fully started, so its seeding is already done.
         let is_seeding = is_seed && !job.is_committed && job.servers.len() > 1;
         Self {
             cx: Context {
@@ -189,7 +196,9 @@ impl Supervisor {
         self.slots.deadline(self.cx.now)
     }
 
-    /// Handles an event at the time `now` of an [`ActiveClock`](crate::clock::ActiveClock).
+    /// Advances the state machine that supervises this host's page servers and stations by one
+    /// `event`, and returns the commands that the agent must execute. `now` is the time of an
+    /// [`ActiveClock`](crate::clock::ActiveClock).
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
         let cx = &mut self.cx;
         let slots = &mut self.slots;
@@ -197,6 +206,8 @@ impl Supervisor {
         match event {
             Event::Tick(suspended) => slots.on_tick(&suspended, cx),
             Event::Ready(member) if self.phase == Phase::Seeding => {
+                // The page server of a resumed job has run standalone to forget its earlier peers.
+                // Stop it, so that it restarts as a member of the new cluster.
                 self.phase = Phase::Running;
                 slots.stop(member, StopReason::NewRole, BACKUP_GRACE, cx);
             }
@@ -209,22 +220,25 @@ impl Supervisor {
             Event::Status(..) => {}
             Event::Session(stations) => self.stations.on_session(stations, now),
             Event::Layout(layout) => self.adopt(*layout),
-            Event::Finished(Task::Checkpoint, is_ok) => self.stations.on_checkpoint(is_ok),
-            Event::Finished(Task::Rebalance, is_ok) => self.stations.on_rebalanced(is_ok, now),
-            Event::Finished(Task::Voters(action), is_ok) => {
-                self.voters.on_finished(action, is_ok, cx)
-            }
+            Event::Finished { task, is_ok } => match task {
+                Task::Checkpoint => self.stations.on_checkpoint(is_ok),
+                Task::Rebalance => self.stations.on_rebalanced(is_ok, now),
+                Task::Voters(action) => self.voters.on_finished(action, is_ok, cx),
+            },
             Event::Committed => cx.job.is_committed = true,
             Event::Stop => {
+                // A page server that is not running now cannot write its final backup.
                 if !matches!(self.phase, Phase::Stopping { .. }) {
                     report_missing_backup(|it| !slots.processes.contains_key(&it), cx);
                 }
-                // A temporary heap needs a final checkpoint only for its backup.
+                // A graceful stop lets the page servers write a final checkpoint. That is useful
+                // only if the heap outlives the run, or is backed up.
                 let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
                 self.phase = Phase::Stopping { is_graceful };
             }
             Event::Kill => self.phase = Phase::Stopping { is_graceful: false },
         }
+
         match self.phase {
             Phase::Seeding | Phase::Running => self.start_due(),
             Phase::Failed => {}
@@ -233,11 +247,14 @@ impl Supervisor {
         std::mem::take(&mut self.cx.commands)
     }
 
-    /// Starts the members that need no status of the cluster.
+    /// Starts this host's processes that are not running and whose restart delay has passed: its
+    /// page servers and, in a local job, its stations. On several hosts, `Stations::on_status`
+    /// starts the stations instead, because only the cluster's status shows where they belong.
     fn start_due(&mut self) {
         let cx = &mut self.cx;
         let slots = &mut self.slots;
-        // A local job starts its stores and stations only once its voters are ready.
+        // A local job starts its store-only servers and its stations only once its voting page
+        // servers are ready. The job then counts as committed, which means fully started.
         let is_forming = cx.job.is_local && !cx.job.is_committed;
         let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
         let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
@@ -247,9 +264,11 @@ impl Supervisor {
         if has_formed {
             members.extend(cx.job.stations().map(MemberId::Station));
         } else if cx.job.is_local {
-            // No other host can have taken a failed station over.
+            // Restart failed stations without a status, because no other host can have taken them
+            // over.
             members.extend(slots.stations());
         }
+
         for member in members {
             slots.start_if_due(member, cx);
         }
@@ -260,10 +279,13 @@ impl Supervisor {
         self.stations.publish(slots, cx);
     }
 
-    /// Stops the stations, and then the page servers, which mark their logs clean.
+    /// Advances the shutdown of this host, and is called after each event. Stops the stations
+    /// first, then the page servers, and orders the agent's exit once no process is left. Unless
+    /// `is_graceful`, the processes are killed without a grace period.
     fn stop_next(&mut self, is_graceful: bool) {
         let cx = &mut self.cx;
         let (servers, stations): (Vec<_>, _) = self.slots.running().partition(|it| it.is_server());
+        // A mutant is a deliberate bug that only the simulation test enables.
         let (members, grace) = if !stations.is_empty() && !cx.has(Mutant::StopServersFirst) {
             (stations, STATION_GRACE)
         } else if cx.job.settings.backup.is_some() {
@@ -280,31 +302,39 @@ impl Supervisor {
         }
     }
 
-    /// Handles the exit of a process. Schedules its restart, unless the exit was intended.
+    /// Handles the exit of the process of `member` (a station or page server), whose last output
+    /// was `message`. An unintended exit schedules a restart, or gives the member up if restarts
+    /// cannot help.
     fn on_exit(&mut self, member: MemberId, mut cause: ExitCause, message: String) {
         let cx = &mut self.cx;
         let slots = &mut self.slots;
         let process = slots.on_exit(member);
         let is_stopping = matches!(self.phase, Phase::Stopping { .. });
         self.stations.on_exit(process.stop, cx.now);
+        // `stop` is the reason why the supervisor has ended the process, if it has.
         match process.stop {
             reason if is_stopping || reason == Some(StopReason::Shutdown) => {
                 slots.remove(member);
                 cx.reply(Reply::Member(member, Report::Stopped));
                 if member.is_server() && process.ready_at.is_some() {
-                    check_final_exit(&cause, message, cx);
+                    report_unclean_exit(&cause, message, cx);
                 } else {
                     report_missing_backup(|it| it == member, cx);
                 }
                 return;
             }
+            // The process was killed because it hung, which counts as a failure.
             Some(StopReason::Unresponsive) => cause = ExitCause::Unresponsive,
+            // The station moves, or the page server restarts in a new role. Neither is a failure.
             Some(_) => return slots.remove(member),
             None => {}
         }
+
         match slots.schedule_restart(member, &process, &cause, message, cx) {
             Ok(()) => {
                 cx.reply(Reply::Member(member, Report::Failed(cause)));
+                // In a shrinking recovery, the surviving stations take over the failed station's
+                // work, so cancel its restart.
                 let has_survivor = slots.running().any(|it| !it.is_server());
                 if cx.job.settings.shrinks_on_failure && !member.is_server() && has_survivor {
                     slots.remove(member);
@@ -314,7 +344,9 @@ impl Supervisor {
         }
     }
 
-    /// Excludes this host from running stations or, if no other host can help, fails.
+    /// Handles a `member` that cannot be restarted. If it is a station of a fully started job on
+    /// several hosts, this host retires: it runs no more stations, and the other hosts take them
+    /// over. In any other case, the agent reports that it has failed.
     fn give_up(&mut self, member: MemberId, failure: Failure) {
         let cx = &mut self.cx;
         if !member.is_server() && cx.job.is_committed && !cx.job.is_local {
@@ -326,8 +358,9 @@ impl Supervisor {
         }
     }
 
-    /// Applies a new layout. Restarts the page server if its role has changed, or if its store has
-    /// to accept shards again.
+    /// Applies a new `layout` (the job's hosts, and the roles of their page servers), unless it is
+    /// outdated, and reports it to the launchers. Stops all processes if this host has been
+    /// drained, which means removed from the job.
     fn adopt(&mut self, layout: Layout) {
         let cx = &mut self.cx;
         let old = cx.job.server_on(cx.host).cloned();
@@ -336,15 +369,18 @@ impl Supervisor {
             return;
         }
         let state = cx.job.states[cx.host];
-        let is_resumed = old_state == HostState::Draining && state == HostState::Active;
+        let is_drain_cancelled = old_state == HostState::Draining && state == HostState::Active;
         if state == HostState::Drained {
             self.phase = Phase::Stopping { is_graceful: false };
         } else if let Some(old) = old
-            && (is_resumed || cx.job.server_on(cx.host) != Some(&old))
+            && (is_drain_cancelled || cx.job.server_on(cx.host) != Some(&old))
         {
+            // Restart the page server, because its role has changed, or because a draining store
+            // accepts shards again only after a restart. `start_due` starts the new process.
             self.slots
                 .stop(old.member, StopReason::NewRole, Duration::ZERO, cx);
         }
+        // Stations may have to move, so request a new status.
         self.stations.unsettle();
         cx.reply(Reply::Layout(Box::new(cx.job.layout())));
     }
@@ -359,8 +395,10 @@ fn report_missing_backup(is_down: impl Fn(MemberId) -> bool, cx: &mut Context) {
     }
 }
 
-/// Reports a page server that has not shut down cleanly, if its data is still needed.
-fn check_final_exit(cause: &ExitCause, message: String, cx: &mut Context) {
+/// Reports a page server that has exited with an error or was killed during the shutdown, because
+/// its final backup or checkpoint may be missing. `message` is its last output. Reports nothing if
+/// its data is not needed: on a drained host, or for a temporary heap without a backup.
+fn report_unclean_exit(cause: &ExitCause, message: String, cx: &mut Context) {
     if *cause == ExitCause::Code(0) || cx.job.states[cx.host] == HostState::Drained {
         return;
     }

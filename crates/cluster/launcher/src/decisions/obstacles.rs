@@ -14,7 +14,9 @@ pub(crate) struct Obstacles {
 }
 
 impl Obstacles {
-    /// Records a report of one of the job's `stations`. Returns an obstacle that ends the run.
+    /// Records that `station` cannot run the job because of `obstacle`. Returns the obstacle with
+    /// which the run must fail, or `None` if another host may still run the job. `stations` is the
+    /// job's number of stations.
     pub(crate) fn on_report(
         &mut self,
         station: MemberId,
@@ -22,8 +24,10 @@ impl Obstacles {
         stations: usize,
     ) -> Option<Obstacle> {
         match obstacle {
+            // The worker has failed on this host, but may succeed on another.
             Obstacle::Excluded => None,
             Obstacle::UnsuitableHost => {
+                // The host lacks something that the program needs. That is fatal once all hosts do.
                 self.unsuitable.insert(station);
                 (self.unsuitable.len() >= stations).then_some(Obstacle::NoHost)
             }

@@ -55,9 +55,10 @@ pub(crate) struct Preemption {
 }
 
 impl Preemption {
-    pub(crate) fn new(is_resumable: bool) -> Self {
+    /// Returns the state for a job that takes a final checkpoint. The default takes none.
+    pub(crate) fn resumable() -> Self {
         Self {
-            is_resumable,
+            is_resumable: true,
             ..Self::default()
         }
     }
@@ -66,15 +67,20 @@ impl Preemption {
         matches!(self.result, Some(Ok(())))
     }
 
-    /// Handles a request to stop. Returns whether it causes a final checkpoint. Only a second
-    /// Ctrl-C skips that checkpoint, because schedulers and shells repeat the other signals.
+    /// Handles a request to stop the run, and returns whether it newly calls for a final
+    /// checkpoint. A job that cannot be resumed, or has finished its work, stops without one. Only
+    /// a second Ctrl-C abandons that checkpoint, because schedulers and shells repeat the other
+    /// signals.
     pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
         if matches!(cause, StopCause::Interrupt | StopCause::Signal) {
             let first = *self.signaled_at.get_or_insert(now);
+            // A SIGINT right after the first signal is a duplicate, such as `timeout(1)` sends.
             if *cause == StopCause::Interrupt && now - first > DUPLICATE_WINDOW {
                 self.abandon(CheckpointError::Interrupted);
             }
         }
+
+        // `since` is set once a final checkpoint is wanted.
         if self.since.is_some() {
             return false;
         }
@@ -123,7 +129,7 @@ mod tests {
     #[test]
     fn the_checkpoint_follows_the_setup_and_only_a_second_interrupt_skips_it() {
         let ms = Duration::from_millis;
-        let mut run = Preemption::new(true);
+        let mut run = Preemption::resumable();
         assert!(run.on_stop(ms(0), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(1), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(900), &StopCause::Signal));

@@ -46,7 +46,7 @@ pub(super) struct Process {
     started_at: Duration,
     pub(super) ready_at: Option<Duration>,
     /// The addresses of the page servers that the process was given.
-    pub(super) seeds: Vec<String>,
+    pub(super) known_servers: Vec<String>,
     /// Since when the cluster has not listed this station.
     dropped_at: Option<Duration>,
     suspended_at: Option<Duration>,
@@ -104,14 +104,15 @@ impl Slots {
         if self.is_due(member, cx.now) {
             let process = self.processes.entry(member).or_default();
             process.started_at = cx.now;
-            process.seeds = cx.job.servers.iter().map(|it| it.address.clone()).collect();
+            process.known_servers = cx.job.servers.iter().map(|it| it.address.clone()).collect();
             self.slots.entry(member).or_default();
             cx.commands.push(Command::Start(member));
         }
     }
 
-    /// Asks the process of `member` to exit, and kills it after `grace`, or immediately if that is
-    /// zero. Another call can only shorten the grace period.
+    /// Asks the process of `member`, if it has one, to exit. `on_tick` kills the process if it is
+    /// still alive after `grace`. A zero `grace` kills it immediately. A repeated call can only
+    /// shorten the grace period.
     pub(super) fn stop(
         &mut self,
         member: MemberId,
@@ -128,8 +129,11 @@ impl Slots {
             cx.commands.push(Command::Kill(member));
         } else if is_first {
             cx.commands.push(Command::ShutDown(member));
+            // A mutant is a deliberate bug that only the simulation test enables.
             process.kill_at = (!cx.has(Mutant::WaitForever)).then_some(kill_at);
         } else {
+            // `None` means that the process has already been killed. It is less than any `Some`, so
+            // no second kill is scheduled.
             process.kill_at = process.kill_at.min(Some(kill_at));
         }
         if cx.has(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
@@ -153,7 +157,9 @@ impl Slots {
         process.expect("each process exits once")
     }
 
-    /// Applies the restart policy to a `process` that has failed. Fails if a restart cannot help.
+    /// Counts the failure of `member`'s `process`, and sets the time of its restart after a
+    /// back-off. `reason` is the last message of the process. Fails if a restart cannot help,
+    /// because the error is fatal or the member has failed too often.
     pub(super) fn schedule_restart(
         &mut self,
         member: MemberId,
@@ -168,9 +174,15 @@ impl Slots {
         let cause = classify_exit(member, process, exit, &reason, cx)?;
         let slot = self.slots.entry(member).or_default();
         let lifetime = cx.now - process.started_at;
-        // A station that is not ready may only have been waiting for the page servers.
+
+        // A page server's lifetime counts only if it became ready. A station's always counts,
+        // because a station that is not ready may only have been waiting for the page servers.
         let has_started = process.ready_at.is_some() || !member.is_server();
         let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
+
+        // There are two failure counters. `restarts` is reset after a short healthy run.
+        // `recurring` is reset only after a long one, because it counts failures that take time to
+        // recur: memory fills slowly, and a page server may work until one request makes it fail.
         if has_progressed || *exit == ExitCause::Injected || cx.has(Mutant::ForgetFailures) {
             slot.restarts = Restarts::default();
         }
@@ -182,6 +194,8 @@ impl Slots {
             Cause::Error if member.is_server() && has_started => &mut slot.recurring,
             _ => &mut slot.restarts,
         };
+
+        // `fail` returns `None` instead of a delay once the member has failed too often.
         let delay = restarts.fail(cause, lifetime);
         let count = restarts.count();
         let delay = delay.ok_or_else(|| match cause {
@@ -192,8 +206,9 @@ impl Slots {
         Ok(())
     }
 
-    /// Kills the stations that the cluster has declared failed, and that have not rejoined. Returns
-    /// whether any station is missing from `status`.
+    /// Kills this host's station processes that the cluster has declared failed and dropped from
+    /// its `status`, unless they rejoin within `REJOIN_GRACE`. They are restarted after their exit.
+    /// Returns whether any station is currently dropped. `requested_at` is the time of the status.
     pub(super) fn kill_dropped(
         &mut self,
         requested_at: Duration,
@@ -201,7 +216,8 @@ impl Slots {
         cx: &mut Context,
     ) -> bool {
         for (member, process) in &mut self.processes {
-            // A status that was requested before a station joined cannot list it.
+            // A status that was requested before a station joined cannot list it, so it proves
+            // nothing. (A mutant is a deliberate bug that only the simulation test enables.)
             let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
                 || cx.has(Mutant::TrustStaleStatus);
             if member.is_server() || !has_joined || is_listed(status, member.number()) {
@@ -216,9 +232,9 @@ impl Slots {
         self.processes.values().any(|it| it.dropped_at.is_some())
     }
 
-    /// Kills the processes that have exceeded their grace period. Also kills those that stay
-    /// `suspended` and that the cluster's failure detector does not monitor: page servers, and
-    /// stations that have not joined yet.
+    /// Performs the periodic checks of this host's processes. Kills those that were asked to exit
+    /// and have exceeded their grace period. Also kills those that stay `suspended` (by a signal
+    /// such as SIGSTOP) for a failure timeout, so that they are replaced.
     pub(super) fn on_tick(&mut self, suspended: &BTreeSet<MemberId>, cx: &mut Context) {
         self.tick_at = cx.now + TICK;
         // A scheduler suspends all processes of a job, which is not a failure.
@@ -228,6 +244,8 @@ impl Slots {
             if process.kill_at.take_if(|at| *at <= cx.now).is_some() {
                 cx.commands.push(Command::Kill(*member));
             }
+
+            // A station that has joined is left to the cluster's failure detector.
             let is_monitored = !member.is_server() && process.ready_at.is_some();
             if is_job_suspended || is_monitored || !suspended.contains(member) {
                 process.suspended_at = None;
@@ -243,8 +261,9 @@ impl Slots {
     }
 }
 
-/// Returns how the restart policy counts the `exit` of a process, whose last message is `reason`.
-/// Fails if the process would fail again in the same way.
+/// Returns the kind of failure as which the restart policy counts the `exit` of a process: an error
+/// of its own, a lack of memory, or an interruption from outside. Fails if a restart would only
+/// fail in the same way. `reason` is the last message of the process.
 fn classify_exit(
     member: MemberId,
     process: &Process,
@@ -254,7 +273,7 @@ fn classify_exit(
 ) -> Result<Cause, Failure> {
     Ok(match exit {
         ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
-        // The error is about the user's options or data directory.
+        // While a local job is starting, a failure is due to the user's options or data directory.
         _ if cx.job.is_local && !cx.job.is_committed => {
             return Err(Failure::Error(reason.to_owned()));
         }
@@ -263,10 +282,14 @@ fn classify_exit(
         }
         ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
         ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
+        // The process has reported an error.
         ExitCause::Code(1) => Cause::Error,
+        // A page server runs no user code, so any crash is its own error.
         ExitCause::Code(1..) | ExitCause::Signal(_) if member.is_server() => Cause::Error,
+        // The process has failed during its start-up.
         _ if process.ready_at.is_none() => Cause::Error,
-        // A task may have crashed its station. Such a task is abandoned after a few attempts.
+        // A user's task may have crashed the station. Do not blame the station, because such a task
+        // is abandoned after a few attempts.
         _ => Cause::Interrupted,
     })
 }

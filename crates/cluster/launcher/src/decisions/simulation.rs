@@ -17,6 +17,40 @@ const RESOLUTION: Duration = Duration::from_millis(100);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 const STATIONS: usize = 5;
 
+// The numbers of the invariants in the documentation of the parent module.
+const ONE_PROCESS: u8 = 1;
+const BOUNDED_RESTARTS: u8 = 2;
+const NO_FALSE_KILLS: u8 = 3;
+const CONVERGENCE: u8 = 4;
+const LOSSLESS_HANDOVER: u8 = 5;
+const STABLE_VOTERS: u8 = 6;
+const ORDERED_SHUTDOWN: u8 = 7;
+const BOUNDED_SHUTDOWN: u8 = 8;
+const CONFIRMED_BACKUP: u8 = 9;
+
+/// The faults that the simulation injects, starting with the mildest.
+#[derive(Clone, Copy)]
+enum Fault {
+    HangProcess,
+    KillProcess,
+    PartitionHost,
+    LoseHost,
+    FailStationStarts,
+    DrainHost,
+}
+
+const ALL_FAULTS: &[Fault] = &[
+    Fault::HangProcess,
+    Fault::KillProcess,
+    Fault::PartitionHost,
+    Fault::LoseHost,
+    Fault::FailStationStarts,
+    Fault::DrainHost,
+];
+const TRANSIENT_FAULTS: &[Fault] = &[Fault::HangProcess, Fault::KillProcess, Fault::PartitionHost];
+const PROCESS_FAULTS: &[Fault] = &[Fault::HangProcess, Fault::KillProcess];
+
+/// The error is the number of the violated invariant.
 type Verdict = Result<(), u8>;
 
 fn require(invariant: u8, holds: bool) -> Verdict {
@@ -69,27 +103,35 @@ struct World {
 }
 
 impl World {
+    /// Creates a simulated job with three voting page servers, and a supervisor for each host. The
+    /// `seed` selects one host or five, whether the job has a backup, and all later random choices.
+    /// `mutant` is a deliberate bug to enable in the supervisors.
     fn new(seed: u64, mutant: Option<Mutant>) -> Self {
-        let count = if seed.is_multiple_of(4) { 1 } else { 5 };
-        let mut job = Job::new(seed, vec![String::new(); count], Default::default());
-        job.is_local = count == 1;
-        job.is_committed = count > 1;
+        let host_count = if seed.is_multiple_of(4) { 1 } else { 5 };
+        let mut job = Job::new(seed, vec![String::new(); host_count], Default::default());
+        job.is_local = host_count == 1;
+        // A job on several hosts begins fully started. A local supervisor performs the start-up.
+        job.is_committed = host_count > 1;
         job.dir = Some("dir".into());
         job.voter_count = 3;
         job.settings.recovery = Recovery::Checkpoint;
         job.settings.failure_timeout = FAILURE_TIMEOUT;
         job.settings.backup = seed.is_multiple_of(3).then(Default::default);
-        job.homes = (0..STATIONS).map(|it| it % count).collect();
-        let voter = |it| Server::new(it as u32 + 1, it % count, it, format!("server-{it}"));
+        job.homes = (0..STATIONS).map(|it| it % host_count).collect();
+
+        // A server's simulated address is its index. The hosts without a voter get a store-only
+        // server.
+        let voter = |it| Server::new(it as u32 + 1, it % host_count, it, format!("server-{it}"));
         job.servers = (0..3).map(voter).collect();
-        (3..count).for_each(|host| job.add_store(host, host));
-        let mut supervisors = Vec::from_iter((0..count).map(|it| Supervisor::new(job.clone(), it)));
+        (3..host_count).for_each(|host| job.add_store(host, host));
+        let mut supervisors =
+            Vec::from_iter((0..host_count).map(|it| Supervisor::new(job.clone(), it)));
         supervisors.iter_mut().for_each(|it| it.cx.mutant = mutant);
         Self {
             random: ChaCha8Rng::seed_from_u64(seed),
             now: Duration::ZERO,
             supervisors,
-            hosts: (0..count).map(|_| Host::default()).collect(),
+            hosts: (0..host_count).map(|_| Host::default()).collect(),
             voters: job.servers.iter().map(|it| it.host).collect(),
             sessions: BTreeMap::new(),
             job,
@@ -108,19 +150,24 @@ impl World {
         self.is_present(host) && !self.hosts[host].is_retired
     }
 
+    /// Builds the status that the simulated cluster's leader would report now: the agents and
+    /// stations that are members, the Raft voters, and the shard stores of the reachable hosts.
     fn status(&self) -> Status {
         let mut status = Status::default();
         let agents = (0..self.hosts.len()).filter(|it| self.has_agent(*it));
-        let agents = agents.map(|it| (agent_number(it), true, true));
-        let stations = self.sessions.iter().map(|(member, (host, _))| {
-            let is_connected = self.hosts[*host].processes.contains_key(member);
-            (member.number(), false, is_connected)
-        });
-        for (station, observer, connected) in agents.chain(stations) {
+        for host in agents {
             status.stations.push(StationStatus {
-                station,
-                observer,
-                connected,
+                station: agent_number(host),
+                observer: true,
+                connected: true,
+                ..Default::default()
+            });
+        }
+        for (member, (host, _)) in &self.sessions {
+            status.stations.push(StationStatus {
+                station: member.number(),
+                observer: false,
+                connected: self.hosts[*host].processes.contains_key(member),
                 ..Default::default()
             });
         }
@@ -139,7 +186,8 @@ impl World {
         status
     }
 
-    /// Passes an event to a supervisor, and checks and executes its commands.
+    /// Passes `event` to the supervisor of host number `index`, and applies its commands to the
+    /// simulated host. Fails with the invariant that a command violates.
     fn deliver(&mut self, index: usize, event: Event) -> Verdict {
         let was_saved = self.hosts[index].is_saved;
         let host = &mut self.hosts[index];
@@ -147,13 +195,14 @@ impl World {
             match command {
                 Command::Start(member) => {
                     let previous = host.processes.insert(member, Process::Starting);
-                    require(1, previous.is_none())?;
-                    require(7, !host.is_stopping)?;
+                    require(ONE_PROCESS, previous.is_none())?;
+                    require(ORDERED_SHUTDOWN, !host.is_stopping)?;
                 }
                 Command::ShutDown(member) => {
                     let has_station = host.processes.keys().any(|it| !it.is_server());
-                    require(7, !member.is_server() || !has_station)?;
-                    require(5, host.is_stopping || was_saved)?;
+                    require(ORDERED_SHUTDOWN, !member.is_server() || !has_station)?;
+                    // Outside a shutdown, this is a handover, which needs a new checkpoint.
+                    require(LOSSLESS_HANDOVER, host.is_stopping || was_saved)?;
                     host.is_saved = false;
                     let process = host.processes.get_mut(&member).unwrap();
                     let is_ready = *process == Process::Ready;
@@ -167,7 +216,8 @@ impl World {
                     let killed = host.processes.insert(member, exiting);
                     let is_listed = self.sessions.get(&member).is_some_and(|it| it.0 == index);
                     let is_working = is_listed && killed == Some(Process::Ready);
-                    require(3, !is_working || host.failed_starts.is_some())?;
+                    // A working station may be killed only if its host gives up running stations.
+                    require(NO_FALSE_KILLS, !is_working || host.failed_starts.is_some())?;
                 }
                 Command::PollStatus(period) => host.period = Some(period),
                 Command::Run(task) => host.tasks.push(task),
@@ -180,22 +230,28 @@ impl World {
         Ok(())
     }
 
-    /// Advances one process. Starts and exits take a random time.
+    /// Advances the simulated process of `member` on host number `index` by one time step: a ready
+    /// station renews its session, a starting process fails or becomes ready, and an exiting
+    /// process is reported to the supervisor. Starts and exits take a random time.
     fn run_process(&mut self, index: usize, member: MemberId) -> Verdict {
-        let holder = self.sessions.get(&member).map(|it| it.0);
-        let is_taken =
-            holder.is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
+        let session_host = self.sessions.get(&member).map(|it| it.0);
+        let runs_elsewhere = session_host
+            .is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
         let is_slow = self.below(2) == 0;
         let host = &mut self.hosts[index];
         let is_online = host.offline_until <= self.now;
         match (&host.processes[&member], &mut host.failed_starts) {
-            (Process::Ready, _) if is_online && holder == Some(index) => {
+            (Process::Ready, _) if is_online && session_host == Some(index) => {
                 self.sessions.insert(member, (index, self.now));
             }
             _ if is_slow => {}
-            (Process::Starting, count) if !member.is_server() && (count.is_some() || is_taken) => {
-                *count = count.map(|it| it + 1);
-                require(2, *count <= Some(5 * STATIONS))?;
+            // A station cannot start if its host is broken, in which case `failures` counts the
+            // attempts, or if another host already runs it.
+            (Process::Starting, failures)
+                if !member.is_server() && (failures.is_some() || runs_elsewhere) =>
+            {
+                *failures = failures.map(|it| it + 1);
+                require(BOUNDED_RESTARTS, *failures <= Some(5 * STATIONS))?;
                 host.processes
                     .insert(member, Process::Exiting(ExitCause::Code(1)));
             }
@@ -216,9 +272,11 @@ impl World {
         Ok(())
     }
 
-    /// Completes a task, which sometimes fails.
+    /// Simulates a background `task` of the agent on host number `index`, and reports the outcome
+    /// to its supervisor. One in four tasks fails at random.
     fn run_task(&mut self, index: usize, task: Task) -> Verdict {
         let mut is_ok = self.below(4) > 0;
+        // Like the real agent, refuse an action that the latest layout no longer calls for.
         if let Task::Voters(action) = task {
             is_ok &= voters::next_action(&self.job, index, &self.status()) == Some(action);
         }
@@ -228,17 +286,21 @@ impl World {
             Task::Voters(Action::Remove(host)) if is_ok => _ = self.voters.remove(&host),
             Task::Voters(Action::Replace(lost)) if is_ok => {
                 let absence = self.now - self.hosts[lost].seen_at;
-                require(6, absence >= 3 * FAILURE_TIMEOUT)?;
+                require(STABLE_VOTERS, absence >= 3 * FAILURE_TIMEOUT)?;
                 self.job.replace_voter(lost, index);
                 self.job.revision += 1;
             }
             _ => {}
         }
-        self.deliver(index, Event::Finished(task, is_ok))
+        self.deliver(index, Event::Finished { task, is_ok })
     }
 
-    /// Exchanges messages between a host and the cluster. Each is delayed by a random time.
+    /// Simulates one time step of the network between host number `index` and the cluster. Unless
+    /// the host is offline, one randomly chosen thing happens, which gives each message a random
+    /// delay: the agent sees the membership and layout, a task completes, or a status request
+    /// advances.
     fn communicate(&mut self, index: usize) -> Verdict {
+        // A host that has been silent for a failure timeout has lost its session.
         if !self.is_present(index) {
             self.deliver(index, Event::Session(None))?;
         }
@@ -261,18 +323,22 @@ impl World {
             .period
             .is_some_and(|it| self.now >= host.polled_at + it)
         {
+            // The status is computed now, but delivered in a later step, so it can be stale.
             host.polled_at = self.now;
             self.hosts[index].status = Some(Event::Status(self.now, Box::new(self.status())));
         }
         Ok(())
     }
 
+    /// Advances the simulation by `time`, in steps of `RESOLUTION`. Each step expires the sessions
+    /// of silent stations, and runs each host's processes, network and supervisor timer. Fails with
+    /// the first violated invariant.
     fn run_for(&mut self, time: Duration) -> Verdict {
         let end = self.now + time;
         while self.now < end {
             self.now += RESOLUTION;
             self.sessions
-                .retain(|_, it| self.now - it.1 <= FAILURE_TIMEOUT);
+                .retain(|_, (_, seen_at)| self.now - *seen_at <= FAILURE_TIMEOUT);
             for index in 0..self.hosts.len() {
                 for member in Vec::from_iter(self.hosts[index].processes.keys().copied()) {
                     self.run_process(index, member)?;
@@ -288,22 +354,29 @@ impl World {
         Ok(())
     }
 
-    /// Injects one of the first `kinds` of fault. The first two hit a process, and the last three
-    /// make a host unusable.
-    fn inject(&mut self, kinds: usize) {
-        let kinds = if self.job.is_local { 2 } else { kinds };
-        let [kind, index, size] = [kinds, self.hosts.len(), 60].map(|it| self.below(it));
+    /// Injects a random one of `faults` on a random host. A local job gets only faults of
+    /// processes, because it cannot lose its single host.
+    fn inject(&mut self, faults: &[Fault]) {
+        let faults = if self.job.is_local {
+            PROCESS_FAULTS
+        } else {
+            faults
+        };
+        // `size` selects the affected process, or the length of a partition in time steps.
+        let [kind, index, size] = [faults.len(), self.hosts.len(), 60].map(|it| self.below(it));
         let host = &mut self.hosts[index];
         let victim = size % host.processes.len().max(1);
-        match (kind, host.processes.values_mut().nth(victim)) {
-            (0, Some(process @ (Process::Starting | Process::Ready))) => *process = Process::Hung,
-            (1, Some(process)) => *process = Process::Exiting(ExitCause::Killed),
-            (2, _) => {
+        match (faults[kind], host.processes.values_mut().nth(victim)) {
+            (Fault::HangProcess, Some(process @ (Process::Starting | Process::Ready))) => {
+                *process = Process::Hung
+            }
+            (Fault::KillProcess, Some(process)) => *process = Process::Exiting(ExitCause::Killed),
+            (Fault::PartitionHost, _) => {
                 host.offline_until = host.offline_until.max(self.now + RESOLUTION * size as u32)
             }
-            (3, _) => host.offline_until = Duration::MAX,
-            (4, _) => host.failed_starts = Some(0),
-            (5, _) => {
+            (Fault::LoseHost, _) => host.offline_until = Duration::MAX,
+            (Fault::FailStationStarts, _) => host.failed_starts = Some(0),
+            (Fault::DrainHost, _) => {
                 self.job.states[index] = HostState::Draining;
                 self.job.revision += 1;
             }
@@ -311,6 +384,9 @@ impl World {
         }
     }
 
+    /// Checks that the simulated job has recovered after the faults have ceased: each station is
+    /// ready on exactly one reachable, active host, and the job has three voters that match the
+    /// Raft membership. Fails with the violated invariant.
     fn check_convergence(&self) -> Verdict {
         let present = Vec::from_iter((0..self.hosts.len()).filter(|it| self.is_present(*it)));
         for member in self.job.stations().map(MemberId::Station) {
@@ -319,30 +395,40 @@ impl World {
                 Some((process, self.job.states[*it]))
             };
             let found = Vec::from_iter(present.iter().filter_map(find));
-            require(4, found == [(&Process::Ready, HostState::Active)])?;
+            require(CONVERGENCE, found == [(&Process::Ready, HostState::Active)])?;
         }
+
         let is_active = |it: &&Server| self.job.states[it.host] == HostState::Active;
         for voter in self.job.servers.iter().filter(is_active) {
             let process = self.hosts[voter.host].processes.get(&voter.member);
-            require(6, present.contains(&voter.host))?;
-            require(6, process == Some(&Process::Ready))?;
-            require(6, self.voters.contains(&voter.host))?;
+            require(STABLE_VOTERS, present.contains(&voter.host))?;
+            require(STABLE_VOTERS, process == Some(&Process::Ready))?;
+            require(STABLE_VOTERS, self.voters.contains(&voter.host))?;
         }
         let has_left = |it: &Server| !self.voters.contains(&it.host);
-        require(6, self.job.servers.len() == 3)?;
-        require(6, self.job.stores.iter().all(has_left))
+        require(STABLE_VOTERS, self.job.servers.len() == 3)?;
+        require(STABLE_VOTERS, self.job.stores.iter().all(has_left))
     }
 
+    /// Runs one scenario: injects random faults into a running job, checks that the job recovers,
+    /// and then shuts it down under further faults. Fails with the first violated invariant.
     fn run(mut self) -> Verdict {
         self.run_for(2 * FAILURE_TIMEOUT)?;
         // There are two spare hosts, so only two faults may be permanent.
-        for kinds in [3, 6, 3, 3, 6, 3, 3, 3, 3, 3] {
-            self.inject(kinds);
+        for round in 0..10 {
+            let may_be_permanent = matches!(round, 1 | 4);
+            self.inject(if may_be_permanent {
+                ALL_FAULTS
+            } else {
+                TRANSIENT_FAULTS
+            });
             let pause = RESOLUTION * self.below(20) as u32;
             self.run_for(pause)?;
         }
         self.run_for(30 * FAILURE_TIMEOUT)?;
         self.check_convergence()?;
+
+        // Let a voter fail just before the shutdown, so that it may miss its final backup.
         let Server { host, member, .. } = self.job.servers[0];
         let exit = Process::Exiting(match self.below(3) {
             0 => ExitCause::Killed,
@@ -353,21 +439,26 @@ impl World {
         voter.and_modify(|it| *it = exit);
         self.run_for(RESOLUTION)?;
         for index in 0..self.hosts.len() {
-            self.inject(2);
+            self.inject(PROCESS_FAULTS);
             self.hosts[index].is_stopping = true;
             self.deliver(index, Event::Stop)?;
         }
         self.run_for(STATION_GRACE + SERVER_GRACE + 4 * FAILURE_TIMEOUT)?;
+
+        // Each voter must have written its final backup, or have been reported as missing it.
         if self.job.settings.backup.is_some() {
             self.now += BACKUP_GRACE;
             self.run_for(4 * FAILURE_TIMEOUT)?;
             for Server { host, member, .. } in &self.job.servers {
                 let host = &self.hosts[*host];
-                require(9, host.has_failed_backup || host.backed_up.contains(member))?;
+                require(
+                    CONFIRMED_BACKUP,
+                    host.has_failed_backup || host.backed_up.contains(member),
+                )?;
             }
         }
         let is_clean = |host: &Host| host.has_exited && host.processes.is_empty();
-        require(8, self.hosts.iter().all(is_clean))
+        require(BOUNDED_SHUTDOWN, self.hosts.iter().all(is_clean))
     }
 }
 
@@ -378,24 +469,28 @@ fn the_invariants_hold_under_random_faults() {
     }
 }
 
+/// Checks the simulation itself: each mutant (a deliberate bug in the supervisor) must violate its
+/// invariant for at least one seed.
 #[test]
 fn each_invariant_catches_its_mutant() {
     for (invariant, mutant) in [
-        (1, Mutant::StartBeforeExit),
-        (2, Mutant::ForgetFailures),
-        (3, Mutant::TrustStaleStatus),
-        (4, Mutant::NoTakeover),
-        (5, Mutant::MoveWithoutCheckpoint),
-        (6, Mutant::ReplaceVoterEarly),
-        (7, Mutant::StopServersFirst),
-        (8, Mutant::WaitForever),
-        (9, Mutant::AssumeBackup),
+        (ONE_PROCESS, Mutant::StartBeforeExit),
+        (BOUNDED_RESTARTS, Mutant::ForgetFailures),
+        (NO_FALSE_KILLS, Mutant::TrustStaleStatus),
+        (CONVERGENCE, Mutant::NoTakeover),
+        (LOSSLESS_HANDOVER, Mutant::MoveWithoutCheckpoint),
+        (STABLE_VOTERS, Mutant::ReplaceVoterEarly),
+        (ORDERED_SHUTDOWN, Mutant::StopServersFirst),
+        (BOUNDED_SHUTDOWN, Mutant::WaitForever),
+        (CONFIRMED_BACKUP, Mutant::AssumeBackup),
     ] {
         let is_caught = |seed| World::new(seed, Some(mutant)).run() == Err(invariant);
         assert!((0..SEEDS).any(is_caught), "{mutant:?} survives");
     }
 }
 
+/// A page server that fails every few seconds must not be restarted forever. Each case lists
+/// whether the server becomes ready before it fails, and its successive exits.
 #[test]
 fn a_page_server_that_keeps_failing_slowly_is_given_up() {
     let oom = ExitCause::OutOfMemory(String::new());
@@ -408,10 +503,13 @@ fn a_page_server_that_keeps_failing_slowly_is_given_up() {
         (true, vec![&ExitCause::Code(101); 5]),
         (true, vec![&ExitCause::Signal(6); 5]),
     ] {
+        // Seed 3 selects a job on several hosts with a backup.
         let mut host = World::new(3, None).supervisors.remove(0);
         let member = MemberId::Server(1);
         let mut handle = |event| host.handle(host.cx.now + Duration::from_secs(3), event);
         for cause in causes {
+            // Any event makes the supervisor start the server, because its restart delay has
+            // passed.
             assert!(matches!(handle(Event::Committed)[0], Command::Start(_)));
             is_ready.then(|| handle(Event::Ready(member)));
             handle(Event::Exited(member, cause.clone(), String::new()));

@@ -106,7 +106,9 @@ impl Stations {
         }
     }
 
-    /// Reports changes to the launchers, and adapts the interval between status requests.
+    /// Sends the launchers the list of this host's stations if it has changed. Also chooses how
+    /// often the agent polls the leader's status: often while a station is missing or moving, and
+    /// rarely otherwise.
     pub(super) fn publish(&mut self, slots: &Slots, cx: &mut Context) {
         let list = StationList {
             revision: cx.job.revision,
@@ -116,10 +118,16 @@ impl Stations {
         if self.reported.as_ref() != Some(&list) {
             cx.reply(Reply::Stations(self.reported.insert(list).clone()));
         }
+
+        // `settled` is the number of stations in the last status, if none was missing or moving.
         let period = match (self.settled, self.session) {
+            // The page servers are still starting, so there is no leader to poll.
             _ if cx.job.is_local && !cx.job.is_committed => return,
+            // This host no longer runs stations.
             _ if self.is_retired => IDLE_PERIOD,
+            // A local agent has no session that reports changes, so it must keep polling.
             (Some(_), _) if cx.job.is_local => LOCAL_PERIOD,
+            // The agent's own session sees the same number, so the status is still current.
             (Some(listed), Some(session)) if listed == session.stations => IDLE_PERIOD,
             _ => BUSY_PERIOD,
         };
@@ -128,7 +136,9 @@ impl Stations {
         }
     }
 
-    /// Starts and stops stations according to a status that was requested at `requested_at`.
+    /// Reconciles this host's stations with the leader's `status`, which was requested at
+    /// `requested_at`: kills the stations that the cluster has dropped, moves those that belong on
+    /// another host, and starts the missing ones that belong here.
     pub(super) fn on_status(
         &mut self,
         requested_at: Duration,
@@ -137,6 +147,7 @@ impl Stations {
         cx: &mut Context,
     ) {
         let has_dropped = slots.kill_dropped(requested_at, status, cx);
+        // The job is settled if no station is missing or has to move.
         let mut is_settled = !has_dropped;
         if !cx.job.is_local && !self.is_retired {
             let placed = self.place(requested_at, status, cx);
@@ -146,15 +157,20 @@ impl Stations {
                 && slots.stations().into_iter().all(|it| slots.is_ready(it));
             is_settled = !has_dropped && !is_moving && is_complete;
         }
+
+        // A job that shrinks on failure normally does not restart failed stations. But a team
+        // cannot shrink before it has formed, so start the missing stations while it waits for
+        // them.
         if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
-            // A team cannot shrink before it has formed.
             for number in cx.job.stations() {
                 slots.start_if_due(MemberId::Station(number), cx);
             }
         }
+
+        // While stations were moving, the others may have taken over their workers. Spread the
+        // workers evenly again, once a status from after the move shows all stations.
         let has_rejoined = |at: &mut Duration| is_settled && requested_at > *at;
         if !self.is_rebalancing && self.moved_at.take_if(has_rejoined).is_some() {
-            // Other stations may have claimed the worker processes of the moved ones meanwhile.
             self.is_rebalancing = true;
             cx.commands.push(Command::Run(Task::Rebalance));
         }
@@ -162,21 +178,25 @@ impl Stations {
         self.settled = (is_settled && self.moved_at.is_none()).then_some(count);
     }
 
-    /// Returns the host of each station.
+    /// Returns, for each station, the index of the host on which it should run now: its home host,
+    /// or a substitute if that host is being drained or its agent has left the cluster.
     fn place(&self, requested_at: Duration, status: &Status, cx: &Context) -> Vec<usize> {
         // After a restart of the whole cluster, the other agents need a failure timeout to rejoin.
+        // So assume that all hosts are alive until this agent has been a member for that long.
         let timeout = cx.job.settings.failure_timeout;
-        let may_take_over = cx.job.is_committed
-            && self
-                .session
-                .is_some_and(|it| requested_at > it.joined_at + timeout)
-            && !cx.has(Mutant::NoTakeover);
+        let has_waited = self
+            .session
+            .is_some_and(|it| requested_at > it.joined_at + timeout);
+        // A mutant is a deliberate bug that only the simulation test enables.
+        let may_take_over = cx.job.is_committed && has_waited && !cx.has(Mutant::NoTakeover);
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
         place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
     }
 
-    /// Advances the handover of the stations that are `placed` on other hosts. Returns whether
-    /// there are any.
+    /// Advances the handover of this host's stations that must move: first requests a checkpoint,
+    /// so that no work is lost, and stops the stations in a later call, after it has committed.
+    /// Their new hosts then find them missing and start them. `placed` is the intended host of each
+    /// station. Returns whether any station still has to move.
     fn hand_over(
         &mut self,
         placed: &[usize],
@@ -187,7 +207,11 @@ impl Stations {
         let recovery = cx.job.settings.recovery;
         let mut due = stations_to_move(placed, status, slots, cx);
         let is_moving = !due.is_empty();
+        // Skip the stations that are already stopping.
         due.retain(|(member, _)| slots.processes[member].stop.is_none());
+
+        // A job that commits all its work to the heap needs no checkpoint. (A mutant is a
+        // deliberate bug that only the simulation test enables.)
         if self.checkpoint == Checkpoint::Committed
             || recovery == Recovery::Heap
             || cx.has(Mutant::MoveWithoutCheckpoint)
@@ -208,8 +232,9 @@ impl Stations {
     }
 }
 
-/// Returns this host's ready stations that must restart here or elsewhere, each with the host on
-/// which it is `placed`.
+/// Returns the ready stations on this host that must be stopped and started again, each with its
+/// next host. A station moves if `placed` (the intended host of each station) names another host
+/// whose agent is connected. It also restarts if it knows too few of the current page servers.
 fn stations_to_move(
     placed: &[usize],
     status: &Status,
@@ -217,7 +242,8 @@ fn stations_to_move(
     cx: &Context,
 ) -> Vec<(MemberId, usize)> {
     let has_agent = |host| is_connected(status, agent_number(host));
-    // While this agent is not a member, `placed` treats its host as failed.
+    // A job without checkpoints would lose all its work in a move. And while this agent is not
+    // connected, `placed` may wrongly treat this host as failed, so it cannot be trusted.
     if cx.job.settings.recovery == Recovery::Restart || !has_agent(cx.host) {
         return Vec::new();
     }
@@ -226,7 +252,7 @@ fn stations_to_move(
         let is_misplaced = host != cx.host && has_agent(host);
         if let Some(process) = slots.processes.get(&member)
             && process.ready_at.is_some()
-            && (is_misplaced || has_outdated_seeds(process, &cx.job))
+            && (is_misplaced || knows_too_few_voters(process, &cx.job))
         {
             due.push((member, host));
         }
@@ -241,7 +267,8 @@ fn is_team_incomplete(status: &Status) -> bool {
     teams.any(|it| it.is_incomplete)
 }
 
-/// Restarts this host's failed stations, and starts the missing ones that are `placed` on it.
+/// Starts the stations that are not connected to the cluster, if they have failed on this host, or
+/// if `placed` (the intended host of each station) assigns them to this host.
 fn start_missing(
     placed: &[usize],
     requested_at: Duration,
@@ -253,17 +280,20 @@ fn start_missing(
     for (number, host) in (1..).zip(placed) {
         let member = MemberId::Station(number);
         let home = cx.job.homes[number as usize - 1];
+        // Skip a station that already runs here, or whose restart delay had not yet passed.
         if !slots.is_due(member, requested_at) {
             continue;
         }
-        // A disconnected station may reconnect, unless its entry is left over from an earlier run.
+        // A station that is disconnected but still a member may reconnect, so do not start a second
+        // one. Before the job has fully started, such an entry is left over from an earlier run.
         let may_return = cx.job.is_committed && is_listed(status, number);
         if is_connected(status, number) {
-            // Another host runs the station.
+            // Another host runs the station, so this host is no longer responsible for it.
             slots.remove(member);
         } else if own.contains(&member) {
             slots.start_if_due(member, cx);
         } else if *host == cx.host && !may_return {
+            // The station leaves an active home host only if that host has failed, so report that.
             if home != cx.host && cx.job.states[home] == HostState::Active {
                 let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
                 cx.reply(Reply::Member(member, Report::Failed(cause)));
@@ -275,8 +305,8 @@ fn start_missing(
 
 /// Whether fewer than two of the page servers that a station was given still vote. It must then
 /// restart, because its worker processes could not find the leader after one failure.
-fn has_outdated_seeds(station: &Process, job: &Job) -> bool {
-    let is_known = |it: &&Server| station.seeds.contains(&it.address);
+fn knows_too_few_voters(station: &Process, job: &Job) -> bool {
+    let is_known = |it: &&Server| station.known_servers.contains(&it.address);
     let known = job.voters().filter(is_known);
     known.count() < job.voters().count().min(2)
 }

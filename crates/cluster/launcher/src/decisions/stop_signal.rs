@@ -36,17 +36,26 @@ pub(crate) struct StopSignal {
 }
 
 impl StopSignal {
-    /// Returns the reaction that is due. An agent that `is_held` by a launcher only reports.
+    /// Returns the agent's next step after a stop signal on its host, if one is due. The steps are:
+    /// report the signal to the launchers, take a checkpoint if the host `has_job`, and then exit
+    /// if the agent itself was signaled (`is_leaving`), or else continue.
+    ///
+    /// `is_held` means that a launcher takes the final checkpoint, so the agent only reports.
     pub(crate) fn poll(&mut self, now: Duration, has_job: bool, is_held: bool) -> Option<Reaction> {
         let elapsed = now - *self.since.get_or_insert(now);
         let is_leaving = self.is_leaving;
+
+        // If only another process was signaled, give the signal time to reach the agent too. Report
+        // again if it does so later.
         if (is_leaving || elapsed >= REPORT_AFTER) && self.reported != Some(is_leaving) {
             self.reported = Some(is_leaving);
             return Some(Reaction::Report { is_leaving });
         }
+        // Give a launcher the time to answer the report.
         if is_held || elapsed < CHECKPOINT_AFTER {
             return None;
         }
+        // The checkpoint has ended, or no job has started in time to take one.
         if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
             return Some(if is_leaving {
                 Reaction::Exit

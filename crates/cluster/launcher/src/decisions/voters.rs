@@ -41,17 +41,22 @@ pub(super) struct VoterRepair {
 }
 
 impl VoterRepair {
-    /// Starts the next action, if `status` calls for one. This also repeats one that has failed.
+    /// Starts the next step in replacing a lost Raft voter, if the leader's `status` calls for one
+    /// and no step is running. A step that has failed is repeated, because the next status calls
+    /// for it again.
     pub(super) fn on_status(&mut self, status: &Status, cx: &mut Context) {
         let action = next_action(&cx.job, cx.host, status);
+        // `due` records since when the same action has been needed, so reset it if the action
+        // changes.
         self.due.take_if(|(due, _)| Some(*due) != action);
         let Some(action) = action else {
             return;
         };
         let (_, since) = *self.due.get_or_insert((action, cx.now));
         let absence = cx.now - since;
-        // Promotion restarts the store, which may have the last copy of a shard that is not yet
-        // re-replicated.
+        // Postpone a replacement while the lost host may still return. Also postpone it while
+        // shards are being copied, because it restarts this host's store, which may have the last
+        // copy of one. (A mutant is a deliberate bug that only the simulation test enables.)
         let is_early = matches!(action, Action::Replace(_))
             && (absence < REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout
                 || status.shards.copying > 0)
@@ -73,7 +78,9 @@ impl VoterRepair {
     }
 }
 
-/// Returns what the agent on `host` has to do about the voters, if anything.
+/// Returns the next step that the agent on `host` must take to keep a full set of Raft voters, if
+/// any. A host with a voter makes the Raft membership match the job's list of voters. A host with a
+/// store-only page server (a spare) offers that server as the replacement for a lost voter.
 pub(crate) fn next_action(job: &Job, host: usize, status: &Status) -> Option<Action> {
     let is_replicated = job.is_committed && !job.is_local && !status.servers.is_empty();
     if !is_replicated || job.states[host] != HostState::Active {
@@ -83,14 +90,18 @@ pub(crate) fn next_action(job: &Job, host: usize, status: &Status) -> Option<Act
         if !own.is_member(status) {
             return Some(Action::Invite(host));
         }
+        // A store-only server that is still in the Raft membership is a replaced voter.
         let demoted = job.stores.iter().find(|it| it.is_member(status))?;
         return Some(Action::Remove(demoted.host));
     }
+
     let is_active = |server: &&Server| job.states[server.host] == HostState::Active;
     let has_agent = |server: &&Server| is_listed(status, agent_number(server.host));
-    // The Raft role cannot show a silent failure, because the leader's link stays open for a while.
+    // Judge by the host's agent and shard store. The server's Raft role would not show a silent
+    // failure, because the leader's connection to it stays open for a while.
     let is_lost = |server: &&Server| !has_agent(server) && !server.stores_shards(status);
     let lost = job.servers.iter().filter(is_active).find(is_lost)?;
+    // All agents choose the same spare, so only one of them acts.
     let spare = job.stores.iter().filter(is_active).find(has_agent)?;
     (spare.host == host).then_some(Action::Replace(lost.host))
 }

@@ -30,7 +30,8 @@ pub(crate) struct Findings {
     pub(super) times: [SystemTime; 2],
 }
 
-/// Examines this host and its connections to the `endpoints`.
+/// Runs the checks of `plurix doctor` on this host: probes the kernel's features and the resource
+/// limits, runs small test jobs, and measures the connections to the other hosts' `endpoints`.
 pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
     let start = SystemTime::now();
     // The probe enters namespaces and installs filters, so it needs a process of its own.
@@ -44,12 +45,15 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
         );
         vec![Check::new("kernel", Status::Failed, text)]
     });
+
     checks.extend(limits());
     checks.push(Check::of("team", &test_jobs::team()));
     let mut checkpoint = None;
+    // Only x86-64 can checkpoint unmodified executables.
     if cfg!(target_arch = "x86_64") {
         let restored = test_jobs::checkpoint().and_then(|it| test_jobs::resume(&it).map(|()| it));
         checks.push(Check::of("checkpoint and restore", &restored));
+        // The launcher later has other hosts resume from this checkpoint.
         checkpoint = restored.ok();
         if checks.iter().all(|it| it.status != Status::Failed) {
             checks.push(Check::of("distributed threads", &test_jobs::distribute()));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::Result;
 use crate::hosts::Hosts;
 use crate::hosts::addresses::{PORTS, round_trips};
-use crate::hosts::connections::{Connections, Host, State};
+use crate::hosts::connections::{Connections, FinalBackup, Host, State};
 use crate::job::cpus::{Cpu, missing, most_portable};
 use crate::protocol::{Reply, Request};
 
@@ -75,8 +75,9 @@ pub struct HostReport {
     pub checks: Vec<Check>,
 }
 
-/// Waits until no reachable host `is_pending`, and excludes those that time out. Returns when each
-/// host's answer was first seen.
+/// Polls the connections until no reachable host satisfies `is_pending`. A host that is still
+/// pending after `timeout` is excluded from further checks. Returns, for each host, the time at
+/// which the wait for it ended, which the clock check needs.
 fn wait(
     remote: &mut Connections,
     timeout: Duration,
@@ -111,24 +112,33 @@ fn ask(
     wait(remote, timeout, |it| it.answer.is_none())
 }
 
-/// Checks `hosts`, or else this machine.
+/// Runs `plurix doctor` on `hosts`, or on this machine if there are none, and returns the results
+/// for each host.
 pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
     let Some(hosts) = hosts else {
         let host = "this machine".to_owned();
         let checks = examine(&[])?.checks;
         return Ok(vec![HostReport { host, checks }]);
     };
-    let mut remote = Connections::new(hosts, None, Duration::ZERO)?;
+
+    // There is no job, and so no data directory and no failure detector.
+    let (dir, failure_timeout) = (None, Duration::ZERO);
+    let mut remote = Connections::new(hosts, dir, failure_timeout)?;
     remote.connect()?;
+    // As the owner, this process stops the agents in `shut_down`, instead of only detaching.
     remote.is_owner = true;
     let reports = ask_hosts(&mut remote);
-    remote.shut_down(false, |_, _| {});
+    remote.shut_down(FinalBackup::None, |_, _| {});
     reports
 }
 
-/// Has each host examine itself and its connections, and compares the hosts with each other.
+/// Runs the checks of `plurix doctor` through the agents of the `remote` hosts, and returns a
+/// report for each host. Each host examines itself and its connections. This process adds the
+/// checks that compare hosts: CPU extensions, clocks, and resuming another host's checkpoint.
 fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
+
+    // Have each host open a port for the connection tests.
     ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
     let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
         Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
@@ -136,26 +146,31 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     });
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = round_trips(&endpoints)?;
+
     let asked_at = SystemTime::now();
-    let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
+    let answered_at = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
     let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
         Some(Reply::Examined(findings)) => Some(findings),
         _ => None,
     }));
+
+    // A job starts its program on the CPU from which it can move to the most other hosts.
     let cpus = Vec::from_iter(all_findings.iter().flatten().map(|it| &it.cpu));
-    let first = most_portable(&cpus);
+    let start_cpu = most_portable(&cpus);
     let resumed = resume_between_kinds(remote, &all_findings)?;
+
     let report = |(index, host): (usize, &Host)| {
-        let (Some(findings), Some(time)) = (&all_findings[index], times[index]) else {
+        let (Some(findings), Some(time)) = (&all_findings[index], answered_at[index]) else {
             return unreachable_host(host);
         };
         let mut checks = vec![Check::new("remote shell", Status::Ok, &findings.platform)];
         checks.extend(findings.checks.clone());
         checks.extend(resumed[index].clone());
         checks.extend([
-            check_cpu(&findings.cpu, cpus[first], &cpus),
+            check_cpu(&findings.cpu, cpus[start_cpu], &cpus),
             check_clock(findings.times, [asked_at, time]),
         ]);
+        // Instead of a host's connection to itself, show the one from this machine.
         for (index, peer) in peers.iter().enumerate() {
             checks.push(if *peer == host.name {
                 check_connection("TCP from this machine", own_round_trips[index])
@@ -177,7 +192,9 @@ struct Kind<'a> {
     checkpoint: &'a [u8],
 }
 
-/// Returns the first host of each kind that has taken a checkpoint.
+/// Picks one representative for each kind of host (each combination of kernel and CPU), so that
+/// resuming need not be tested between all pairs of hosts. Only hosts whose `findings` include a
+/// checkpoint of the test program qualify.
 fn one_host_per_kind(findings: &[Option<Findings>]) -> Vec<Kind<'_>> {
     let mut seen = BTreeSet::new();
     let mut kinds = Vec::new();
@@ -200,8 +217,9 @@ fn one_host_per_kind(findings: &[Option<Findings>]) -> Vec<Kind<'_>> {
     kinds
 }
 
-/// Resumes a checkpoint from each kind of host on each other kind that has the necessary CPU
-/// extensions. Returns the checks of each host.
+/// Tests whether a job can move between different kinds of host (combinations of kernel and CPU).
+/// Resumes the test checkpoint from each kind on each other kind that has all its CPU extensions.
+/// Returns, for each host, the checks in which it was the target.
 fn resume_between_kinds(
     remote: &mut Connections,
     findings: &[Option<Findings>],
@@ -239,7 +257,9 @@ fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
     }
 }
 
-/// Compares a host's CPU with the one on which programs start, and with `all` others.
+/// Checks whether a program can move to a host whose CPU has the extensions `own`. Lacking an
+/// extension of `first`, the CPU on which programs start, is a failure. Lacking one of any other
+/// CPU in `all` is only a warning.
 fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
     if let Some(names) = missing(first, own) {
         let text = format!(
@@ -258,7 +278,9 @@ fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
     Check::new("CPU", Status::Warning, text)
 }
 
-/// With equal clocks, the `remote` interval lies within the `local` one, whatever the latency.
+/// Checks a host's clock against this machine's. `local` holds the times at which a request was
+/// sent and answered, and `remote` the times at which the host began and finished it. With equal
+/// clocks, `remote` lies within `local` whatever the latency, so any excess is a clock offset.
 fn check_clock(remote: [SystemTime; 2], local: [SystemTime; 2]) -> Check {
     let behind = local[0].duration_since(remote[0]).unwrap_or_default();
     let offset = behind.max(remote[1].duration_since(local[1]).unwrap_or_default());

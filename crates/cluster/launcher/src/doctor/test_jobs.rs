@@ -38,8 +38,8 @@ impl Workspace {
             .context("cannot store a test program; set TMPDIR to a directory that allows execution")
     }
 
-    /// Creates a private directory with the test program. Fails if `parent` is mounted with
-    /// `noexec`.
+    /// Creates a private temporary directory in `parent`, with a working directory that contains
+    /// the test program of `plurix doctor`. Fails if `parent` is mounted with `noexec`.
     fn new_in(parent: &Path) -> std::io::Result<Self> {
         let private = fs::Permissions::from_mode(0o700);
         let mut builder = tempfile::Builder::new();
@@ -47,6 +47,7 @@ impl Workspace {
         builder.permissions(private.clone());
         let workspace = Self(builder.tempdir_in(parent)?);
         let program = workspace.path("test-program");
+        // The empty name yields the working directory itself.
         fs::create_dir(workspace.path(""))?;
         fs::write(&program, TEST_PROGRAM)?;
         fs::set_permissions(&program, private)?;
@@ -58,17 +59,19 @@ impl Workspace {
         self.0.path().join("work").join(name)
     }
 
-    /// Runs `plurix`, and checks its exit `code`. If that is the code of a preempted job, the job
-    /// gets SIGTERM once the test program is ready.
+    /// Runs `plurix` with `arguments` in this workspace, and expects the exit code `code`.
+    /// Otherwise fails with the last lines of its standard error. If `code` is that of a preempted
+    /// job, preempts the job with SIGTERM once the test program has created the file `ready`.
     fn run(&self, arguments: &str, code: u8) -> Result<()> {
         let mut log = tempfile::tempfile_in(&self.0)?;
         let mut command = Command::new(OWN_EXECUTABLE);
         command.arg0("plurix").args(arguments.split(' '));
-        // Without Slurm's variables, the job stays on this host.
+        // Clear the environment, because Slurm's variables would spread the job over other hosts.
         command.env_clear().env("TMPDIR", std::env::temp_dir());
         command.current_dir(self.path("")).stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
+
         let start = Instant::now();
         let mut should_stop = code == EXIT_PREEMPTED;
         let outcome = loop {
@@ -87,6 +90,7 @@ impl Workspace {
                 None => std::thread::sleep(POLL_PERIOD),
             }
         };
+
         log.rewind()?;
         let log = std::io::read_to_string(log)?;
         let lines = Vec::from_iter(log.lines());
@@ -112,12 +116,15 @@ pub(super) fn distribute() -> Result<()> {
 /// The objects of a backup: their paths relative to its location, and their contents.
 type Objects = Vec<(PathBuf, bytes::Bytes)>;
 
-/// Starts and preempts the test program. Returns a compressed backup of its checkpoint.
+/// Starts the test program, and preempts it, which writes a backup of its checkpoint. Returns the
+/// files of that backup as one compressed archive, from which any host can resume the program.
 pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let workspace = Workspace::new()?;
     let backup = "--backup-to ../backup --server-option backup-keep=1";
     let line = format!("{RUN} --dir ../heap {backup} ./test-program");
     workspace.run(&line, EXIT_PREEMPTED)?;
+
+    // Collect all files below the backup directory, with their relative paths.
     let backup = workspace.path("../backup");
     let mut objects = Objects::new();
     let mut pending = vec![backup.clone()];
@@ -131,13 +138,15 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
             objects.push((name.to_owned(), fs::read(&path)?.into()));
         }
     }
+
     let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
     let mut bytes = Vec::new();
     GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Resumes the test program from the result of [`checkpoint`], which may come from another host.
+/// Unpacks the backup that [`checkpoint`] has returned, possibly on another host, and resumes the
+/// test program from it. Fails unless the program then exits successfully.
 pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     let workspace = Workspace::new()?;
     let mut packed = Vec::new();
@@ -151,7 +160,10 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
         }
         fs::write(path, bytes)?;
     }
+
     workspace.run("restore --from ../backup --dir ../heap", 0)?;
+    // The program created `ready` before its checkpoint, and waits for `resumed`. It succeeds only
+    // if it was started before `resumed` existed, which proves that it did not start over.
     File::create(workspace.path("ready"))?;
     File::create(workspace.path("resumed"))?;
     workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)

@@ -48,7 +48,9 @@ pub(crate) struct Responder {
 }
 
 impl Responder {
-    /// Listens on a free port, and starts a thread that sends a random token to each connection.
+    /// Listens on a free port, and starts a thread that sends the same random token to each
+    /// connection. By that token, other hosts verify that an address leads to this host, and not to
+    /// another one with the same private address.
     pub(crate) fn start() -> io::Result<Self> {
         let addresses = local_addresses();
         let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;
@@ -60,6 +62,7 @@ impl Responder {
                 match accepting.accept() {
                     Ok((mut stream, _)) => drop(stream.write_all(&token.to_le_bytes())),
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                    // Dropping the responder shuts the listener down, which ends the thread here.
                     Err(_) => return,
                 }
             }
@@ -89,7 +92,8 @@ impl Drop for Responder {
     }
 }
 
-/// Listens on a random one of the [`PORTS`], on all addresses of this host.
+/// Listens on a random one of the [`PORTS`], on all addresses of this host. Tries other ports if
+/// the chosen one is in use.
 fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
     let any: IpAddr = if has_ipv6 {
         Ipv6Addr::UNSPECIFIED.into()
@@ -98,24 +102,29 @@ fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
     };
     let attempt = || TcpListener::bind((any, PORTS.start + (random() % PORTS.len() as u64) as u16));
     let bound = (1..BIND_ATTEMPTS_MAX).find_map(|_| attempt().ok());
+    // Make one last attempt, whose error is returned.
     bound.map_or_else(attempt, Ok)
 }
 
-/// Returns this host's addresses. The address that SSH connected to is first, and loopback is last.
+/// Returns this host's IP addresses in order of preference. The address that SSH connected to is
+/// first, because it is known to be reachable from outside, and loopback is last.
 pub(crate) fn local_addresses() -> Vec<IpAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
     addresses.extend(parse_if_inet6(&read("/proc/net/if_inet6")));
     addresses.push(Ipv4Addr::LOCALHOST.into());
+    // The variable has the form `CLIENT_IP CLIENT_PORT SERVER_IP SERVER_PORT`.
     let ssh = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let ssh: Option<IpAddr> = ssh.split(' ').nth(2).and_then(|it| it.parse().ok());
+    // `false` sorts before `true`.
     addresses.sort_by_key(|it| (it.is_loopback(), Some(*it) != ssh, *it));
     addresses.dedup();
     addresses
 }
 
-/// Returns the local IPv4 addresses in `text`, the contents of `/proc/net/fib_trie`. Each leaf of
-/// that routing table is followed by its routes.
+/// Returns this host's IPv4 addresses from `text`, the contents of `/proc/net/fib_trie`. In that
+/// routing table, a line `|-- ADDRESS` (a leaf) is followed by the routes for the address. The
+/// route `/32 host LOCAL` marks an address of this host.
 fn parse_fib_trie(text: &str) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     let mut leaf = None;
@@ -138,9 +147,19 @@ fn parse_if_inet6(text: &str) -> impl Iterator<Item = IpAddr> {
     })
 }
 
-/// The addresses at which this process reaches each endpoint. Unless `is_thorough`, it does not
-/// wait long for further addresses of endpoints that it has reached.
-pub(crate) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec<Vec<IpAddr>>> {
+/// How long [`reach`] waits for slow addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Search {
+    /// Stop soon after every endpoint has been reached at one address.
+    Quick,
+    /// Wait until every address has answered or timed out.
+    Thorough,
+}
+
+/// Tests all addresses of all `endpoints` in parallel, and returns, for each endpoint, the
+/// addresses at which this process reaches it. An address counts only if it answers with the
+/// endpoint's token, because the same address may belong to different hosts.
+pub(crate) fn reach(endpoints: &[Endpoint], search: Search) -> io::Result<Vec<Vec<IpAddr>>> {
     let (sender, results) = channel();
     for (index, endpoint) in endpoints.iter().enumerate() {
         for address in &endpoint.addresses {
@@ -155,21 +174,24 @@ pub(crate) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec
             })?;
         }
     }
+    // Without this sender, the loop below ends as soon as all tests have ended.
     drop(sender);
+
     let mut reached = vec![Vec::new(); endpoints.len()];
     let mut deadline = Instant::now() + REACH_TIMEOUT;
     while let Ok((index, address)) =
         results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
         reached[index].push(address);
-        if !is_thorough && reached.iter().all(|addresses| !addresses.is_empty()) {
+        if search == Search::Quick && reached.iter().all(|addresses| !addresses.is_empty()) {
             deadline = deadline.min(Instant::now() + REACH_GRACE);
         }
     }
     Ok(reached)
 }
 
-/// Returns the shortest time to connect to each endpoint, at the first address that reaches it.
+/// Estimates the round-trip time to each endpoint, as the fastest of several TCP connects to its
+/// first reachable address. The result is `None` for an endpoint that is unreachable.
 pub(crate) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Duration>>> {
     let measure = |(endpoint, reached): (&Endpoint, Vec<IpAddr>)| {
         let address = endpoint.addresses.iter().find(|it| reached.contains(it))?;
@@ -181,7 +203,7 @@ pub(crate) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Durat
         };
         (0..ROUND_TRIP_SAMPLES).map_while(connect).min()
     };
-    let reached = reach(endpoints, false)?;
+    let reached = reach(endpoints, Search::Quick)?;
     Ok(endpoints.iter().zip(reached).map(measure).collect())
 }
 
@@ -201,15 +223,18 @@ pub(crate) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -
     hosts.filter(|it| !it[index].contains(address)).count()
 }
 
-/// Chooses up to `count` endpoints, each with the address that most hosts reach. Only addresses
-/// that the launcher reaches qualify, and earlier endpoints and addresses win ties.
-/// `launcher` and each element of `hosts` are results of [`reach`].
+/// Chooses up to `count` of the `endpoints` (hosts) for page servers, and returns the index and the
+/// best address of each. The address must be reachable from the launcher, and is better the fewer
+/// hosts fail to reach it. Earlier endpoints and addresses win ties.
+///
+/// `launcher` and each element of `hosts` list, per endpoint, the addresses that machine reaches.
 pub(crate) fn choose(
     endpoints: &[Endpoint],
     launcher: &[Vec<IpAddr>],
     hosts: &[&[Vec<IpAddr>]],
     count: usize,
 ) -> Vec<(usize, IpAddr)> {
+    // The number of hosts that cannot reach the endpoint at this address.
     let misses = |index: usize, address: &IpAddr| misses(hosts, index, address);
     let best = |(index, endpoint): (usize, &Endpoint)| {
         let usable = endpoint.addresses.iter();
@@ -231,7 +256,7 @@ mod tests {
         let responder = Responder::start().unwrap();
         let mut other = responder.endpoint.clone();
         other.token ^= 1;
-        let reached = reach(&[responder.endpoint.clone(), other], true).unwrap();
+        let reached = reach(&[responder.endpoint.clone(), other], Search::Thorough).unwrap();
         assert!(reached[0].contains(&Ipv4Addr::LOCALHOST.into()));
         assert!(reached[1].is_empty());
     }

@@ -30,8 +30,9 @@ impl Hosts {
         self.is_slurm() && std::env::var("SLURMD_NODENAME").is_ok_and(|it| self.names == [it])
     }
 
-    /// Returns the hosts that `--hosts` or the Slurm allocation lists, if any. `@FILE` stands for
-    /// the hosts in that file.
+    /// Determines the hosts of a run from the values of `--hosts` and `--ssh`, or else from the
+    /// Slurm allocation. A single value `@FILE` stands for the hosts in that file. Returns `None`
+    /// if neither names a host, which means a run on this machine.
     pub fn listed(hosts: &[String], ssh: Option<String>) -> Result<Option<Self>> {
         let (listed, shell) = if let [only] = hosts
             && let Some(file) = only.strip_prefix('@')
@@ -60,7 +61,9 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Validates `listed`, which names a host once for each of its station slots.
+    /// Validates the host names in `listed`, and removes duplicates. Each occurrence of a name is a
+    /// slot for one station, as in an MPI host file, so `slots` keeps the host index of each
+    /// occurrence.
     fn new(listed: Vec<String>, shell: Shell) -> Result<Self> {
         let count = listed.len();
         ensure!(
@@ -100,7 +103,8 @@ fn read_hostfile(file: &Path) -> Result<Vec<String>> {
     hosts.map_err(|reason| Error::Usage(format!("--hosts @{}: {reason}", file.display())))
 }
 
-/// Parses lines of the form `HOST` or `HOST slots=N`. Returns each host once per slot.
+/// Parses an MPI-style host file, with lines of the form `HOST` or `HOST slots=N` and `#` comments.
+/// Returns each host name once per slot, which is a place for one station.
 fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
     let mut hosts = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {

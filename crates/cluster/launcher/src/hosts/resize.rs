@@ -16,8 +16,8 @@ use std::time::Duration;
 use plurix::Status;
 
 use super::Hosts;
-use super::addresses::{choose, reach};
-use super::connections::{Connections, Host, State};
+use super::addresses::{Search, choose, reach};
+use super::connections::{Connections, FinalBackup, Host, State};
 use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
 use crate::config::Recovery;
@@ -57,7 +57,8 @@ pub fn locate(via: &str, dir: &Path, ssh: Option<String>) -> Result<Cluster> {
     with_job(&[via], dir, ssh, |_, job| job.cluster())
 }
 
-/// Connects to `hosts`, the last of which must run the job, and calls `action`.
+/// Connects to the agents on `hosts`, and calls `action` with the job that the last host runs in
+/// the data directory `dir`. Disconnects afterwards, and leaves the job running.
 fn with_job<T>(
     hosts: &[&str],
     dir: &Path,
@@ -68,8 +69,8 @@ fn with_job<T>(
     let mut remote = Connections::new(hosts, Some(dir), ANSWER_TIMEOUT / 2)?;
     remote.connect()?;
     let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
-    let has_backup = false;
-    remote.shut_down(has_backup, |_, _| {});
+    // This process is not the job's owner, so this only disconnects.
+    remote.shut_down(FinalBackup::None, |_, _| {});
     result
 }
 
@@ -80,7 +81,8 @@ struct Resize<'a> {
 }
 
 impl Resize<'_> {
-    /// Connects to `hosts`, the last of which must run the job, and calls `change`.
+    /// Connects to the agents on `hosts`, the last of which must run the job in `dir`, and joins
+    /// that job's cluster. Then calls `change`, which drains or adds the first host.
     fn run(
         hosts: &[&str],
         dir: &Path,
@@ -93,26 +95,36 @@ impl Resize<'_> {
         })
     }
 
-    /// Takes the host `name` through the stages of the module's diagram. After an interruption,
-    /// another call repeats them safely.
+    /// Removes the host `name` from the running job without losing work: replaces its Raft voter,
+    /// moves its stations and checkpoint shards to other hosts, and waits until its agent has
+    /// exited. The agents do the work, in response to the layouts that this stores in the heap.
+    /// After an interruption, another call repeats the stages safely.
     fn drain(&mut self, name: &str) -> Result<Report> {
         let Some(host) = self.job.host_index(name) else {
             bail!(Refused: "the job lacks the host {name}");
         };
         let status = self.admin.status()?;
         check_drain(&self.job, host, &status)?;
+        // `SUBJECT` is the connection to the drained host, whose agent reports its stations.
         let moved = await_reply(self.remote, SUBJECT, |it| it.stations.clone())?.numbers;
         let server = self.job.server_on(host).map(Server::endpoint);
+
+        // Keep new shards away from the host.
         if let Some(server) = &server {
             self.admin.close_store(&server.to_string())?;
         }
-        // Promotion restarts a store, so it must not overlap with the team's recovery.
+
+        // If the host has a voter, promote another host's store-only server to replace it. That
+        // restarts the server, so it must be complete before the stations move and the team
+        // recovers.
         self.job.update(&mut self.admin.station, |job| {
             let is_spare = |other| other != host && is_connected(&status, agent_number(other));
             job.promote_store(Some(host), is_spare);
             Ok(())
         })?;
         self.await_servers(Some(host))?;
+
+        // The state `Draining` makes the host's agent hand its stations over.
         let status = self.admin.status()?;
         self.job.update(&mut self.admin.station, |job| {
             check_drain(job, host, &status)?;
@@ -120,14 +132,18 @@ impl Resize<'_> {
             Ok(())
         })?;
         self.await_stations(&[])?;
+
         if let Some(server) = server {
-            // Moving a station has already taken a checkpoint.
+            // A checkpoint in progress may still write shards to the host, so wait for a new one.
+            // Moving a station has already done that.
             if moved.is_empty() {
                 self.admin.await_checkpoint()?;
             }
             self.admin.await_shards(&server.to_string())?;
             self.admin.remove_voter(&server)?;
         }
+
+        // The state `Drained` makes the agent exit.
         self.job.update(&mut self.admin.station, |job| {
             ensure!(
                 job.states[host] != HostState::Active,
@@ -141,15 +157,18 @@ impl Resize<'_> {
         self.admin.report(name, Some(moved))
     }
 
-    /// Starts an agent on the host `name`, and gives it a page server and its share of the
-    /// stations.
+    /// Adds the host `name` to the running job: gives it a page server, starts its agent, and moves
+    /// its share of the stations to it. For a host that is being drained, this cancels the drain.
     fn add(&mut self, name: &str) -> Result<Report> {
         check_movable(&self.job)?;
+        // `SUBJECT` is the connection to the added host.
         let running = &self.remote.hosts[SUBJECT].running_job;
         ensure!(
             running.as_ref().is_none_or(|it| it.id == self.job.id),
             Refused: "host {name} runs another job with this --dir; stop that job first"
         );
+
+        // Only a host that is not in the job now needs an address for a new page server.
         let is_new = |job: &Job| {
             let host = job.host_index(name);
             host.is_none_or(|host| job.states[host] == HostState::Drained)
@@ -166,6 +185,7 @@ impl Resize<'_> {
             );
             Ok(job.activate(name, address))
         })?;
+
         let job = Box::new(self.job.clone());
         self.remote.hosts[SUBJECT].send(Request::Start { job, host });
         let remote = &mut *self.remote;
@@ -174,6 +194,9 @@ impl Resize<'_> {
             let is_pending = !is_connected(status, agent_number(host));
             Ok(is_pending.then(|| format!("the agent on host {name} to join the cluster")))
         })?;
+
+        // Assign stations to the host in the job's layout, which makes their current agents hand
+        // them over.
         let status = self.admin.status()?;
         let placed = self.job.update(&mut self.admin.station, |job| {
             let mut usable = job.usable_hosts(|it| is_connected(&status, agent_number(it)));
@@ -188,11 +211,14 @@ impl Resize<'_> {
         self.admin.report(name, Some(moved))
     }
 
-    /// Reserves a port on the new host, at an address that the job's host and this machine reach.
+    /// Chooses the address of the page server on the new host `name`. Has that host reserve a port,
+    /// and picks one of its IP addresses that both this machine and the `--via` host, which already
+    /// runs the job, can connect to.
     fn choose_address(&mut self, name: &str) -> Result<SocketAddr> {
         let Reply::Prepared(info) = self.ask(SUBJECT, Request::Prepare { dir: None })? else {
             bail!(Hosts: "the agent on host {name} sent an unexpected reply");
         };
+
         let via = self.remote.hosts.len() - 1;
         let port = info.endpoint.port;
         let endpoints = [info.endpoint];
@@ -203,7 +229,10 @@ impl Resize<'_> {
         let Reply::Reached(reached) = self.ask(via, request)? else {
             bail!(Hosts: "the agent on the --via host sent an unexpected reply");
         };
-        match choose(&endpoints, &reach(&endpoints, false)?, &[&reached], 1)[..] {
+        let reached_from_here = reach(&endpoints, Search::Quick)?;
+
+        // `choose` guarantees only that this machine reaches the address, so also check `via`.
+        match choose(&endpoints, &reached_from_here, &[&reached], 1)[..] {
             [(_, address)] if reached[0].contains(&address) => Ok(SocketAddr::new(address, port)),
             _ => bail!(
                 Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \
@@ -220,11 +249,13 @@ impl Resize<'_> {
         await_reply(self.remote, index, |it| it.answer.take())
     }
 
-    /// Invites the new voters, and waits until the page servers of the live hosts vote and store
-    /// shards. The page server on the host `leaving` is not awaited.
+    /// Waits until the page servers of the job's live hosts have taken up their roles: each voter
+    /// votes in Raft, and each server's shard store reports to the leader. Asks the leader to add
+    /// the voters that are not members yet. The server on the host `leaving` is not awaited.
     fn await_servers(&mut self, leaving: Option<usize>) -> Result<()> {
         let remote = &mut *self.remote;
         let job = &self.job;
+        // The closure returns what is still awaited, or `None` when the wait is over.
         self.admin.wait(|admin, status| {
             poll(remote)?;
             let is_awaited = |server: &&Server| {
@@ -250,8 +281,9 @@ impl Resize<'_> {
         })
     }
 
-    /// Waits until the host runs the stations `expected`, or none if that is empty and the host is
-    /// being drained, and until all stations have joined again.
+    /// Waits until the stations have moved to or from the host that is being added or drained. An
+    /// added host must run all `expected` stations, and a draining host none. In addition, all of
+    /// the job's stations must be connected to the cluster again.
     fn await_stations(&mut self, expected: &[u32]) -> Result<()> {
         let remote = &mut *self.remote;
         let job = &self.job;
@@ -262,12 +294,13 @@ impl Resize<'_> {
         self.admin.wait(|_, status| {
             poll(remote)?;
             let host = &remote.hosts[SUBJECT];
-            let is_active = job.host_index(&host.name).map(|it| job.states[it]);
-            let is_active = is_active == Some(HostState::Active);
+            let state = job.host_index(&host.name).map(|it| job.states[it]);
+            let is_active = state == Some(HostState::Active);
             let is_final = |reported: &StationList| {
                 let has_all = expected.iter().all(|it| reported.numbers.contains(it));
                 let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
-                reported.revision >= job.revision && has_all && (is_active || has_none)
+                let has_latest_layout = reported.revision >= job.revision;
+                has_latest_layout && has_all && (is_active || has_none)
             };
             let is_done = host.stations.as_ref().is_some_and(is_final)
                 && job.stations().all(|it| is_connected(status, it));
@@ -276,7 +309,8 @@ impl Resize<'_> {
     }
 }
 
-/// Waits for all agents to start, and returns the job that the last one runs.
+/// Waits until the agents on all `remote` hosts have answered, and returns the job that the last
+/// host runs. Callers list the host that is known to be in the job last.
 fn find_job(remote: &mut Connections) -> Result<Job> {
     for index in 0..remote.hosts.len() {
         await_reply(remote, index, |it| (it.state == State::Up).then_some(()))?;
@@ -293,7 +327,8 @@ fn find_job(remote: &mut Connections) -> Result<Job> {
     }
 }
 
-/// Waits until `take` returns what the agent on host number `index` has sent.
+/// Polls the connections until `take` can extract a value from the state of host number `index`,
+/// and returns that value. Fails if a connection is lost, or if the host does not answer in time.
 fn await_reply<T>(
     remote: &mut Connections,
     index: usize,
@@ -301,13 +336,15 @@ fn await_reply<T>(
 ) -> Result<T> {
     let mut deadline = remote.clock.now() + ANSWER_TIMEOUT;
     loop {
+        // Report an error only after `take`, because an agent may answer and then exit.
         let polled = poll(remote);
         let host = &mut remote.hosts[index];
         if let Some(taken) = take(host) {
             return Ok(taken);
         }
         polled?;
-        // Copying the executable may take long.
+        // Connecting may include copying the executable, which can take long. Extend the deadline
+        // as long as the host shows signs of life.
         if host.state == State::Connecting {
             deadline = host.last_seen + ANSWER_TIMEOUT;
         }
@@ -316,6 +353,7 @@ fn await_reply<T>(
             remote.clock.now() < deadline,
             Hosts: "the agent on host {name} does not answer"
         );
+        // Block until the next message, or the next periodic wake-up.
         remote.poll(Duration::MAX)?;
     }
 }
@@ -341,7 +379,8 @@ fn check_movable(job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// Fails unless the job can continue without `host`.
+/// Fails unless the job can continue without host number `host`: its stations must be able to move
+/// to another usable host, and another page server must be able to keep the heap.
 fn check_drain(job: &Job, host: usize, status: &Status) -> Result<()> {
     check_movable(job)?;
     let name = &job.hosts[host];
@@ -352,9 +391,11 @@ fn check_drain(job: &Job, host: usize, status: &Status) -> Result<()> {
          first"
     );
     let can_replace = |it: &Server| usable[it.host];
+    let has_other_voter = job.voters().any(|it| it.host != host);
+    // Only a replicated cluster can promote a store-only server to a voter.
+    let has_spare = job.voter_count > 1 && job.stores.iter().any(can_replace);
     ensure!(
-        job.voters().any(|it| it.host != host)
-            || (job.voter_count > 1 && job.stores.iter().any(can_replace)),
+        has_other_voter || has_spare,
         Refused: "cannot drain {name}, which runs the only page server with the heap; stop the job \
          with SIGTERM, and resume it on other hosts that can access its --dir"
     );

@@ -52,13 +52,16 @@ pub(crate) enum Shell {
 }
 
 impl Shell {
-    /// Returns the command that runs `sh` on `host`.
+    /// Returns the command that runs `sh` on `host`, through `ssh` or Slurm's `srun`. The caller
+    /// writes the script for that shell to its standard input.
     fn command(&self, host: &str) -> Command {
         let mut command;
         match self {
             Self::None => unreachable!("a local agent has no link"),
             Self::Ssh(ssh) => {
-                // The link must outlast a signal to all processes. `ssh` inherits this setting.
+                // A scheduler signals all processes of a job, but the launcher still needs the
+                // connection for the final checkpoint. So a local shell ignores those signals, and
+                // `ssh` inherits that. The host and the remote command reach `ssh` through `"$@"`.
                 let ssh = ssh.as_deref().unwrap_or(DEFAULT_SSH);
                 let script = format!("trap '' TERM INT; {ssh} \"$@\"");
                 command = Command::new("sh");
@@ -75,7 +78,8 @@ impl Shell {
     }
 }
 
-/// Size and checksum of this process's executable. Hosts with the same identity need no copy.
+/// Returns the size and the CRC-32 of this process's executable, as `SIZE-CHECKSUM`. A host whose
+/// installed `plurix` has the same identity needs no copy of the executable.
 pub fn executable_identity() -> io::Result<String> {
     let mut file = BufReader::with_capacity(1 << 20, File::open(OWN_EXECUTABLE)?);
     let mut checksum = crc32fast::Hasher::new();
@@ -89,11 +93,15 @@ pub fn executable_identity() -> io::Result<String> {
     Ok(format!("{bytes}-{:08x}", checksum.finalize()))
 }
 
-/// The shell script that starts `plurix agent` with `arguments`, which must need no quoting.
+/// Returns the shell script that starts `plurix agent` on a remote host with `arguments`, which
+/// must need no quoting. The script uses an installed `plurix` with the given `identity` (size and
+/// checksum), or else asks for a copy of the executable on its standard input.
 ///
-/// It is a single compound command, so `sh` has read all of it before anything else is sent.
+/// The script is one `{ ... }` command, so `sh` has read all of it before the copy is sent.
 pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
     let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
+    // Prepend the variables that `bootstrap.sh` needs. The path is in single quotes, so each quote
+    // within it must be escaped.
     let mut script = b"{ installed='".to_vec();
     for byte in std::env::current_exe()?.as_os_str().as_bytes() {
         match byte {
@@ -126,8 +134,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Starts the agent on `host` by passing `script` to a remote shell. Two threads read the
-    /// shell's output, and call `events`.
+    /// Starts a remote shell on `host`, and passes it the `script` that starts the agent. Returns
+    /// immediately. A background thread passes the agent's replies to `events`, and finally
+    /// `LinkEvent::Closed` with the reason why the shell has ended.
     pub(crate) fn open(
         shell: &Shell,
         host: &str,
@@ -143,18 +152,23 @@ impl Link {
         else {
             unreachable!("all three are piped");
         };
+
+        // Collect the shell's standard error, whose last lines explain why it has ended.
         let (error_lines, last_errors) = channel();
         spawn("plurix-link-errors", move || {
             for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
                 let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
             }
         })?;
+
         #[cfg(target_arch = "x86_64")]
         let srun = (*shell == Shell::Slurm).then(|| child.id());
         spawn("plurix-link", move || {
             let emit = |event| {
-                // `srun` kills its step on a stop signal, even on one that is ignored or blocked.
-                // If this fails, the launcher reports that there is no final checkpoint.
+                // `srun` kills its job step on a stop signal, even an ignored or blocked one, which
+                // would prevent the final checkpoint. So once the agent runs, trace `srun` and
+                // redirect its stop signals to this process. If that fails, the launcher later
+                // reports the missing checkpoint.
                 #[cfg(target_arch = "x86_64")]
                 if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
                     let _ = spawn("plurix-srun", move || {
@@ -200,7 +214,9 @@ fn explain_end(result: io::Result<()>, errors: &Receiver<String>) -> String {
     }
 }
 
-/// Bootstraps the agent, and then forwards its replies until its output ends.
+/// Talks to a remote shell through its `input` and `output`: sends the `script` that starts the
+/// agent, and a copy of the executable if the script asks for one. Then passes the agent's replies
+/// and heartbeats to `emit`, until the output ends.
 fn bootstrap_and_forward(
     mut input: ChildStdin,
     output: ChildStdout,
@@ -208,6 +224,7 @@ fn bootstrap_and_forward(
     emit: &impl Fn(LinkEvent),
 ) -> io::Result<()> {
     input.write_all(script)?;
+    // This is `Some` until the agent runs.
     let mut input = Some(input);
     for line in BufReader::new(output).split(b'\n') {
         let line = line?;
@@ -219,18 +236,21 @@ fn bootstrap_and_forward(
             }
             emit(LinkEvent::Reply(reply));
         } else if let Some(input) = &mut input {
-            // Other lines at this stage come from the host's login scripts.
+            // Before the agent runs, only the script's request for a copy matters. Other lines come
+            // from the host's login scripts.
             if let Some((_, platform)) = String::from_utf8_lossy(&line).split_once(COPY) {
                 copy_executable(input, platform.trim(), emit)?;
             }
         } else {
+            // The agent's heartbeat is an empty line.
             emit(LinkEvent::Heartbeat);
         }
     }
     Ok(())
 }
 
-/// Sends this process's executable to a host, if the `platform` that it has reported is the same.
+/// Writes this process's executable to the `input` of a remote shell, on a host that has no
+/// identical `plurix`. Fails if the host's `platform` (its `uname -sm`) differs from this one.
 fn copy_executable(
     input: &mut ChildStdin,
     platform: &str,
@@ -246,6 +266,7 @@ fn copy_executable(
     let mut file = File::open(OWN_EXECUTABLE)?;
     let mut chunk = vec![0; 1 << 18];
     while let length @ 1.. = file.read(&mut chunk)? {
+        // Count progress as a sign of life, so that a slow copy does not time out.
         emit(LinkEvent::Heartbeat);
         input.write_all(&chunk[..length])?;
     }

@@ -32,19 +32,24 @@ pub(crate) fn missing(origin: &Cpu, target: &Cpu) -> Option<String> {
 }
 
 impl Job {
-    /// Makes the program start on the most portable of the hosts' `cpus`. Returns a warning if some
-    /// hosts still cannot take over.
+    /// Makes the program start on the host from whose CPU it can move to the most other hosts. A
+    /// program selects its instructions at startup, so it can move only to CPUs with all extensions
+    /// of the first. `cpus` has one entry per host. Returns a warning if some hosts cannot take
+    /// over.
     pub(crate) fn start_on_portable_cpu(&mut self, cpus: &[&Cpu]) -> Option<String> {
         let first = most_portable(cpus);
         if cpus.iter().all(|it| *it == cpus[first]) {
             return None;
         }
+
+        // Put the first station on that host, and have the program start on the first station.
         match self.homes.iter().position(|it| *it == first) {
             Some(station) => self.homes.swap(0, station),
             None => self.homes[0] = first,
         }
         let arguments = &mut self.settings.station_arguments;
         arguments.push("--prefer-first-station".into());
+
         let describe =
             |(host, cpu): (_, &&Cpu)| Some(format!("{host} lacks {}", missing(cpus[first], cpu)?));
         let lacking = Vec::from_iter(self.hosts.iter().zip(cpus).filter_map(describe));

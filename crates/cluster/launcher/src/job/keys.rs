@@ -23,6 +23,9 @@ use crate::error::{Context, Result};
 /// Validity of the certificate. It cannot be renewed, so it must outlast any job.
 const VALID_DAYS: u32 = 365;
 
+/// Whether existing key files are overwritten. The keys always go to a new directory.
+const REPLACE_FILES: bool = false;
+
 /// The files of a directory, by name.
 type Files = BTreeMap<String, String>;
 
@@ -38,7 +41,7 @@ impl JobKeys {
     pub(crate) fn generate(addresses: Vec<String>) -> Result<Self> {
         let temporary = temporary_dir()?;
         let dir = temporary.pinned_path().join("authority");
-        Authority::init(&dir, VALID_DAYS, false).context("cannot create the job's keys")?;
+        Authority::init(&dir, VALID_DAYS, REPLACE_FILES).context("cannot create the job's keys")?;
         Self::issue(&dir, addresses)
     }
 
@@ -50,7 +53,9 @@ impl JobKeys {
         Self::issue(&dir, addresses)
     }
 
-    /// Issues a certificate for `addresses` from the `authority` in that directory.
+    /// Issues a TLS certificate for the IP `addresses`, from the certificate authority in the
+    /// directory `authority`. Returns the files of both in memory, so that they can be sent to
+    /// hosts.
     fn issue(authority: &Path, addresses: Vec<String>) -> Result<Self> {
         let machine = Machine {
             name: "plurix run".to_owned(),
@@ -58,7 +63,8 @@ impl JobKeys {
             days: VALID_DAYS,
         };
         let dir = authority.with_file_name("keys");
-        let issued = Authority::open(authority).and_then(|it| it.issue(&machine, &dir, false));
+        let issued =
+            Authority::open(authority).and_then(|it| it.issue(&machine, &dir, REPLACE_FILES));
         issued.context("cannot create the job's keys")?;
         Ok(Self {
             authority: read_files(authority)?,
@@ -96,7 +102,9 @@ fn read_files(dir: &Path) -> io::Result<Files> {
     Ok(files)
 }
 
-/// Creates `dir` with links to in-memory copies of `files`, which last until they are closed.
+/// Makes the key `files` readable by path without writing them to disk: creates `dir` with a
+/// symbolic link to an in-memory copy of each. The links work only while the returned files are
+/// open.
 fn expose(files: &Files, dir: &Path) -> io::Result<Vec<File>> {
     DirBuilder::new().mode(0o700).create(dir)?;
     let expose = |(name, text): (&String, &String)| {

@@ -58,7 +58,9 @@ impl Job {
         }
     }
 
-    /// Applies `layout` and returns `true`, unless it is outdated or belongs to an earlier launch.
+    /// Replaces the job's hosts, page servers and station placement with those in `layout`, and
+    /// returns `true`. Ignores a layout that is not newer, or that an earlier launch has left in
+    /// the heap under another job id.
     pub(crate) fn adopt(&mut self, layout: Layout) -> bool {
         let is_newer = layout.id == self.id && layout.revision > self.revision;
         if is_newer {
@@ -77,8 +79,10 @@ impl Job {
         Ok(Layout::decode(read(tx)?).is_some_and(|it| self.adopt(it)))
     }
 
-    /// Applies `change` to the latest layout and stores the result. `change` runs again if another
-    /// command changes the layout concurrently.
+    /// Changes the job's layout (its hosts, page servers and station placement) in a transaction:
+    /// applies `change` to the latest layout in the heap, and stores the result as the next
+    /// revision, which the agents then follow. `change` runs again after a concurrent change. If it
+    /// fails, neither the heap nor `self` changes.
     pub(crate) fn update<T>(
         &mut self,
         station: &mut Station,
@@ -86,6 +90,7 @@ impl Job {
     ) -> Result<T> {
         station.latest()?;
         let (job, result) = station.transaction(|tx| {
+            // Work on a copy, because the transaction may be repeated.
             let mut job = self.clone();
             job.refresh(tx)?;
             let result = change(&mut job);
@@ -108,9 +113,9 @@ pub(crate) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
     stored.map_or(Ok(&[]), |stored| tx.get(stored))
 }
 
-/// Replaces the layout in the heap, and makes the transaction durable.
+/// Stores `layout`, the job's hosts and page servers, in the heap, and frees the previous one.
 fn write(tx: &mut Transaction<'_>, layout: &Layout) -> plurix::Result<()> {
-    // A rollback must not restore an earlier layout after agents have applied this one.
+    // Wait for the disk, so that a power failure cannot bring back the previous layout.
     tx.durable();
     if let Some(previous) = tx.find_root::<[u8]>(ROOT)? {
         tx.free(previous)?;

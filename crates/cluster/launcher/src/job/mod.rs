@@ -73,6 +73,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    /// Describes page server `number`, which listens at `address` on the job's host number `host`.
+    /// `name` is its subdirectory of the data directory. It takes over no data of an earlier run.
     pub(crate) fn new(number: u32, host: usize, address: impl ToString, name: String) -> Self {
         Self {
             member: MemberId::Server(number),
@@ -110,7 +112,7 @@ impl Server {
 }
 
 impl Job {
-    /// Returns a job that has no members yet.
+    /// Returns a job on `hosts`, all of them active, that has no page servers or stations yet.
     pub(crate) fn new(id: u64, hosts: Vec<String>, settings: Settings) -> Self {
         Self {
             id,

@@ -4,8 +4,9 @@
 
 use std::cmp::Reverse;
 
-/// The host for each station: its home if that is `alive`, or else the least loaded live host.
-/// Later hosts win ties, because the first ones also run the page servers.
+/// Returns the index of the host on which each station should run. That is its entry in `homes` if
+/// that host is `alive`, or else the live host with the fewest stations. Later hosts win ties,
+/// because the first ones also run the page servers.
 pub(crate) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
     let mut load = count_per_host(homes, alive.len());
     let mut placed = homes.to_vec();
@@ -28,8 +29,9 @@ fn count_per_host(placed: &[usize], hosts: usize) -> Vec<usize> {
     load
 }
 
-/// Makes `host` the home of stations from the most loaded hosts, until no host runs two more
-/// stations than `host` does.
+/// Gives a newly added `host` its share of the stations. `homes` holds the preferred host of each
+/// station. Reassigns one station at a time from the most loaded live host, until no host runs at
+/// least two more stations than `host`.
 pub(crate) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
     loop {
         let load = count_per_host(&place(homes, alive), alive.len());

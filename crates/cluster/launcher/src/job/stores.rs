@@ -25,18 +25,20 @@ impl Job {
         self.stores.push(Server::new(number, host, address, name));
     }
 
-    /// Adds store-only page servers until the job has `count` page servers, and assigns each old
-    /// directory with shards to one of them. A host that alone can access such a directory gets a
-    /// page server regardless of `count`, because it may have the last copy of a shard.
+    /// Adds store-only page servers, which hold checkpoint shards but no heap, on the `candidates`
+    /// until the job has `count` page servers. Then assigns each directory with shards from an
+    /// earlier run to one server. A host that alone can access such a directory gets a page server
+    /// regardless of `count`, because it may have the last copy of a shard.
     pub(crate) fn plan_stores(&mut self, candidates: &[Candidate<'_>], count: usize) {
         for candidate in candidates {
+            // The old directories that the page servers chosen so far can access.
             let servers = self.all_servers();
             let reachable = BTreeSet::from_iter(servers.flat_map(|it| shard_dirs(it, candidates)));
-            let is_needed = self.all_servers().count() < count
-                || candidate
-                    .shard_dirs
-                    .iter()
-                    .any(|dir| !reachable.contains(dir));
+            let has_unreachable_dir = candidate
+                .shard_dirs
+                .iter()
+                .any(|dir| !reachable.contains(dir));
+            let is_needed = self.all_servers().count() < count || has_unreachable_dir;
             if is_needed && self.server_on(candidate.host).is_none() {
                 self.add_store(candidate.host, candidate.address);
             }
@@ -44,17 +46,20 @@ impl Job {
         self.assign_shard_dirs(candidates);
     }
 
-    /// Lets one page server inherit each old directory with shards. Hosts that share a file system
-    /// list the same directories, which are spread evenly over them.
+    /// Assigns each directory in which an earlier run has left checkpoint shards to one page server
+    /// (its heir), which takes the shards over when it starts. If several hosts can access the same
+    /// directories, on a shared file system, the directories are spread evenly over them.
     fn assign_shard_dirs(&mut self, candidates: &[Candidate<'_>]) {
         let mut servers: Vec<_> = self.servers.iter_mut().chain(&mut self.stores).collect();
+        // For each directory, the indices of the servers that can access it.
         let mut heirs = BTreeMap::<_, Vec<_>>::new();
         for (index, server) in servers.iter().enumerate() {
             for dir in shard_dirs(server, candidates) {
                 heirs.entry(dir).or_default().push(index);
             }
         }
-        // The seed of a resumed job keeps its own directory.
+        // The seed, from whose replica the job resumes, keeps its own directory, which therefore
+        // needs no heir but counts towards the seed's load.
         heirs.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
         for (dir, heirs) in heirs {
             let load = |index: &usize| {
@@ -66,8 +71,9 @@ impl Job {
         }
     }
 
-    /// Makes `name` an active host, and returns its index. If it has an `address`, it gets a new
-    /// page server there, which votes if the job lacks a voter.
+    /// Adds the host `name` to the job, or makes it active again after a drain, and returns its
+    /// index. With an `address`, the host gets a new page server there instead of any former one.
+    /// That server votes if the job lacks a voter, and otherwise only stores shards.
     pub(crate) fn activate(&mut self, name: &str, address: Option<SocketAddr>) -> usize {
         let host = self.host_index(name).unwrap_or(self.hosts.len());
         if host == self.hosts.len() {
@@ -79,20 +85,23 @@ impl Job {
             self.stores.retain(|it| it.host != host);
             self.add_store(host, address);
             self.promote_store(None, |other| other == host);
-            // Remove the host's former voter.
+            // If the host had a voter before it was drained, remove that entry, but keep the new
+            // one.
             (self.servers).retain(|it| it.host != host || it.address == address.to_string());
         }
         host
     }
 
-    /// Turns the store-only page server of an active host that satisfies `is_spare` into a voter,
-    /// if the job would lack a voter without the host `leaving`.
+    /// Keeps the number of Raft voters at `voter_count`, not counting the voter on the host
+    /// `leaving`. If one is missing, turns the store-only page server of an active host that
+    /// satisfies `is_spare` into a voter. Does nothing if there is no such server.
     pub(crate) fn promote_store(
         &mut self,
         leaving: Option<usize>,
         is_spare: impl Fn(usize) -> bool,
     ) {
         let is_active = |it: &Server| self.states[it.host] == HostState::Active;
+        // A voter's entry is outdated if its host has since been given a new store-only server.
         let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
         let stays = |it: &&Server| is_active(it) && !is_replaced(it) && Some(it.host) != leaving;
         let is_needed = self.servers.iter().filter(stays).count() < self.voter_count;
@@ -103,6 +112,8 @@ impl Job {
         else {
             return;
         };
+
+        // The voter gets a new directory, and takes over the shards from the store's directory.
         let store = self.stores.remove(spare);
         self.servers.push(Server {
             name: store.name.replacen("store", "server", 1),

@@ -49,7 +49,9 @@ impl Local {
         std::path::absolute(&self.dir.heap)
     }
 
-    /// Checks the data directory against `config`, and returns the job and the site of its agent.
+    /// Plans a run on this machine. Returns the job, with all page servers and stations on host 0,
+    /// and its site: the executable, directory and network that its processes use. Fails if
+    /// `config` does not match the page servers of an earlier run in the data directory.
     pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
         let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
         job.is_local = true;
@@ -58,12 +60,15 @@ impl Local {
         job.homes = vec![0; config.stations as usize];
         self.dir.check_layout()?;
         self.dir.record_layout()?;
+
+        // A standalone page server has the number 0, and uses the data directory itself.
         let server = |number, name| Server::new(number, 0, self.dir.address(number), name);
         job.servers = match config.page_servers {
             1 => vec![server(0, String::new())],
             count => Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}")))),
         };
         let address = self.dir.addresses().unwrap_or_else(|| self.dir.address(0));
+
         let mut site = Site {
             executable: std::env::current_exe().context("cannot locate the plurix executable")?,
             dir: self.dir.heap.clone(),
@@ -73,6 +78,7 @@ impl Local {
             _runtime: None,
         };
         if let Some(lan) = &self.lan {
+            // By default, each namespace gets a page server: one per station, and the main one.
             let servers = config.shard_servers.unwrap_or(config.stations + 1);
             emulate(lan, servers, &mut job, &mut site)?;
         }
@@ -80,8 +86,11 @@ impl Local {
     }
 }
 
-/// Moves the members into the namespaces of `lan`, and adds page servers until there are `servers`.
+/// Changes a local `job` and its `site` (the environment of its processes) to run on the emulated
+/// network `lan`, with a network namespace for each station and for the main page server. Adds
+/// store-only page servers until there are `servers` in total.
 fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()> {
+    // Holds the stores' directories and the secret. `site` keeps it until the run ends.
     let runtime = temporary_dir()?;
     let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
     job.servers[0].address = address(0).to_string();
@@ -91,7 +100,9 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
         job.stores
             .push(Server::new(number, 0, address(number), dir));
     }
-    // No process outside the namespaces can reach their ports, so the secret need not be strong.
+
+    // The processes authenticate with a shared secret, over unencrypted connections. No process
+    // outside the namespaces can reach their ports, so the secret need not be strong.
     let file = runtime.path().join("secret");
     let text = format!("{:016x}{:016x}", random(), random());
     private::create(&file)?.write_all(text.as_bytes())?;

@@ -34,7 +34,9 @@ pub(super) struct RunDir {
 }
 
 impl RunDir {
-    /// Reserves the configured directory for this run, or creates a temporary one.
+    /// Provides the data directory of a local run. With `--dir`, acquires a lease that keeps other
+    /// runs out of that directory. Otherwise creates a temporary one. Dropping the result releases
+    /// the lease, or deletes the temporary directory.
     pub(super) fn reserve(config: &Config, view: &View<'_>) -> Result<Self> {
         let (heap, lease, temporary) = if let Some(dir) = &config.dir {
             let lease = Lease::acquire(dir, crate::random(), |it| view.print(Level::Warnings, it))?;
@@ -60,9 +62,11 @@ impl RunDir {
         self.is_persistent && names.any(|it| !is_launcher_file(&it.to_string_lossy()))
     }
 
-    /// Fails if the page servers of this run do not match those of the run in the data directory.
-    /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
+    /// Fails if the data directory holds a run with another arrangement of page servers than this
+    /// run has, and names the option with which to resume it. The run would otherwise start over,
+    /// miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> Result<()> {
+        // The file `cluster` marks a directory that has a page server's data.
         let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
         let peers = self.recorded_peers()?;
         // On several hosts, the directories are named `server-N-ID` and `store-N-ID`.
@@ -76,11 +80,14 @@ impl RunDir {
             _ if is_from_hosts => "--hosts".to_owned(),
             None => return Ok(()),
             Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
+            // The recorded number of replicas matches, but some may have lost their directories.
             Some(1..) if peers.len() == self.servers as usize => {
                 let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.servers).partition(is_heap);
                 return self.check_lost_servers(&intact, &lost, &peers);
             }
             Some(1..) if !peers.is_empty() => format!("--page-servers {}", peers.len()),
+            // No number was recorded, so infer it from the directories. A replicated run has at
+            // least two.
             Some(last @ 1..) if last > self.servers || self.servers == 1 => {
                 format!("--page-servers {}", last.max(2))
             }
@@ -93,7 +100,9 @@ impl RunDir {
         )
     }
 
-    /// Returns the addresses with which replicated page servers were last started, if any.
+    /// Returns the addresses of the replicated page servers that the previous run has recorded in
+    /// the data directory. The list is empty if there is no such record, as for a standalone
+    /// server.
     fn recorded_peers(&self) -> Result<Vec<Address>> {
         let bytes = std::fs::read(self.heap.join(PEERS_FILE)).unwrap_or_default();
         if bytes.is_empty() {
@@ -106,7 +115,9 @@ impl RunDir {
         Ok(address.map_or_else(Vec::new, Address::into_vec))
     }
 
-    /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
+    /// Checks that a replicated run can resume although the page servers with the numbers `lost`
+    /// have no data. The `intact` ones must be a quorum, and the first lost server must keep its
+    /// address from the previous run, which `peers` lists.
     fn check_lost_servers(&self, intact: &[u32], lost: &[u32], peers: &[Address]) -> Result<()> {
         let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
             return Ok(());

@@ -148,9 +148,12 @@ impl Block {
         holders.fold(0, |all, it| all | it.copies)
     }
 
-    /// Returns the pages that have as many holders as a node has children.
+    /// Returns the mask of the pages of which at least `FAN_OUT` other nodes have a copy from this
+    /// cache. Further readers of such a page are redirected to a relay, so that this node does not
+    /// become a bottleneck.
     pub(super) fn crowded(&self) -> u64 {
-        // Element `n` has the pages with more than `n` holders.
+        // This counts for all 64 pages in parallel: element `n` is the mask of the pages with more
+        // than `n` holders so far. The inner loop descends, so that each holder counts only once.
         let mut counts = [0; FAN_OUT];
         for holder in &self.holders {
             for n in (1..FAN_OUT).rev() {
@@ -189,7 +192,8 @@ impl Block {
         self.holders.iter().fold(0, |all, it| all | it.invalidating)
     }
 
-    /// Records that `node` has received copies of the pages in the mask `copies`.
+    /// Records that `node` has received read-only copies of the pages in the mask `copies` from
+    /// this cache, so that those copies are invalidated before the pages are written.
     pub(super) fn add_copies(&mut self, node: NodeId, copies: u64) {
         match self.holders.iter_mut().find(|it| it.node == node) {
             Some(holder) => holder.copies |= copies,
@@ -210,12 +214,14 @@ impl Block {
         self.holders.retain(|it| it.copies != 0);
     }
 
-    /// Splits `mask` by probable owner.
+    /// Splits the pages in `mask` by probable owner, which is the cache to which a request for a
+    /// page is sent. Yields each such cache with its non-empty part of `mask`.
     pub(super) fn owners(&self, mask: u64) -> impl Iterator<Item = NodePages> {
-        let of_nodes = self.owners.iter().fold(0, |all, it| all | it.mask);
+        // A page that is not listed is assumed to be in the process's own memory, its first owner.
+        let listed = self.owners.iter().fold(0, |all, it| all | it.mask);
         let memory = NodePages {
             node: MEMORY,
-            mask: !of_nodes,
+            mask: !listed,
         };
         let owners = self.owners.iter().copied().chain([memory]);
         owners
@@ -226,8 +232,10 @@ impl Block {
             .filter(|owner| owner.mask != 0)
     }
 
-    /// Makes `node` the probable owner of the pages in `mask`.
+    /// Records `node` as the probable owner of the pages in `mask`, so that later requests for
+    /// those pages are sent there.
     pub(super) fn set_owner(&mut self, node: NodeId, mask: u64) {
+        // A page has only one probable owner.
         for owner in &mut self.owners {
             owner.mask &= !mask;
         }
@@ -256,8 +264,11 @@ impl Block {
         self.valid &= !mask;
     }
 
-    /// Lets the threads access `pages`, which must be [permitted](Self::permitted). Installs those
-    /// that are staged, and counts the pages as modified if `access` is a write.
+    /// Lets the threads perform `access` on `pages` without a fault. The protocol must already
+    /// [permit](Self::permitted) that access.
+    ///
+    /// *Staged* pages have arrived, but are not yet in the threads' memory (`frames`). They are
+    /// installed now.
     pub(super) fn map<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -265,12 +276,17 @@ impl Block {
         access: Access,
     ) -> Result<(), F::Error> {
         if access == Access::Write {
+            // Pages that are already installed only need their write protection removed.
             let read_only = pages.mask & self.mapped(Access::Read) & !self.writable;
             frames.protect(pages.with(read_only), access)?;
+
+            // The writes themselves will cause no fault, so the pages count as written from now on.
             self.writable |= pages.mask;
             self.written |= pages.mask;
             self.modified |= pages.mask;
         }
+
+        // Install the staged ones among `pages`, and drop their buffered contents.
         for Staged { mask, contents } in &mut self.staged {
             for (range, bytes) in contents.runs_within(*mask & pages.mask) {
                 frames.install(range, bytes, access)?;

@@ -1,11 +1,14 @@
 //! Frees the memory of a node whose host is running out of it.
 
-use super::Cache;
+use super::{ALL_PAGES, Cache};
 use crate::{Claim, MEMORY, Message, NodeId, PAGE_BYTES, Pages, Request};
 
 impl Cache {
-    /// Starts to give up at least `bytes` of the pages that were supplied longest ago. Owned pages
-    /// move to a node that has a copy, or else to `target`. Returns the size of the pages.
+    /// Starts to give up at least `bytes` of cached pages, to free memory on this host. The 64-page
+    /// blocks that were received longest ago go first. Owned pages move to a node that has a copy,
+    /// or else to `target`, and stay if there is neither.
+    ///
+    /// Returns the size of the pages that will leave, which is less than `bytes` if no more can.
     pub fn shed(&mut self, bytes: usize, target: Option<NodeId>) -> usize {
         let occupied = self.blocks.iter().filter(|(_, block)| block.valid != 0);
         let mut oldest_first =
@@ -23,20 +26,26 @@ impl Cache {
         size
     }
 
-    /// Starts to give up the pages of block `number` at the logical `time`, and returns their size.
-    /// Owned pages move to a node that has a copy, or else to `target`.
+    /// Starts to give up the pages of the 64-page block `number`, to free memory, and returns the
+    /// size in bytes of those that will leave. `time` is the current Lamport time.
+    ///
+    /// Read-only copies are dropped. Owned pages must not be lost, so they move to a node that has
+    /// a copy, or else to `target`. This only queues the messages and requests for that.
     fn shed_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
         let Some(block) = self.blocks.get_mut(&number) else {
             return 0;
         };
-        // The next eviction chooses other blocks, even if this one has not left yet.
+
+        // Make the block look recently received, so that the next eviction chooses other blocks
+        // even if this one has not left yet.
         block.supplied_at = time;
         let pages = |mask| Pages {
             block: number,
             mask,
         };
 
-        // A copy is dropped by asking its source to invalidate it.
+        // The cache that has supplied a copy (its source) tracks that copy, so the copy is dropped
+        // by asking the source to invalidate it.
         for source in &block.sources {
             let copies = source.mask & !block.owned;
             if copies != 0 {
@@ -45,10 +54,12 @@ impl Cache {
             }
         }
 
+        // Nodes that hold a copy come first, because they need no contents. `target` accepts any
+        // page.
         let holders = block.holders.iter().filter(|it| it.node != MEMORY);
         let holders = holders.map(|it| (it.node, it.copies));
         let mut staying = block.owned;
-        for (node, accepted) in holders.chain(target.map(|node| (node, !0))) {
+        for (node, accepted) in holders.chain(target.map(|node| (node, ALL_PAGES))) {
             let moved = staying & accepted;
             if moved != 0 {
                 self.queue.push(eviction(node, pages(moved)));
@@ -87,14 +98,17 @@ impl Cache {
     }
 }
 
-/// Makes up a request of `requester` for the ownership of `pages`.
+/// Returns a write request that this cache makes up on behalf of `requester`. Serving it moves the
+/// ownership of `pages` to `requester`, and thereby frees their memory here.
 fn eviction(requester: NodeId, pages: Pages) -> Request {
     Request {
         requester,
         pages,
         optional: 0,
         claim: Claim::Write,
+        // Phase zero has always begun, so the request does not wait for a barrier.
         phase: 0,
+        // This reserved value marks the request as an eviction.
         age: Request::EVICTION_AGE,
     }
 }

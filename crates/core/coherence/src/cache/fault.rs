@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::migratory::FaultKind;
 use super::update_push::Timing;
-use super::{Cache, Fault, Frames};
+use super::{Cache, Fault, Frames, NO_OPTIONAL_PAGES};
 use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
 
 /// In a time slice of this length, a fault takes back all pages of the block that have faulted.
@@ -77,33 +77,43 @@ impl Cache {
         self.on_barrier();
     }
 
-    /// Maps or requests the page of a fault, and others that the threads will probably access. The
-    /// thread retries once it no longer [waits](Self::is_waiting), and may then fault again.
+    /// Handles a page fault of one of this node's threads: maps the page if it is already here, or
+    /// else requests it, and prefetches the pages that will probably be accessed next.
+    ///
+    /// The thread retries its access once it no longer [waits](Self::is_waiting), and may then
+    /// fault again.
     pub fn on_fault<F: Frames>(
         &mut self,
         frames: &mut F,
         fault: Fault,
         now: Micros,
     ) -> Result<(), F::Error> {
+        // The thread has run, so any earlier wait of it is over.
         self.waiting.remove(&fault.thread);
+
+        // The page may have arrived since the fault was raised.
         if self.permits(fault.address, fault.access) {
             return Ok(());
         }
         let mapping = frames.mapping(fault.address);
-        let used = self.group(fault, &mapping);
-        let mut followers = self.learn(fault, used, now);
+
+        // `used` has the faulting page and, during a sweep, the pages ahead of it. `followers` are
+        // the faults that came soon after this one last time.
+        let used = self.record_and_group(fault, &mapping);
+        let mut followers = self.train_predictors(fault, used, now);
 
         let page = Pages::at(fault.address);
         let block = self.block(page);
         if fault.access == Access::Read && block.valid & page.mask != 0 {
-            // The page was left unmapped only to observe its use.
+            // The page is here, and was left unmapped only so that this fault reveals its use.
             block.map(frames, used.with(used.mask & block.valid), Access::Read)?;
             self.prefetch(used, Claim::Read);
         } else {
             self.wait_for_page(fault, used, &mapping, now);
         }
 
-        // Writes come first, because one request for writing also serves a read of the page.
+        // Writes come first (`false` sorts before `true`), because one request for writing also
+        // serves a read of the page.
         followers.sort_by_key(|(_, access)| *access == Access::Read);
         for (page, access) in followers {
             self.prefetch(page, access.into());
@@ -112,23 +122,32 @@ impl Cache {
         Ok(())
     }
 
-    /// Lets the thread of `fault` wait, and requests the `used` pages of its `mapping` unless its
-    /// page is already on its way.
+    /// Marks the thread of `fault` as waiting, and requests its page unless that is already on its
+    /// way.
+    ///
+    /// `used` has the faulting page and the neighbors that are fetched with it. `mapping` is the
+    /// address range of the program's mapping around the fault, which limits prefetching.
     fn wait_for_page(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
         self.waiting.insert(fault.thread, fault);
+
+        // The thread has moved on, so the page of its previous fault need not be retained for it.
         self.hold_windows.close(fault.thread);
         let page = Pages::at(fault.address);
         let phase = self.phase;
         let block = self.block(page);
         let permitted = block.permitted(fault.access);
+
+        // The pages that were already requested, on demand or by a prediction for this phase.
         let coming = block.requested | block.history.expected(phase);
 
         if permitted & page.mask != 0 {
-            // The node owns the page, and has only write-protected it. After a snapshot, one fault
-            // per block suffices to find the modified pages.
+            // The node owns the page, and has only write-protected it, for example to detect
+            // changes after a snapshot. The node's request to itself lifts the protection. To save
+            // faults, the request covers the block's other protected pages, except those whose next
+            // use the predictor wants to observe.
             let unobserved = permitted & !block.history.unused(fault.access) & !block.writable;
             let mask = used.mask | (unobserved & Pages::within(page.block, mapping).mask);
-            self.request(page.with(mask), Claim::Write, 0);
+            self.request(page.with(mask), Claim::Write, NO_OPTIONAL_PAGES);
         } else if coming & page.mask == 0 {
             self.detect_contention(fault, now);
             self.fetch(fault, used, mapping, now);
@@ -141,20 +160,31 @@ impl Cache {
         let block = self.block(pages);
         let present = block.permitted(claim.into()) | block.requested;
         let missing = !present & !block.history.expected(phase) & !block.contended;
-        self.request(pages.with(pages.mask & missing), claim, 0);
+        self.request(pages.with(pages.mask & missing), claim, NO_OPTIONAL_PAGES);
     }
 
-    /// If the node has lost the page of `fault`, teaches the update push and the Markov prefetcher
-    /// that the `used` pages were needed again. Returns the faults that probably follow.
-    fn learn(&mut self, fault: Fault, used: Pages, now: Micros) -> Vec<(Pages, Access)> {
+    /// Trains two predictors with `fault`, if it is the first use of a page since another node took
+    /// that page. `used` has the faulting page and the neighbors that are fetched with it.
+    ///
+    /// The page history learns after how many barriers the pages are needed again, so that they can
+    /// be pushed in time. The Markov prefetcher learns the order of faults. Returns the faults that
+    /// followed this one last time, for prefetching.
+    fn train_predictors(&mut self, fault: Fault, used: Pages, now: Micros) -> Vec<(Pages, Access)> {
         let page = Pages::at(fault.address);
         let access = fault.access;
         let phase = self.phase;
+
+        // The time for which the threads have computed since a wait for a page last began or ended.
         let computed = now.saturating_sub(self.stalled_at);
+
+        // If no other thread waits, this fault begins a new wait.
         if self.waiting.is_empty() {
             self.stalled_at = now;
         }
         let was_lost = self.block(page).history.unused(access) & page.mask != 0;
+
+        // Both predictors are keyed by the position in the program, which the call sites of recent
+        // barriers identify. Nothing can be learned without one.
         let Some(position) = self.arrivals.position(phase) else {
             return Vec::new();
         };
@@ -163,6 +193,9 @@ impl Cache {
         }
 
         let followers = self.markov.on_fault(position, page, access, computed);
+
+        // If a write comes long after the page was read, other nodes may read the page in between.
+        // The write must then not be predicted together with that read.
         let is_late_write =
             access == Access::Write && !self.is_bulk() && !self.markov.has_just_read(page);
         let timing = if is_late_write {
@@ -177,11 +210,18 @@ impl Cache {
         followers
     }
 
-    /// Marks the page of `fault` as contended if the node has only just lost it, and begins a time
-    /// slice if the node is thrashing.
+    /// Updates two detectors of pages that bounce between nodes, for a `fault` that needs a
+    /// transfer.
+    ///
+    /// A page is *contended*, and is no longer prefetched, if the threads need it almost
+    /// immediately after losing it. The node is *thrashing* if it wastes much time on fetching the
+    /// same pages again. It then begins a *time slice*, in which it defers other nodes' requests.
     fn detect_contention(&mut self, fault: Fault, now: Micros) {
+        // Like a message, a fault takes time from the threads, which counts as wasted.
         self.thrashing.on_message(now);
         let page = Pages::at(fault.address);
+
+        // Losses are timed on a clock that excludes the waits for pages.
         let recently = self.thrashing.useful().saturating_sub(REFAULT);
         let was_just_lost = self
             .losses
@@ -194,18 +234,21 @@ impl Cache {
         if was_just_lost {
             block.contended |= page.mask;
             if fault.access == Access::Read {
+                // When the page is next invalidated, the threads may keep reading it briefly.
                 block.lazy |= page.mask;
             }
         } else {
             block.contended &= !page.mask;
         }
 
-        // A refault is on a page that a fault has already fetched in this phase.
+        // A refault is on a page that a fault has already fetched in this phase, and that the node
+        // has lost again since the latest barrier.
         let is_refault = block.lost.get(barriers) & block.faulted.get(phase) & page.mask != 0;
         block.faulted.insert(phase, page.mask);
         if !is_refault {
             self.thrashing.on_first_fault();
         } else if self.thrashing.on_refault() {
+            // A time slice has begun. It defers the requests that are younger than this timestamp.
             self.slice_age = self.new_age();
         }
     }
@@ -226,23 +269,30 @@ impl Cache {
         self.losses.truncate(LOSSES);
     }
 
-    /// Requests the `used` pages of `fault`, together with the predicted pages in its `mapping`. A
-    /// contended page is requested alone, except in a long time slice.
+    /// Requests the page of `fault`, its neighbors in `used`, and the pages that the prefetchers
+    /// predict within the address range `mapping`.
+    ///
+    /// A *contended* page, which bounces between nodes, is requested alone, because prefetching
+    /// would take more pages from the competing node. That does not apply in a long *time slice*,
+    /// in which this node defers the requests of the others and so keeps what it fetches.
     fn fetch(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
         let page = Pages::at(fault.address);
         let phase = self.phase;
         let is_long_slice = self.is_long_slice();
         let access = self.access_to_request(fault, now);
         let block = self.block(page);
+
+        // Let the page's history learn that the page is needed again, if it was lost.
         block
             .history
             .on_fault(page.mask, access, phase, Timing::Prompt);
         let has_faulted_before = std::mem::replace(&mut block.has_faulted[access], true);
         if !is_long_slice && block.contended & page.mask != 0 {
-            return self.request(page, access.into(), 0);
+            return self.request(page, access.into(), NO_OPTIONAL_PAGES);
         }
 
-        // Pages that the node has never had are taken in bulk once a block has had two faults.
+        // From the second fault in a 64-page block on, also ask for the block's pages that this
+        // node has never had. They are optional: their owner sends them only if that is cheap.
         let mut optional = if has_faulted_before { !block.seen } else { 0 };
         // In a long slice, one fault takes back the block's whole working set.
         let working_set = match access {
@@ -250,12 +300,16 @@ impl Cache {
             Access::Read => block.faulted.get(phase),
             Access::Write => block.faulted.get(phase) & block.written,
         };
+
+        // Each entry has the wanted pages of one block, starting with the block of the fault.
         let mut wanted = vec![used.with(used.mask | working_set)];
         self.add_predictions(&mut wanted, fault.address, used, access);
 
         for pages in wanted {
-            let allowed =
-                Pages::within(pages.block, mapping).mask & !self.unfetchable(pages, used, access);
+            let allowed = Pages::within(pages.block, mapping).mask
+                & !self.excluded_from_prefetch(pages, used, access);
+
+            // The faulting page itself is always requested.
             let required = pages.with((pages.mask & allowed) | pages.overlap(page));
             self.request(required, access.into(), optional & allowed & !required.mask);
             // Only the first request is for the block of the fault.
@@ -269,7 +323,8 @@ impl Cache {
             .is_some_and(|length| length >= LONG_SLICE)
     }
 
-    /// Returns the access to request for `fault`. A read asks for write access if a write will
+    /// Returns the access to request for `fault`, and trains the predictor of *migratory* pages,
+    /// which each node reads and then writes. A read fault asks for write access if a write will
     /// probably follow, which saves a second round trip.
     fn access_to_request(&mut self, fault: Fault, now: Micros) -> Access {
         let page = Pages::at(fault.address);
@@ -280,6 +335,9 @@ impl Cache {
             Access::Write => FaultKind::WriteMiss,
         };
         let predicted = self.migratory.on_fault(page, kind, now);
+
+        // In a long time slice, other nodes' requests are deferred anyway, so a page that this node
+        // has written before is taken for writing immediately.
         if self.is_long_slice() && block.written & page.mask != 0 {
             Access::Write
         } else {
@@ -287,8 +345,9 @@ impl Cache {
         }
     }
 
-    /// Appends the pages that the sequential and the stride prefetcher predict to `wanted`, after a
-    /// fault at `address` that stands for the `used` pages.
+    /// Trains the sequential and the stride prefetcher with a fault at `address`, and appends the
+    /// pages that they predict to `wanted`, whose entries each cover one 64-page block. `used` has
+    /// the faulting page and the neighbors that are already fetched with it.
     fn add_predictions(
         &mut self,
         wanted: &mut Vec<Pages>,
@@ -303,48 +362,68 @@ impl Cache {
                 _ => wanted.push(page),
             }
         };
-        let gap = self.gap(Pages::at(address), access);
+
+        // A sweep passes cached pages without a fault, so the prefetcher needs to know how many of
+        // them precede this address.
+        let gap = self.cached_pages_below(Pages::at(address), access);
         let sweep = self.sequential.on_fault(address, access, gap);
         for page_number in sweep.positions().flat_map(u64::try_from) {
             add(page_number * PAGE_BYTES);
         }
-        // The faults of a long sweep are equally spaced too, but are no evidence of a stride.
+
+        // The faults of a long sequential sweep are equally spaced too. They are hidden from the
+        // stride prefetcher, which would mistake them for a stride.
         if sweep.window.max(used.mask.count_ones()) < SWEEP_MIN {
             self.strides.on_fault(address, access).for_each(add);
         }
     }
 
-    /// Returns the mask of the pages in the block of `pages` that a fault on the `used` pages does
-    /// not prefetch: those that are present, on their way, pushed to another node, or contended.
-    fn unfetchable(&self, pages: Pages, used: Pages, access: Access) -> u64 {
+    /// Returns the mask of the pages in the 64-page block of `pages` that must not be prefetched
+    /// for `access`. `used` has the pages that the current fault needs.
+    fn excluded_from_prefetch(&self, pages: Pages, used: Pages, access: Access) -> u64 {
+        // Nothing is excluded in a block that this cache has never touched.
         let Some(block) = self.blocks.get(&pages.block) else {
             return 0;
         };
         let coming = block.requested | block.history.expected(self.phase);
+
+        // Another node has predicted that it needs these pages in this phase, so they are taken
+        // back only if the fault needs them.
         let pushed_away = block.pushed.get(self.phase) & !pages.overlap(used);
+
+        // Contended pages bounce between nodes. Prefetching them pays only in a long time slice, in
+        // which this node defers the requests of the others.
         let contended = if self.is_long_slice() {
             0
         } else {
             block.contended
         };
-        block.permitted(access) | coming | pushed_away | contended
+        let present = block.permitted(access);
+        present | coming | pushed_away | contended
     }
 
-    /// Returns the number of consecutive pages directly below `page` that permit `access`, up to
-    /// 64.
-    fn gap(&self, page: Pages, access: Access) -> u32 {
+    /// Returns the number of consecutive pages directly below `page` that already permit `access`,
+    /// up to 64. An ascending sweep passes such pages without a fault, so the sequential prefetcher
+    /// needs this number to recognize that a fault on `page` continues the sweep.
+    fn cached_pages_below(&self, page: Pages, access: Access) -> u32 {
         let permitted = |number| {
             let block = self.blocks.get(&number);
             u128::from(block.map_or(0, |it| it.permitted(access)))
         };
+
+        // One bit for each of 128 pages: the block of `page` in the upper half, and the preceding
+        // block in the lower half.
         let two_blocks = permitted(page.block) << u64::BITS | permitted(page.block.wrapping_sub(1));
-        // The highest bit of this mask is the page directly below.
+
+        // Shifting by the index of `page` in its block leaves the 64 pages below `page`, with the
+        // nearest one in the highest bit.
         let pages_below = (two_blocks >> page.mask.trailing_zeros()) as u64;
         pages_below.leading_ones()
     }
 
-    /// Requests `pages` for the current phase, and those in the mask `optional` if that is cheap.
-    /// All requests of a time slice have the slice's age, so that the older of two slices wins.
+    /// Requests `pages` from their owners for this cache's own use in the current phase. `claim`
+    /// specifies whether a copy or ownership is needed. The mask `optional` has further pages of
+    /// the same block, which an owner adds only if that is cheap.
     pub(super) fn request(&mut self, pages: Pages, claim: Claim, optional: u64) {
         if pages.mask == 0 {
             return;
@@ -352,6 +431,11 @@ impl Cache {
         let block = self.block(pages);
         block.requested |= pages.mask;
         block.seen |= pages.mask | optional;
+
+        // The age is a Lamport timestamp. A thrashing node that is in a time slice defers the
+        // requests that are younger than its slice. All requests of a slice have the slice's age,
+        // so that the older of two slices wins. Those of `MEMORY`, the original process that
+        // executes the system calls, are never deferred.
         let age = match self.thrashing.slice() {
             _ if self.id == MEMORY => Request::OLDEST_AGE,
             Some(_) => self.slice_age,
@@ -367,8 +451,11 @@ impl Cache {
         });
     }
 
-    /// Maps `pages`, which now permit `access`, and ends the waits for them. Pages whose use is to
-    /// be observed stay unmapped, unless a thread waits for them.
+    /// Completes a request of this cache: maps `pages`, for which the protocol now permits
+    /// `access`, and ends the waits of the threads that have faulted on them.
+    ///
+    /// Pages whose use the predictor wants to observe stay unmapped, so that their first access
+    /// faults, unless a thread already waits for them.
     pub(super) fn on_permitted<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -376,7 +463,8 @@ impl Cache {
         access: Access,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let is_served = |_: &ThreadId, it: &mut Fault| Pages::at(it.address).overlap(pages) != 0;
+        let is_served =
+            |_: &ThreadId, fault: &mut Fault| Pages::at(fault.address).overlap(pages) != 0;
         let served = Vec::from_iter(
             self.waiting
                 .extract_if(.., is_served)
@@ -386,6 +474,7 @@ impl Cache {
             .iter()
             .fold(0, |mask, fault| mask | Pages::at(fault.address).mask);
 
+        // Marking the awaited pages as used ends their observation, so that they are mapped.
         let block = self.block(pages);
         block.requested &= !pages.mask;
         block.history.set_used(awaited, access);
@@ -396,11 +485,13 @@ impl Cache {
             self.stalled_at = now;
             let page = Pages::at(fault.address);
             if fault.access <= access {
+                // The access suffices (`Read < Write`). Retain the page briefly, so that the thread
+                // can repeat its instruction before another node takes the page.
                 self.hold_windows.open(fault.thread, page, access);
             } else {
                 // Only a copy has arrived, but the thread writes.
                 self.waiting.insert(fault.thread, fault);
-                self.request(page, Claim::Write, 0);
+                self.request(page, Claim::Write, NO_OPTIONAL_PAGES);
             }
         }
         Ok(())

@@ -30,13 +30,16 @@ impl Window {
 }
 
 impl HoldWindows {
-    /// Retains `page`, to which `thread` has just gained `access`.
+    /// Opens a *hold window*: retains `page`, to which `thread` has just gained `access`, so that
+    /// the thread can repeat its faulting instruction before another node takes the page. This
+    /// replaces the thread's previous window.
     pub(super) fn open(&mut self, thread: ThreadId, page: Pages, access: Access) {
         self.0.insert(
             thread,
             Window {
                 page,
                 access,
+                // The window's time starts only when it is first checked for expiry.
                 end: None,
             },
         );

@@ -38,21 +38,29 @@ pub(super) struct Migratory {
 
 impl Migratory {
     /// Learns from a fault on `page`, and returns the access to request for it.
+    ///
+    /// A page is *migratory* if its read fault is soon followed by a write fault (an *upgrade*).
+    /// Later read faults on it request write access immediately, which saves a round trip. A streak
+    /// of such upgrades also earns *credit*: a number of read faults on any other pages that are
+    /// treated in the same way.
     pub(super) fn on_fault(&mut self, page: Pages, kind: FaultKind, now: Micros) -> Access {
         let last_read = self.last_read.take();
         match kind {
             FaultKind::ReadMiss => {
-                // No write has followed the previous read.
+                // No write has followed the previous read, which ends the streak.
                 if last_read.is_some() {
                     self.streak = 0;
                 }
                 return self.predict(page, now);
             }
             FaultKind::Upgrade => {
-                if last_read.is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY)
-                {
+                let follows_read = last_read
+                    .is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY);
+                if follows_read {
                     *self.blocks.entry(page.block).or_default() |= page.mask;
                     self.streak += 1;
+
+                    // Credit is earned per pair of upgrades, so that a single one earns none.
                     self.credit = (self.streak / 2 * CREDIT_PER_PAIR).min(CREDIT_MAX);
                 }
             }
@@ -61,8 +69,12 @@ impl Migratory {
         Access::Write
     }
 
-    /// Returns the access to request for a read fault. It is a write if `page` is known to be
-    /// migratory, or if recent upgrades of other pages have left credit.
+    /// Returns the access to request for a read fault on `page`. It is a write if a write will
+    /// probably follow, which saves a second round trip.
+    ///
+    /// That is assumed for a *migratory* page, whose read was followed by a write before. It is
+    /// also assumed for any other page while there is *credit*, which a recent streak of such
+    /// read-then-write pairs has earned.
     fn predict(&mut self, page: Pages, now: Micros) -> Access {
         let is_migratory = self
             .blocks
@@ -70,11 +82,16 @@ impl Migratory {
             .is_some_and(|mask| mask & page.mask != 0);
         if !is_migratory {
             if self.credit == 0 {
+                // Remember the read, so that a write fault soon after it marks the page as
+                // migratory.
                 self.last_read = Some((page, now));
                 return Access::Read;
             }
             self.credit -= 1;
         }
+
+        // The page's checksum is filled in when it arrives. It later shows whether the page was
+        // really written.
         self.predicted.insert(page.start(), None);
         Access::Write
     }
@@ -88,8 +105,11 @@ impl Migratory {
         }
     }
 
-    /// Checks the pages that the node gives up, and withdraws the predictions for those that the
-    /// threads have not changed.
+    /// Verifies the write predictions for the pages in `contents`, which this node is sending to
+    /// another one.
+    ///
+    /// A predicted page was made writable after a mere read fault. If its checksum is still that
+    /// from its arrival, the threads have not written it, so the prediction is withdrawn.
     pub(super) fn on_release(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
             let released = Vec::from_iter(self.predicted.extract_if(range.clone(), |_, _| true));

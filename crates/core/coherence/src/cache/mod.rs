@@ -48,6 +48,10 @@ use thrashing::Thrashing;
 /// A time slice defers no requests while the node has waited this long for a page. That breaks the
 /// cycles which the order of slices does not prevent.
 const SLICE_STALL_MAX: Micros = 2000;
+/// The mask of all pages of a block.
+const ALL_PAGES: u64 = !0;
+/// The value of [`Request::optional`] that asks for no further pages.
+const NO_OPTIONAL_PAGES: u64 = 0;
 
 /// When a node stops reading a page that it has given up. It affects only the speed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,7 +276,9 @@ impl Cache {
         Ok(())
     }
 
-    /// Handles a message from another cache. Call [`advance`](Self::advance) afterwards.
+    /// Handles a coherence message from the cache `sender`. `frames` is the memory that this node's
+    /// threads access. Requests and invalidations are only queued, so call
+    /// [`advance`](Self::advance) afterwards to serve them.
     pub fn receive<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -292,12 +298,16 @@ impl Cache {
                 self.invalidations.push((sender, request));
             }
             Message::Supply(supply) => {
+                // The threads may still be reading pages whose invalidation was delayed. Evict
+                // those first, or a thread could see old data after new data. The mutant is a
+                // deliberate bug that only mutation tests enable.
                 if !mutant::triggers(Mutant::KeepOutdated) {
                     self.synchronize(frames)?;
                 }
                 self.on_supply(frames, sender, &supply, now)?;
             }
             Message::Invalidated(pages) => {
+                // The confirmation may let the threads write, so outdated pages must go here too.
                 self.synchronize(frames)?;
                 self.block(pages).remove_copies(sender, pages.mask);
                 self.relay_confirmations();
@@ -312,7 +322,8 @@ impl Cache {
         self.clock = self.clock.max(request.age >> NodeId::BITS);
     }
 
-    /// Takes the copies or the ownership that `sender` has supplied, and ends the waits for them.
+    /// Accepts the pages that `sender` has supplied, either as read-only copies or with their
+    /// ownership, and ends the waits of the threads that need them.
     fn on_supply<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -322,46 +333,66 @@ impl Cache {
     ) -> Result<(), F::Error> {
         let pages = supply.pages;
         let time = self.tick();
+
+        // First update the state for relaying copies to other nodes, and the counters.
         self.observe_supply(supply);
         self.count_supply(supply);
 
         let block = self.block(pages);
+
+        // Buffer the contents of the new pages. They are installed when the pages are mapped.
         block.stage(supply.contents.pages.mask & !block.valid, &supply.contents);
         block.valid |= pages.mask;
         block.seen |= pages.mask;
         block.supplied_at = time;
         if let Some(modified) = supply.ownership {
+            // This cache is now the owner, so `sender` no longer tracks a copy here.
             block.remove_source(sender, pages.mask);
             block.owned |= pages.mask;
             block.modified |= modified;
         } else {
+            // `sender` tracks these copies, and will invalidate them. Unless it has only relayed
+            // them, it is also their owner.
             block.add_source(sender, pages.mask);
             if !supply.is_relayed {
                 block.set_owner(sender, pages.mask);
             }
         }
 
-        // A relay that becomes the owner must still invalidate the copies of its children.
+        // A new owner cannot write the pages of which it has earlier relayed copies to other nodes.
+        // Its write request to itself invalidates those copies.
         let permitted = pages.mask & block.permitted(supply.access);
-        self.request(pages.with(pages.mask & !permitted), Claim::Write, 0);
+        self.request(
+            pages.with(pages.mask & !permitted),
+            Claim::Write,
+            NO_OPTIONAL_PAGES,
+        );
         self.on_permitted(frames, pages.with(permitted), supply.access, now)
     }
 
-    /// Updates the counters and the migratory predictor, before the pages of `supply` become valid.
+    /// Updates the counters for the pages that arrive in `supply`, and lets the write predictor
+    /// record their checksums. Call this before the pages are marked valid, or none would count as
+    /// gained.
     fn count_supply(&mut self, supply: &Supply) {
         self.migratory.on_install(&supply.contents);
         if supply.ownership.is_some() {
+            // The sender has incremented its own count. A checkpoint waits until the sum is zero.
             self.snapshot.in_transit -= 1;
         }
         let block = self.block(supply.pages);
         let gained = supply.pages.mask & !block.valid;
+
+        // A page that returns although no fault has requested it was pushed due to a prediction.
         let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
         self.gained_pages += i64::from(gained.count_ones());
         self.pushed_pages += u64::from(pushed.count_ones());
     }
 
-    /// Does the work that is due, and returns when to call this again. Also call it whenever the
-    /// `node_state` changes, or the connections get room for more than the `credit` in bytes.
+    /// Does the cache's pending work: acquires pages for pins, serves requests and invalidations,
+    /// and ends expired delays. `credit` is about how many bytes of pages may be sent.
+    ///
+    /// Returns when to call this again, or `None` if no timer is running. Also call it whenever the
+    /// `node_state` changes, or the connections get room for more pages.
     pub fn advance<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -374,12 +405,18 @@ impl Cache {
         self.hold_windows.expire(node_state, now);
 
         self.advance_pins();
+
+        // Without credit, an immediate further call would achieve nothing.
         let can_serve_more = self.serve(frames, now, credit)? && credit > 0;
-        // Serving may have completed a pin, so that the next one makes its requests.
+
+        // Pins acquire their pages one after another. Serving may have completed one, so that the
+        // next one queues requests, which need a further call.
         let queued = self.queue.len();
         self.advance_pins();
         let has_more = can_serve_more || self.queue.len() > queued;
 
+        // Outdated pages are invalid, but stay readable for a short time. Evict them when that time
+        // is over, or when the threads are idle and so may be waiting for new data.
         let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
         if is_delay_over || node_state == NodeState::Idle {
             self.synchronize(frames)?;
@@ -393,8 +430,12 @@ impl Cache {
         Ok(deadlines.into_iter().flatten().min())
     }
 
-    /// If requests or invalidations wait, returns when the node may stop retaining their pages: at
-    /// the end of a hold window, or when its own wait suspends its time slice.
+    /// Returns when to retry the requests and invalidations that wait because this node retains
+    /// their pages, or `None` if no timer applies.
+    ///
+    /// The node retains a page during the *hold window* just after its arrival, and all pages
+    /// during a *time slice*, which counters thrashing. A slice is suspended once the node itself
+    /// has waited `SLICE_STALL_MAX` for a page, so that two nodes cannot block each other.
     fn retention_deadline(&mut self, now: Micros) -> Option<Micros> {
         if self.queue.is_empty() && self.invalidations.is_empty() {
             return None;

@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use plurix_wire::mutant::{self, Mutant};
 
-use super::Cache;
 use super::block::Block;
+use super::{Cache, NO_OPTIONAL_PAGES};
 use crate::{Access, BLOCK_BYTES, ByAccess, Claim, Pages};
 
 /// Maximum number of blocks that are in transit for one pin.
@@ -31,8 +31,11 @@ struct Pin {
 pub(super) struct Pins(BTreeMap<PinId, Pin>);
 
 impl Pins {
-    /// Returns the mask of those `pages` of `block` to which a pin that passes `filter` denies
-    /// other caches `access`. A pin for reading only denies writes.
+    /// Returns the mask of those `pages` of `block` for which another cache cannot get `access`
+    /// now, because a pin retains them here. Only the pins that pass `filter` count.
+    ///
+    /// A pin for writing denies any access, and a pin for reading denies only writes. A pin retains
+    /// only the pages that it has already acquired.
     pub(super) fn denied(
         &self,
         block: &Block,
@@ -50,11 +53,15 @@ impl Pins {
                     denied |= masks.read & !masks.write & block.valid;
                 }
             }
-            // The pins after the oldest incomplete one retain nothing yet.
+
+            // Pins acquire their pages one after another, oldest first, so that they cannot
+            // deadlock. The pins after the oldest incomplete one therefore retain nothing yet.
             if !pin.missing.is_empty() {
                 break;
             }
         }
+
+        // A deliberate bug that only mutation tests enable.
         if denied != 0 && mutant::triggers(Mutant::IgnorePin) {
             return 0;
         }
@@ -68,8 +75,13 @@ impl Pins {
 }
 
 impl Cache {
-    /// Acquires `pages`, and retains them until [`unpin`](Self::unpin) is called. Pins do not
-    /// exclude each other. A caller that has a pin must not wait for another one.
+    /// Creates a *pin*, which brings `pages` into this cache and retains them until
+    /// [`unpin`](Self::unpin) is called. It serves accesses that cannot fault, such as those of the
+    /// kernel. Each `Claim` specifies whether a copy or ownership is needed.
+    ///
+    /// The pages are requested by [`advance`](Self::advance), and have arrived once
+    /// [`is_pinned`](Self::is_pinned) holds. Pins may overlap. A caller that has a pin must not
+    /// wait for another one, which could deadlock.
     pub fn pin(&mut self, pages: impl IntoIterator<Item = (Pages, Claim)>) -> PinId {
         let id = PinId(self.tick());
         let mut pin = Pin::default();
@@ -92,16 +104,19 @@ impl Cache {
         self.pins.0.get(&id).is_some_and(|it| it.missing.is_empty())
     }
 
-    /// Returns whether another cache waits for the release of a pin.
+    /// Returns whether the pin `id` delays another cache, because it retains a page that a queued
+    /// request or invalidation needs. The holder of the pin should then release it soon.
     #[must_use]
     pub fn is_awaited(&self, id: PinId) -> bool {
         let requests = self.queue.iter().filter(|it| it.requester != self.id);
         let invalidations = self.invalidations.iter().map(|(_, request)| request);
         requests.chain(invalidations).any(|request| {
             let block = &self.blocks[&request.pages.block];
-            self.pins
-                .denied(block, request.pages, request.claim.into(), |pin| pin == id)
-                != 0
+            let access = Access::from(request.claim);
+            let denied = self
+                .pins
+                .denied(block, request.pages, access, |pin| pin == id);
+            denied != 0
         })
     }
 
@@ -124,10 +139,12 @@ impl Cache {
         all.filter(|it| it.mask != 0)
     }
 
-    /// Requests the pages that the oldest incomplete pin lacks. If it lacks none, continues with
-    /// the next pin.
+    /// Requests the missing pages of the pins, which are sets of pages to bring into this cache and
+    /// to retain. Only the oldest incomplete pin makes requests, so that two pins cannot wait for
+    /// each other. Once it has all of its pages, the next one follows.
     pub(super) fn advance_pins(&mut self) {
         while let Some((id, pin)) = self.pins.oldest_incomplete() {
+            // The list is taken out and put back, because `request_missing` borrows all of `self`.
             let mut missing = std::mem::take(&mut pin.missing);
             self.request_missing(&mut missing);
             let is_complete = missing.is_empty();
@@ -138,9 +155,13 @@ impl Cache {
         }
     }
 
-    /// Removes the satisfied claims from the front of `missing`, and requests the pages of the
-    /// first [`WINDOW`] others.
+    /// Requests the pages that a pin still needs. Each entry of `missing` has pages of one block,
+    /// and the kind of access that is needed.
+    ///
+    /// Satisfied entries are removed as they are encountered. At most [`WINDOW`] others are in
+    /// transit at a time, and a later call continues with the rest.
     fn request_missing(&mut self, missing: &mut VecDeque<(Pages, Claim)>) {
+        // The entries in transit stay at the front, so their number is also the next index.
         let mut in_transit = 0;
         while in_transit < WINDOW
             && let Some(&(pages, claim)) = missing.get(in_transit)
@@ -151,7 +172,7 @@ impl Cache {
                 missing.remove(in_transit);
             } else {
                 let unrequested = pages.with(lacking & !block.requested);
-                self.request(unrequested, claim, 0);
+                self.request(unrequested, claim, NO_OPTIONAL_PAGES);
                 in_transit += 1;
             }
         }

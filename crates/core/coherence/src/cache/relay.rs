@@ -67,10 +67,15 @@ fn relay_of(node: NodeId) -> Option<NodeId> {
 }
 
 impl Cache {
-    /// Sends the part of a read `request` for widely read pages to the requester's parent, if this
-    /// is the requester or the owner. Returns the rest.
+    /// Sends the part of a read `request` that concerns *popular* (widely read) pages to the
+    /// requester's parent in the tree of nodes. The parent relays copies, so that the pages' owner
+    /// does not become a bottleneck. Returns the rest, which the caller handles as usual.
+    ///
+    /// This is called both at the requester and at the owner.
     pub(super) fn redirect(&mut self, request: Request) -> Request {
         let requester = request.requester;
+
+        // The root of the tree, and the original process's memory, have no parent to ask.
         let Some(relay) = relay_of(requester) else {
             return request;
         };
@@ -79,9 +84,16 @@ impl Cache {
         }
 
         let is_own = requester == self.id;
+
+        // Popularity is forgotten after each period of this many barriers.
         let period = self.barriers / POPULAR_BARRIERS;
         let block = self.block(request.pages);
+
+        // An owned page becomes popular once enough nodes have copies of it.
         block.popular.insert(period, block.owned & block.crowded());
+
+        // The requester redirects the pages that it does not own. The owner redirects those of
+        // which the requester has no copy from it yet.
         let eligible = if is_own {
             !block.owned
         } else {
@@ -103,13 +115,18 @@ impl Cache {
         });
     }
 
-    /// Notes that the pages of `supply` are no longer on their way. They count as widely read if
-    /// they were relayed, and no longer do if this node becomes their owner.
+    /// Updates this node's state as a *relay*, which passes copies of widely read ("popular") pages
+    /// on to its children in the tree of nodes, for the pages that arrive in `supply`.
     pub(super) fn observe_supply(&mut self, supply: &Supply) {
         let pages = supply.pages;
+
+        // The pages that were ordered on behalf of children are no longer on their way.
         for child in &mut self.relay.requests {
             child.ordered &= !child.request.pages.overlap(pages);
         }
+
+        // A relayed page is popular, so this node asks its parent directly next time. That ends
+        // with the current period of barriers, or when this node becomes the page's owner.
         let period = self.barriers / POPULAR_BARRIERS;
         let popular = &mut self.block(pages).popular;
         if supply.ownership.is_some() {
@@ -119,8 +136,12 @@ impl Cache {
         }
     }
 
-    /// Supplies copies to the children while there is `credit`, and requests the missing pages.
-    /// Returns whether more could be supplied.
+    /// Serves the read requests of this node's children in the tree of nodes, for which it relays
+    /// copies of widely read pages. Pages that this node lacks are requested first, and the child's
+    /// request stays queued until they arrive.
+    ///
+    /// `credit` is the number of bytes that may still be sent, and is reduced accordingly. Returns
+    /// whether available pages were held back for lack of credit.
     pub(super) fn relay_copies<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -134,6 +155,8 @@ impl Cache {
 
             let block = self.block(request.pages);
             let valid = block.valid;
+
+            // A copy that is being invalidated must not spread further.
             let available = valid & !block.owned & !block.invalidating();
             let requested = block.requested | block.history.expected(request.phase);
             let mut unserved = request.pages.mask & !owned;
@@ -144,7 +167,9 @@ impl Cache {
             }
             has_more |= unserved & available != 0;
 
-            // The relay needs its own copies of the other pages first.
+            // The relay needs its own copies of the other pages first. It requests those that are
+            // not already on their way, for itself, for this child (`ordered`) or for another
+            // child.
             let missing = unserved & !valid;
             let coming = requested | ordered | self.relay.ordered_for_siblings(request);
             self.submit(Request {
@@ -162,8 +187,9 @@ impl Cache {
         Ok(has_more)
     }
 
-    /// Supplies a child with the pages of `request` that it lacks, from this node's own copies.
-    /// Returns the size of their contents.
+    /// Relays this node's own read-only copies of the pages of `request` to the requester, which is
+    /// its child in the tree of nodes. Pages that the child already has are skipped. Returns the
+    /// size of the sent pages in bytes.
     fn copy_to<F: Frames>(&mut self, frames: &mut F, request: Request) -> Result<usize, F::Error> {
         let child = request.requester;
         let block = self.block(request.pages);
@@ -178,18 +204,26 @@ impl Cache {
                 is_relayed: true,
                 contents: block.read(frames, pages)?,
             };
+
+            // The owner does not know about these copies, so this node must invalidate them later.
             block.add_copies(child, pages.mask);
             self.messages.push_back((child, Message::Supply(supply)));
         }
         Ok(pages.bytes())
     }
 
-    /// Passes an invalidation from `source` on to the holders of the `lost` pages, and confirms it
-    /// for the other pages.
+    /// Passes the invalidation `request`, which came from the cache `source`, on to the children to
+    /// which this node has relayed copies. `lost` is the mask of the pages that this node gives up.
+    ///
+    /// Pages of which no child has a copy are confirmed to `source` immediately. The others are
+    /// confirmed later by `relay_confirmations`, once the children have confirmed them.
     pub(super) fn relay_invalidation(&mut self, source: NodeId, request: Request, lost: u64) {
         self.invalidate_copies(request.with(lost), |_| true);
         let pages = request.pages;
         let mut waiting = lost & self.block(pages).invalidating();
+
+        // A deliberate bug that only mutation tests enable: confirm without waiting for the
+        // children.
         if waiting != 0 && mutant::triggers(Mutant::ConfirmForChildren) {
             waiting = 0;
         }

@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use plurix_wire::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
-use super::{Cache, Frames};
+use super::{ALL_PAGES, Cache, Frames};
 use crate::{Contents, Pages};
 
 #[derive(Debug, Default)]
@@ -48,16 +48,19 @@ pub struct OwnedPages {
 }
 
 impl Cache {
-    /// Stops serving other caches until [`thaw`](Self::thaw) is called, and returns the owned
-    /// pages. This may be repeated.
+    /// Stops serving other caches until [`thaw`](Self::thaw) is called, so that no page leaves
+    /// while a checkpoint determines where each page is. Returns the pages that this cache owns.
+    ///
+    /// Pages that are already in transit can still arrive, so the caller may repeat the call to get
+    /// a newer list.
     pub fn freeze(&mut self) -> Ownership {
         self.snapshot.is_frozen = true;
         let blocks = self.blocks.iter().filter(|(_, it)| it.owned != 0);
-        let pages = blocks.map(|(&block, it)| {
-            let mask = it.owned;
+        let pages = blocks.map(|(&block, state)| {
+            let mask = state.owned;
             OwnedPages {
                 pages: Pages { block, mask },
-                modified: it.modified,
+                modified: state.modified,
             }
         });
         Ownership {
@@ -71,18 +74,26 @@ impl Cache {
         self.snapshot.is_frozen = false;
     }
 
-    /// Takes a snapshot of those `pages` that the frozen cache owns, and marks all owned pages as
-    /// unmodified. The snapshot buffers about `capacity` bytes at most.
+    /// Begins a copy-on-write snapshot of those `pages` that the frozen cache owns, for a
+    /// checkpoint, and marks all owned pages as unmodified.
+    ///
+    /// Nothing is copied yet. A page is saved to a buffer of about `capacity` bytes before it
+    /// changes, or when [`next_saved`](Self::next_saved) asks for it.
     pub fn begin_snapshot<F: Frames>(
         &mut self,
         frames: &mut F,
         pages: impl IntoIterator<Item = Pages>,
         capacity: usize,
     ) -> Result<(), F::Error> {
-        // The next write to each page faults, which saves the page and marks it as modified.
-        for (&block, it) in &mut self.blocks {
-            it.protect(frames, Pages { block, mask: !0 })?;
-            it.modified = 0;
+        // Write-protect everything, so that the next write to each page faults, which saves the
+        // page and marks it as modified.
+        for (&block, state) in &mut self.blocks {
+            let whole_block = Pages {
+                block,
+                mask: ALL_PAGES,
+            };
+            state.protect(frames, whole_block)?;
+            state.modified = 0;
         }
         for pages in pages {
             let block = self.block(pages);
@@ -95,12 +106,18 @@ impl Cache {
         Ok(())
     }
 
-    /// Removes some pages from the snapshot, and returns their contents.
+    /// Removes the next pages from the checkpoint's copy-on-write snapshot, and returns their
+    /// contents as of the snapshot's beginning. Returns `None` once all pages have been returned.
     pub fn next_saved<F: Frames>(&mut self, frames: &mut F) -> Result<Option<Contents>, F::Error> {
+        // Pages that were saved ahead of a write go first. If there are none, save another block.
         if let Some(&block) = self.snapshot.blocks.first()
             && self.snapshot.buffer.is_empty()
         {
-            self.save(frames, Pages { block, mask: !0 })?;
+            let whole_block = Pages {
+                block,
+                mask: ALL_PAGES,
+            };
+            self.save(frames, whole_block)?;
         }
         let next = self.snapshot.buffer.pop_front();
         self.snapshot.buffered -= next.as_ref().map_or(0, |it| it.pages.bytes());
@@ -123,8 +140,12 @@ impl Cache {
         counts.map(u64::from).sum()
     }
 
-    /// Buffers the snapshot's part of the block, if some of it is in `pages`. Returns the mask of
-    /// the pages that must not change, because the buffer is full.
+    /// Performs the copy-on-write of a checkpoint's snapshot, before `pages` are written or change
+    /// their owner. If any of them is still unsaved, copies all unsaved pages of their 64-page
+    /// block to the snapshot's buffer.
+    ///
+    /// Returns the mask of the block's pages that remain unsaved, and so must not change. It
+    /// includes some of `pages` only if the buffer is full.
     pub(super) fn save<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -135,7 +156,9 @@ impl Cache {
         if block.unsaved & pages.mask == 0 || is_full {
             return Ok(block.unsaved);
         }
-        if pages.mask != !0 && mutant::triggers(Mutant::WriteBeforeSave) {
+
+        // A deliberate bug that only mutation tests enable: let a write proceed without the copy.
+        if pages.mask != ALL_PAGES && mutant::triggers(Mutant::WriteBeforeSave) {
             return Ok(0);
         }
         let unsaved = pages.with(std::mem::take(&mut block.unsaved));

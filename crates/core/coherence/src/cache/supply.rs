@@ -26,18 +26,24 @@ struct Protected {
 }
 
 impl Cache {
-    /// Sends the pages of a prepared `request`, and returns the size of their contents.
+    /// Answers another cache's `request` for owned pages, by sending read-only copies or the
+    /// ownership. Conflicting copies must already have been invalidated. Returns the size of the
+    /// sent contents in bytes.
     pub(super) fn supply<F: Frames>(
         &mut self,
         frames: &mut F,
         request: Request,
         now: Micros,
     ) -> Result<usize, F::Error> {
+        // Widely read pages are left to the requester's parent, which relays copies of them.
         let request = self.redirect(request);
         if request.pages.mask == 0 {
             return Ok(0);
         }
         let answer = self.choose_answer(frames, request, now);
+
+        // `copied` and `moved` are the masks of the pages for the two kinds of answer. Only the
+        // contents of the `lacking` pages are sent.
         let mut size = 0;
         if answer.copied != 0 {
             size += self.supply_copies(frames, request.with(answer.copied), answer.lacking)?;
@@ -49,13 +55,20 @@ impl Cache {
         Ok(size)
     }
 
-    /// Decides which pages to copy and which to move for `request`. Its optional pages are included
-    /// if they are free to go. Pages that this cache does not need move even to a reader.
+    /// Decides which owned pages to send for `request` as read-only copies (`copied`), and which
+    /// with their ownership (`moved`). `lacking` is the mask of the pages whose contents must be
+    /// sent along, because the requester has no copy.
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
         let block = &self.blocks[&request.pages.block];
+
+        // The requester's optional pages are offered only if they are free to go: not being
+        // invalidated, not retained for this node, and not bouncing between nodes.
         let optional = request.optional & block.owned & !block.invalidating();
         let optional = optional & !self.retained(request.with(optional), now) & !block.contended;
         let offered = request.pages.with(request.pages.mask | optional);
+
+        // Pages that this cache has no use for, such as the anonymous memory of the original
+        // process, move even to a reader, unless they are pinned or another cache has a copy.
         let pinned = self.pins.denied(block, offered, Access::Write, |_| true);
         let unneeded = frames.unneeded(offered) & block.permitted(Access::Write) & !pinned;
         let lacking = !block.copies(|it| it == request.requester);
@@ -71,6 +84,7 @@ impl Cache {
                 moved: request.pages.mask | unneeded,
                 lacking,
             },
+            // The requester replaces the contents, as after `mmap`, so none are sent.
             Claim::Discard => Answer {
                 copied: 0,
                 moved: request.pages.mask | unneeded,
@@ -79,8 +93,9 @@ impl Cache {
         }
     }
 
-    /// Makes the pages of `request` read-only, and the requester a holder of them. Sends the
-    /// contents of those that it is `lacking`, and returns their size.
+    /// Sends read-only copies of the owned pages of `request` to the requester, and write-protects
+    /// the pages here. Only the contents of the pages in the mask `lacking` are sent. Returns their
+    /// size in bytes.
     fn supply_copies<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -91,18 +106,22 @@ impl Cache {
         let block = self.block(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
         block.add_copies(request.requester, pages.mask);
-        // Reading has mapped the staged pages, so their use can no longer be observed.
+        // Some pages were left unmapped, so that a fault would reveal their use to the predictor.
+        // `protect_and_read` has mapped them, so no such fault will come, and they count as used.
         block
             .history
             .set_used(pages.mask & !protected.was_mapped, Access::Read);
 
-        let size = self.send_supply(request, None, protected.contents);
+        let ownership = None;
+        let size = self.send_supply(request, ownership, protected.contents);
+        // The threads have lost write access, which they may be predicted to need again.
         self.on_loss(request.with(protected.was_writable), Access::Write);
         Ok(size)
     }
 
-    /// Makes the requester the owner of the pages of `request`, and evicts them here. Sends the
-    /// contents of those that it is `lacking`, and returns their size.
+    /// Makes the requester the owner of the pages of `request`, and evicts them here. Only the
+    /// contents of the pages in the mask `lacking` are sent, because the requester does not need
+    /// the others. Returns the size of those contents in bytes.
     fn supply_ownership<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -114,7 +133,9 @@ impl Cache {
         let is_memory = self.id == MEMORY;
         let block = self.block(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
-        // Memory does not observe its modifications.
+
+        // The new owner must know which pages have changed since the last checkpoint. The process's
+        // own memory does not track writes, so all of its pages count as modified.
         let modified = if is_memory {
             pages.mask
         } else {
@@ -125,9 +146,12 @@ impl Cache {
         block.popular.remove(pages.mask);
         block.owned &= !pages.mask;
         block.modified &= !pages.mask;
-        // The new owner may list this cache, because it has relayed a copy meanwhile.
+
+        // A page stays valid here as a read-only copy if another cache still lists this one as a
+        // holder. The new owner may do so, because it has relayed a copy to this node meanwhile.
         let lost = pages.mask & !block.sourced(|_| true);
 
+        // The receiver decrements its own count. A checkpoint waits until the sum is zero.
         self.snapshot.in_transit += 1;
         let size = self.send_supply(request, Some(modified), protected.contents);
         self.evict(frames, pages.with(lost), now)?;
@@ -135,16 +159,23 @@ impl Cache {
         Ok(size)
     }
 
-    /// Queues the [`Supply`] for `request`, and returns the size of its `contents`.
+    /// Queues the [`Supply`] message that answers `request`, and returns the size of its `contents`
+    /// in bytes.
+    ///
+    /// `ownership` is `None` for read-only copies. If the requester becomes the owner, it is the
+    /// mask of the pages that have been modified since the last checkpoint.
     fn send_supply(
         &mut self,
         request: Request,
         ownership: Option<u64>,
         contents: Contents,
     ) -> usize {
+        // The outgoing contents show whether the pages with a predicted write were really written.
         self.migratory.on_release(&contents);
         let size = contents.pages.bytes();
-        // Evicted pages must not count as modified.
+
+        // The receiver has not asked for evicted pages. They are supplied for reading, because it
+        // would count writable pages as modified.
         let access = if request.is_eviction() {
             Access::Read
         } else {
@@ -175,8 +206,12 @@ impl Cache {
         Ok(())
     }
 
-    /// Makes read-only `pages` invalid. Frees their frames now, or soon if their invalidation is
-    /// delayed.
+    /// Marks the read-only `pages` as invalid, and removes them from the threads' memory
+    /// (`frames`).
+    ///
+    /// Depending on the invalidation policy, some stay readable for up to `INVALIDATION_DELAY`, and
+    /// `synchronize` removes them later. That is still sequentially consistent, because they are
+    /// removed before the node receives any newer data.
     fn evict<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -188,6 +223,7 @@ impl Cache {
         let block = self.block(pages);
         let mapped = pages.mask & block.mapped(Access::Read);
         let delayed = match invalidation {
+            // The lazy pages are those that the threads have read again right after losing them.
             Invalidation::Adaptive => mapped & block.lazy,
             Invalidation::Immediate => 0,
             Invalidation::Delayed => mapped,
@@ -202,8 +238,12 @@ impl Cache {
         frames.evict(pages.with(mapped & !delayed))
     }
 
-    /// Records that pages which the threads have used no longer permit `access`, due to `cause`.
-    /// Requests those whose next use is predictable, for the phase of that use.
+    /// Records that the threads have lost `access` to pages that they have used, because of another
+    /// cache's request `cause`.
+    ///
+    /// If the pages' history predicts in which later phase (interval between barriers) they are
+    /// needed again, requests them for that phase now. Their owner then *pushes* them at the
+    /// barrier, which saves the faults.
     fn on_loss(&mut self, cause: Request, access: Access) {
         let pages = cause.pages;
         if pages.mask == 0 {
@@ -211,16 +251,22 @@ impl Cache {
         }
         self.note_loss(pages);
         let phase = cause.phase.max(self.phase);
+
+        // Only predicted requests and those of the process's own memory have the oldest age. Pages
+        // that were pushed to another node are noted, so that prefetching does not take them back.
         let is_push = cause.age == Request::OLDEST_AGE && cause.requester != MEMORY;
         if is_push {
             self.block(pages).pushed.insert(phase, pages.mask);
         }
 
-        // Pages that are unmapped, or evicted for lack of memory, are not requested again. Without
-        // the barrier, there are no phases to request them for.
+        // Pages that the program has unmapped (`Discard`), or that are evicted for lack of memory,
+        // are not requested again. If the threads take part in no barrier (`arrived` is `None`),
+        // there are no phases to request pages for.
         if cause.claim == Claim::Discard || cause.is_eviction() || self.arrived.is_none() {
             return;
         }
+
+        // Predictions are keyed by the position in the program, which recent barriers identify.
         let Some(position) = self.arrivals.position(phase) else {
             return;
         };
@@ -238,8 +284,9 @@ impl Cache {
     }
 }
 
-/// Stops the threads from writing `pages`, and then copies those in the mask `wanted`. In the other
-/// order, the last stores would be lost.
+/// Write-protects `pages`, and then copies those in the mask `wanted`, so that they can be sent to
+/// another node. In the opposite order, a store between the two steps would be lost. Also returns
+/// which pages were writable and mapped before.
 fn protect_and_read<F: Frames>(
     block: &mut Block,
     frames: &mut F,
@@ -247,6 +294,8 @@ fn protect_and_read<F: Frames>(
     wanted: u64,
 ) -> Result<Protected, F::Error> {
     let wanted = pages.with(pages.mask & wanted);
+
+    // The mutant is a deliberate bug that only mutation tests enable: it uses the wrong order.
     let mut premature_copy = None;
     if mutant::triggers(Mutant::CopyBeforeProtect) {
         premature_copy = Some(block.read(frames, wanted)?);

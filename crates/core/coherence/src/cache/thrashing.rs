@@ -65,14 +65,17 @@ pub(super) struct Thrashing {
 }
 
 impl Thrashing {
-    /// Accounts for the time since the last call, and records the state from `now` on.
+    /// Accounts for the time since the last call as *wasted* (on page transfers) or *useful*,
+    /// according to what the threads were doing, and records that they are in `node_state` from
+    /// `now` on. The ratio of the two times reveals thrashing.
     pub(super) fn observe(&mut self, node_state: NodeState, now: Micros) {
         let elapsed = now - self.observed_at;
-        let spent = self.divide(elapsed);
+        let spent = self.split_elapsed(elapsed);
         self.clock.wasted += spent.wasted;
         self.clock.useful += spent.useful;
         self.update_buckets(spent);
 
+        // `duration` is how long the state has been the same.
         self.duration = if node_state == self.node_state {
             self.duration + elapsed
         } else {
@@ -82,18 +85,22 @@ impl Thrashing {
         self.observed_at = now;
     }
 
-    /// Divides the time that has `elapsed` in the current state into wasted and useful time. Long
-    /// waits for pages and short sleeps count as neither.
-    fn divide(&mut self, elapsed: Micros) -> Clock {
+    /// Splits the time that has `elapsed` in the threads' current state into time *wasted* on page
+    /// transfers and *useful* time, for the detection of thrashing. Some time counts as neither.
+    fn split_elapsed(&mut self, elapsed: Micros) -> Clock {
         let mut spent = Clock::default();
         match self.node_state {
+            // Such a long wait is due to another node that defers requests, and not to transfers.
             NodeState::Stalled if elapsed > WAIT_MAX => {}
             NodeState::Stalled => spent.wasted = elapsed,
             NodeState::Idle => {
+                // The first `WAIT_MAX` of an idle period may be a wait for a contended lock, and
+                // does not count. `self.duration` is how long the period had lasted before.
                 let short_sleep = WAIT_MAX.saturating_sub(self.duration);
                 spent.useful = elapsed.saturating_sub(short_sleep);
             }
             NodeState::Running => {
+                // The threads lose some time (`overhead`) after each message that the node handles.
                 spent.wasted = elapsed.min(self.overhead);
                 spent.useful = elapsed - spent.wasted;
                 self.overhead -= spent.wasted;
@@ -102,14 +109,22 @@ impl Thrashing {
         spent
     }
 
-    /// Fills the two leaky buckets with the time wasted on refaults, and drains them in proportion
-    /// to the useful time.
+    /// Updates two leaky buckets that measure thrashing with the time just `spent`. Both fill with
+    /// the time wasted on *refaults*, which fetch a page again that another node has taken, and
+    /// drain with useful time.
+    ///
+    /// `score` drains quickly, and triggers a *time slice*, in which the node keeps its pages.
+    /// `pressure` drains slowly, and limits the length of that slice.
     fn update_buckets(&mut self, spent: Clock) {
+        // Within a slice, all transfers count, because they fetch the working set back.
         let avoidable = if self.is_refault || self.slice.is_some() {
             spent.wasted
         } else {
             0
         };
+
+        // The pressure drains more slowly within a slice, whose useful time is due to the slice
+        // itself and so does not show that the contention has ended.
         let relief = match (self.node_state, self.slice) {
             (NodeState::Idle, _) => 0,
             (_, Some(_)) => spent.useful / AMORTIZATION,
@@ -140,17 +155,22 @@ impl Thrashing {
         self.is_refault = false;
     }
 
-    /// Records a fault on a page that the node has fetched and lost since the latest barrier.
-    /// Begins a slice and returns `true` if such faults have wasted enough time.
+    /// Records a *refault*: a fault on a page that the node has fetched and lost since the latest
+    /// barrier. If refaults have recently wasted enough time (`score`), begins a *time slice*, in
+    /// which the node defers other nodes' requests. Returns whether a slice has begun.
     pub(super) fn on_refault(&mut self) -> bool {
         self.is_refault = true;
         if self.slice.is_some() || self.score < THRESHOLD {
             return false;
         }
+
+        // Estimate what the transfers of one slice cost. A high estimate decays by half per slice.
         let wasted_since_last_slice = self.clock.wasted - self.slice_start.wasted;
         self.transfer_cost = wasted_since_last_slice.max(self.transfer_cost / 2);
         self.slice_start = self.clock;
 
+        // The slice should amortize those transfers, but it delays other nodes. It is therefore no
+        // longer than the time wasted recently (`pressure`), or the time since the latest barrier.
         let time_in_phase = self.clock.total() - self.phase_start.total();
         let length = self
             .pressure
@@ -173,13 +193,15 @@ impl Thrashing {
         self.slice
     }
 
-    /// Ends the slice if it is over.
+    /// Ends the current *time slice*, in which this node defers other nodes' requests to counter
+    /// thrashing, if its time is used up or the threads are idle and so gain nothing from it.
     pub(super) fn try_to_end_slice(&mut self) {
         let is_over = self
             .remaining()
-            .is_some_and(|it| it == 0 || self.node_state == NodeState::Idle);
+            .is_some_and(|remaining| remaining == 0 || self.node_state == NodeState::Idle);
         if is_over {
-            // If the thrashing continues, the next slice should begin soon.
+            // A slice begins when the score reaches `THRESHOLD`. Keep the score at least halfway
+            // there, so that the next slice begins soon if the thrashing continues.
             self.score = self.score.max(THRESHOLD / 2);
             self.slice = None;
         }

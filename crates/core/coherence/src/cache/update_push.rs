@@ -77,11 +77,15 @@ struct Rule {
 }
 
 impl Rule {
-    /// Predicts the next use of the `lost` pages of this rule, which were lost in `phase`.
+    /// Applies this rule to the pages in the mask `lost`, which another node has taken in `phase`:
+    /// predicts that they are needed again `self.distance` phases (barriers) later.
     ///
-    /// The pages that are due for a check leave the rule. They rejoin it if a thread faults on
-    /// them.
+    /// A correctly predicted page causes no fault, so an obsolete rule would go unnoticed. Some
+    /// pages are therefore *checked* now and then: they leave the rule, stay unmapped when they
+    /// return, and rejoin the rule only if a thread faults on them.
     fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
+        // This is the rule's first use in this phase. The *probes*, which are the pages that were
+        // checked in its previous use, have failed if they have not rejoined the rule.
         if self.used_in != phase {
             self.used_in = phase;
             self.uses += 1;
@@ -89,7 +93,10 @@ impl Rule {
             self.probes = 0;
         }
         let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
-        let inner_pages = lost << 1 & lost >> 1;
+
+        // A check probes only the two ends of each range of consecutive pages, to save faults.
+        // After a failed probe, all pages are checked.
+        let inner_pages = (lost << 1) & (lost >> 1);
         let ends = if is_check_due { lost & !inner_pages } else { 0 };
         let checked = if self.failed_probes == 0 { ends } else { lost };
         self.mask &= !checked;
@@ -133,8 +140,11 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records that the pages in `mask` have lost `access` in `phase`, at a `position` in the
-    /// program. Returns the requests that the rules for that position predict.
+    /// Records that the threads have lost `access` to the pages in `mask` in `phase` (an interval
+    /// between barriers), which has begun at `position` in the program.
+    ///
+    /// Returns the predictions of when those pages are needed again, from the rules that were
+    /// learned for the same position. The caller requests the pages for those phases.
     pub(super) fn on_loss(
         &mut self,
         mask: u64,
@@ -142,15 +152,20 @@ impl History {
         position: u64,
         phase: Phase,
     ) -> Vec<Prediction> {
+        // Losing read access includes losing write access, but not the reverse.
         let lost = ByAccess {
             read: if access == Access::Read { mask } else { 0 },
             write: mask,
         };
-        // Earlier losses of these pages no longer count.
+
+        // Forget the earlier losses of these pages, so that their next use is attributed to this
+        // one.
         self.set_used(mask, Access::Write);
         self.record_loss(lost, position, phase);
 
         let mut predictions = Vec::new();
+
+        // `checked` has the pages whose prediction is being verified, by letting them fault.
         self.checked &= !mask;
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
@@ -165,12 +180,19 @@ impl History {
         predictions
     }
 
-    /// Starts to observe the next use of the pages that were `lost` in `phase`.
+    /// Records that the threads have `lost` read or write access to pages in `phase`, which has
+    /// begun at `position` in the program. The pages count as unused until their next fault, which
+    /// then reveals how many phases after such a loss they are needed.
+    ///
+    /// All losses of one phase share an entry.
     fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
         match self.losses.last_mut() {
             Some(last) if last.phase == phase => {
                 last.unused.read |= lost.read;
                 last.unused.write |= lost.write;
+
+                // Unlike `unused.read`, this mask of the pages that became unreadable is never
+                // cleared.
                 last.invalidated |= lost.read;
             }
             _ => self.losses.push(Loss {
@@ -182,8 +204,13 @@ impl History {
         }
     }
 
-    /// If a fault in `phase` is the first use of `page` since its loss, moves the page to the rule
-    /// for the distance between the two. A page that is needed in the same phase cannot be pushed.
+    /// Learns from a fault in `phase` on the page with the mask `page`, if it is the first such
+    /// `access` since another node took that page.
+    ///
+    /// A *rule* states that pages which are lost at some position in the program are needed a
+    /// certain number of phases (its distance) later, so that they can be pushed in time. The page
+    /// moves to the rule for the observed distance. Distance zero has no rule, because pages are
+    /// pushed only at barriers.
     pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
             return;
@@ -196,6 +223,9 @@ impl History {
                 && rule.access == Access::Read
                 && rule.mask & page != 0
         };
+
+        // The page is already pushed for reading in this phase, and is written only much later.
+        // Other nodes may read it in between, so it must not be pushed for writing as well.
         if timing == Timing::LateWrite
             && loss.invalidated & page != 0
             && self.rules.iter().any(pushes_for_reading)
@@ -204,6 +234,7 @@ impl History {
         }
         self.set_used(page, access);
 
+        // Add the page to the rule with this distance, and remove it from those with another one.
         let mut has_rule = false;
         let is_alike = |rule: &&mut Rule| rule.position == position && rule.access == access;
         for rule in self.rules.iter_mut().filter(is_alike) {
@@ -215,6 +246,7 @@ impl History {
             }
         }
         if !has_rule && distance > 0 {
+            // The oldest rule makes room if necessary.
             self.rules.truncate(RULES_MAX - 1);
             self.rules.push_front(Rule {
                 position,
@@ -235,10 +267,14 @@ impl History {
         self.rules.retain(|it| it.learned_in != phase);
     }
 
-    /// Notes that the pages in `mask` now permit `access`. Returns those that can be mapped,
-    /// because their use need not be observed.
+    /// Notes that the pages in `mask` have arrived with `access`, which completes the predictions
+    /// that have requested them.
+    ///
+    /// Returns the mask of those pages that can be mapped immediately. The others stay unmapped, so
+    /// that a fault reveals whether and when the threads use them.
     pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
-        // A rule that is not being checked is trusted, so its pages count as used.
+        // Predicted pages are trusted to be used, except for those that were chosen to check the
+        // prediction. Write access also satisfies a predicted read (`Read < Write`).
         let mut trusted = 0;
         for prediction in self.predictions.iter_mut().filter(|it| it.access <= access) {
             if prediction.access == access {
@@ -272,7 +308,8 @@ impl History {
         unused.find(|it| it & mask != 0)
     }
 
-    /// Stops observing the pages in `mask` for `access`. Writing includes reading.
+    /// Marks the lost pages in `mask` as used again with `access`, so that their next fault is no
+    /// longer awaited for learning. A write also counts as a read.
     pub(super) fn set_used(&mut self, mask: u64, access: Access) {
         for loss in &mut self.losses {
             loss.unused.read &= !mask;
@@ -280,13 +317,16 @@ impl History {
                 loss.unused.write &= !mask;
             }
         }
+
+        // Drop the records of losses whose pages have all been used.
         self.losses
             .retain(|it| it.unused.read | it.unused.write != 0);
     }
 }
 
-/// Removes the pages from the predicted reads that a write in the same or an earlier phase fetches
-/// anyway.
+/// Removes redundant pages from the predicted reads, and drops the predictions that become empty. A
+/// page is redundant if a predicted write fetches it in the same or an earlier phase, because write
+/// access includes read access.
 fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
     for index in 0..predictions.len() {
         let write = predictions[index];

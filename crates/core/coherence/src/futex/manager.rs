@@ -20,10 +20,13 @@ impl Manager {
         self.refuse_arrivals(waiter.address)
     }
 
-    /// Forgets the waiters that a node has `resumed` itself, and wakes up to `remaining` others.
+    /// Handles a node's `FUTEX_WAKE` at the futex's manager, which queues the waiters of all nodes.
+    /// That node has already `resumed` some of its own waiters, so they are only dequeued. Up to
+    /// `remaining` others are woken, and returned.
     ///
-    /// If the manager has already woken one of the resumed waiters, two wake-ups have chosen the
-    /// same thread. All waiters are then woken, so that neither wake-up is lost.
+    /// If a resumed waiter is no longer queued, the manager has woken it concurrently, so two
+    /// wake-ups have chosen the same thread. All waiters are then woken, so that neither wake-up is
+    /// lost. Futexes permit such spurious wake-ups.
     pub(super) fn on_wake(
         &mut self,
         futex: Futex,
@@ -43,6 +46,7 @@ impl Manager {
                 .take(futex.address, remaining, |it| it.bitset & futex.bitset != 0)
         };
         let outcome = Outcome::Woken {
+            // A call that wakes exactly one waiter is probably an unlock.
             is_lock: resumed.len() + remaining == 1,
             is_managed: true,
         };
@@ -58,8 +62,10 @@ impl Manager {
         with_outcome(self.take_ordinary(address), outcome)
     }
 
-    /// Adds `arrivals` to a barrier, and releases each complete group of `count` threads. The last
-    /// thread of a group is its serial one.
+    /// Adds the threads in `arrivals`, which all have the same address, to a barrier for `count`
+    /// threads. Returns the waits that this ends: those of each complete group of `count` threads.
+    ///
+    /// The last thread of a group is its serial one, as in `PTHREAD_BARRIER_SERIAL_THREAD`.
     pub(super) fn on_arrivals(
         &mut self,
         arrivals: Vec<Waiter>,
@@ -71,15 +77,17 @@ impl Manager {
         for arrival in arrivals {
             self.queues.push(arrival);
         }
+
+        // An ordinary futex waiter has entered the same barrier through its counter in memory. The
+        // two kinds would not count each other, so the arrivals are refused.
         if !self.queues.at(address).iter().all(|it| it.is_arrival()) {
             return self.refuse_arrivals(address);
         }
 
         let count = count.max(1);
         let waiting = self.queues.at(address).len();
-        let passed = self
-            .queues
-            .take(address, waiting - waiting % count, |_| true);
+        let in_complete_groups = waiting - waiting % count;
+        let passed = self.queues.take(address, in_complete_groups, |_| true);
         let outcomes = (1..).map(|number: usize| Outcome::Passed {
             is_serial: number.is_multiple_of(count),
         });

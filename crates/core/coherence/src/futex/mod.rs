@@ -215,9 +215,12 @@ impl Futexes {
         waiter
     }
 
-    /// Lets `thread` wait on `futex`, whose bitset must not be zero. The `pin` must hold the page
-    /// in which the driver has compared the word, and is released once the manager knows the
-    /// waiter.
+    /// Lets `thread` wait on `futex`, whose bitset must not be zero, until a wake-up or the
+    /// `deadline`. The waiter is queued both here and at the node that manages the futex.
+    ///
+    /// The caller has compared the futex word, and `pin` must retain the word's page. The pin is
+    /// released once the manager knows the waiter, so that no other node can change the word and
+    /// miss this waiter with its wake-up.
     pub fn wait(&mut self, thread: ThreadId, futex: Futex, deadline: Option<Micros>, pin: PinId) {
         let waiter = self.add_waiter(thread, futex);
         if let Some(deadline) = deadline {
@@ -231,10 +234,16 @@ impl Futexes {
         );
     }
 
-    /// Lets `thread` wake up to `count` waiters of `futex`, starting with those on this node. The
-    /// thread waits for the manager's answer only if this node has too few.
+    /// Performs a `FUTEX_WAKE` of `thread` for up to `count` waiters of `futex`.
+    ///
+    /// Waiters on this node are woken first, which needs no round trip. If there are too few,
+    /// `thread` waits until the futex's *manager*, the node that queues the waiters of all nodes,
+    /// has woken the rest.
     pub fn wake(&mut self, thread: ThreadId, futex: Futex, count: usize) {
         self.wakes += 1;
+
+        // Now and then the choice is left to the manager, so that other nodes' waiters do not
+        // starve.
         let prefers_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
         let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
         let resumed = self.local.take(futex.address, count, is_selected);
@@ -258,6 +267,9 @@ impl Futexes {
                 remaining,
             }
         };
+
+        // The manager is always informed, because it must dequeue the waiters that were resumed
+        // here.
         let wake = FutexMessage::Wake {
             futex,
             resumed,
@@ -273,14 +285,20 @@ impl Futexes {
         self.notify(&ended);
     }
 
-    /// Lets `thread` wait until `count` threads have arrived at the barrier at `address`. The node
-    /// sends its arrivals together, once it has as many as have passed its latest barrier.
+    /// Lets `thread` wait until `count` threads of all nodes have arrived at the barrier at
+    /// `address`.
+    ///
+    /// To save messages, the node *combines* its arrivals. It sends them to the barrier's manager
+    /// once it has as many as passed its previous barrier, or else after `COMBINING_TIME`.
     pub fn arrive(&mut self, thread: ThreadId, address: u64, count: usize, now: Micros) {
+        // Only arrivals at the same barrier can be combined.
         if let Some(other) = &self.combining
             && (other.address != address || other.count != count)
         {
             self.send_arrivals();
         }
+
+        // An empty bitset marks a barrier arrival, which no ordinary wake-up matches.
         let waiter = self.add_waiter(thread, Futex { address, bitset: 0 });
         let combining = self.combining.get_or_insert(Combining {
             address,
@@ -289,7 +307,9 @@ impl Futexes {
             deadline: now + COMBINING_TIME,
         });
         combining.arrivals.push(waiter);
-        // Earlier arrivals count too, so that the last thread never waits for the deadline.
+
+        // The local queue includes the arrivals that were already sent. They count too, so that the
+        // last thread never waits for the deadline.
         if self.local.at(address).len() >= self.participants.min(count) {
             self.send_arrivals();
         }
@@ -303,8 +323,9 @@ impl Futexes {
         }
     }
 
-    /// Ends the waits that have timed out, and sends overdue barrier arrivals. Returns when to call
-    /// this again.
+    /// Handles the expired timers: ends the futex waits that have timed out, and sends the barrier
+    /// arrivals that were held back too long for combining into one message. Returns the next
+    /// deadline, at which to call this again.
     pub fn advance(&mut self, now: Micros) -> Option<Micros> {
         let expired = self.deadlines.values().filter(|it| it.deadline <= now);
         for waiter in Vec::from_iter(expired.map(|it| it.waiter)) {
@@ -319,13 +340,18 @@ impl Futexes {
             .min()
     }
 
-    /// Ends a wait at its deadline, and removes it from the manager's queue.
+    /// Ends the wait of `waiter` with a timeout, and has it removed from the queue of the futex's
+    /// manager, the node that tracks the waiters of all nodes.
     fn time_out(&mut self, waiter: Waiter) {
-        // An earlier timeout may have woken all waiters.
+        // The waiter may be gone, because handling an earlier timeout can wake all of a futex's
+        // waiters.
         if !self.local.remove(waiter) {
             return;
         }
         self.resume(waiter.thread, Outcome::TimedOut);
+
+        // There is no message for cancelling a wait. A wake-up that lists the waiter as already
+        // resumed, and selects no others, has that effect.
         let wake = FutexMessage::Wake {
             futex: Futex {
                 address: waiter.address,
@@ -357,8 +383,11 @@ impl Futexes {
         (waiters, ended.filter(is_kept).collect())
     }
 
-    /// Handles a message from another node. As a manager, the node notifies the nodes of the
-    /// waiters that a request wakes, and then confirms the request.
+    /// Handles a futex message from node `sender`, which may be this node itself.
+    ///
+    /// `Woken` and `Done` come from a futex's *manager*, the node that queues the waiters of all
+    /// nodes. The others are requests to this node as a manager. It notifies the nodes of the
+    /// waiters whose waits the request has ended, and then confirms the request.
     pub fn receive(&mut self, sender: NodeId, message: FutexMessage) {
         let ended = match message {
             FutexMessage::Woken(ended) => return self.on_woken(&ended),
@@ -375,7 +404,8 @@ impl Futexes {
         self.send(sender, FutexMessage::Done(ended));
     }
 
-    /// Sends each node one message with the waits of its threads that have `ended`.
+    /// Reports the futex waits that this node has `ended` as their manager to the nodes of the
+    /// waiting threads, so that those nodes resume them. Each node gets at most one message.
     fn notify(&mut self, ended: &[(Waiter, Outcome)]) {
         let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for &(waiter, outcome) in ended {
@@ -389,9 +419,11 @@ impl Futexes {
         }
     }
 
-    /// Resumes the threads whose waits a manager has `ended`, unless this node has resumed them
-    /// already. After a barrier, notes how many of the node's threads take part in it.
+    /// Resumes this node's threads whose waits the futex's managing node has `ended`. A waiter that
+    /// is no longer queued here has already been resumed, by a local wake-up or a timeout.
     fn on_woken(&mut self, ended: &[(Waiter, Outcome)]) {
+        // These threads have passed a barrier. As many are expected at the next one, whose arrivals
+        // the node collects into one message.
         if let [(_, Outcome::Passed { .. }), ..] = ended {
             self.participants = ended.len();
         }
@@ -402,8 +434,11 @@ impl Futexes {
         }
     }
 
-    /// Completes the oldest request to `manager`, and remembers for [`stop`](Self::stop) which
-    /// waits that request has `ended`.
+    /// Handles the confirmation of this node's oldest unanswered request to `manager`, the node
+    /// that queues a futex's waiters, and performs the action that was waiting for it.
+    ///
+    /// The waits that the request has `ended` are remembered for [`stop`](Self::stop), because the
+    /// waiters' nodes may stop before their wake-ups arrive.
     fn on_done(&mut self, manager: NodeId, ended: Vec<(Waiter, Outcome)>) {
         match self.pending.entry(manager).or_default().pop_front() {
             Some(Pending::Unpin(pin)) => self.commands.push_back(FutexCommand::Unpin(pin)),
@@ -412,12 +447,15 @@ impl Futexes {
                 woken,
                 remaining,
             }) => {
+                // After two wake-ups have crossed, the manager ends more waits than were asked for.
+                // The call's result must not exceed its count.
                 self.resume(thread, Outcome::Woke(woken + ended.len().min(remaining)));
             }
             Some(Pending::Nothing) | None => {}
         }
         for wait @ (waiter, _) in ended {
-            // The answers of two managers can overtake each other.
+            // Keep only the latest wait of each thread, which has the highest sequence number
+            // (`ticket`). The answers of two managers can arrive in either order.
             let known = self
                 .ended
                 .entry((waiter.node, waiter.thread))

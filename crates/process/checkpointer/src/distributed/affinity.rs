@@ -30,16 +30,22 @@ impl Cpus {
         }
     }
 
-    /// Returns the CPUs for `nodes[node]`, given the CPUs that each node may use. Nodes with the
-    /// same CPUs get disjoint parts of them, unless there are more such nodes than CPUs.
+    /// Returns the CPUs to which `nodes[node]` is restricted, given the CPUs that each node may
+    /// use.
+    ///
+    /// Equal entries belong to nodes on the same machine. Those nodes get disjoint parts of its
+    /// CPUs, so that they do not compete, unless there are more such nodes than CPUs.
     pub(super) fn share(nodes: &[&Self], node: usize) -> Self {
         let machine = nodes[node];
-        let on_machine = |nodes: &[&Self]| nodes.iter().filter(|it| **it == machine).count();
-        let rank = on_machine(&nodes[..node]);
-        let shares = on_machine(nodes);
+        let count_on_machine = |nodes: &[&Self]| nodes.iter().filter(|it| **it == machine).count();
+
+        // This node's index among those on its machine, and their number.
+        let rank = count_on_machine(&nodes[..node]);
+        let shares = count_on_machine(nodes);
         let cpus = machine.count();
 
-        // Without a boot id, nodes with the same CPU numbers may still be on different machines.
+        // The boot id identifies the machine. Without one, nodes with the same CPU numbers may be
+        // on different machines, so each keeps all of its CPUs.
         let range = if shares <= cpus && !machine.boot_id.is_empty() {
             rank * cpus / shares..(rank + 1) * cpus / shares
         } else {

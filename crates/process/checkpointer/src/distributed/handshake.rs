@@ -59,8 +59,11 @@ pub struct Link {
 }
 
 impl Link {
-    /// Makes an offer to the node that [serves](super::serve) `connection`, and waits until it is
-    /// ready. Messages call the node `name`, and other nodes connect to it at `address`.
+    /// Performs the home's side of the handshake that makes another host a node, which can then run
+    /// some of the program's threads. Sends the `offer` on `connection`, answers the requests with
+    /// which the node synchronizes its clocks, and returns when the node is ready.
+    ///
+    /// `name` identifies the node in messages to the user. Other nodes connect to it at `address`.
     ///
     /// # Errors
     /// [`Error::NodeLost`] if the node refuses the offer or does not answer.
@@ -80,7 +83,9 @@ impl Link {
                     cpus,
                 });
             }
-            // The node has asked for the clocks, as the program sees them.
+
+            // Any other reply is a request for the clocks. They are sent as the program sees them,
+            // which differs from this process's view after a restore.
             let clocks = monotonic_clocks();
             message = Handshake::Clocks(std::array::from_fn(|clock| {
                 clocks[clock] + offer.clock_shifts[clock]
@@ -99,7 +104,8 @@ pub(super) fn lost(error: NetError) -> Error {
     Error::NodeLost(error.to_string())
 }
 
-/// Sends `message`, if there is one, and waits for the peer's next message.
+/// Performs one step of a handshake: sends `message`, if there is one, and blocks until the peer's
+/// next message arrives. Fails after `HANDSHAKE_TIMEOUT`.
 pub(super) fn exchange(
     connection: &mut Connection,
     message: Option<&Handshake>,
@@ -109,6 +115,7 @@ pub(super) fn exchange(
         connection.queue(message).map_err(lost)?;
     }
     while let Some(remaining) = HANDSHAKE_TIMEOUT.checked_sub(start.elapsed()) {
+        // The connection is non-blocking, so both directions may need several attempts.
         connection.flush().map_err(lost)?;
         connection.receive().map_err(lost)?;
         if let Some(reply) = connection.next().map_err(lost)? {
@@ -119,12 +126,18 @@ pub(super) fn exchange(
     Err(Error::NodeLost("the handshake timed out".to_owned()))
 }
 
-/// Receives the offer, and converts its clock shifts to this host.
+/// Performs a node's side of the handshake with the *home*, the host of the original process.
+/// Receives the home's offer, and checks that this host's CPU can run the program.
+///
+/// In the returned offer, `clock_shifts` is by how much the program's monotonic clocks are ahead of
+/// this host's, so that its threads see the same time on every node.
 pub(super) fn accept_offer(connection: &mut Connection) -> Result<Offer> {
     let Handshake::Offer(mut offer) = exchange(connection, None)? else {
         return Err(Error::NodeLost("the handshake is invalid".to_owned()));
     };
     offer.cpu.check_host()?;
+
+    // The sample with the shortest round trip has the smallest error (Cristian's algorithm).
     let mut fastest = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
         let before = monotonic_clocks();

@@ -32,7 +32,9 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Reads the layout of a process. Its stack counts as fully grown.
+    /// Reads the mappings of process `pid` that the nodes must mirror to run its threads. That
+    /// excludes the kernel's mappings, the `vdso` and the range of the injected stub. The main
+    /// stack counts as fully grown, because it cannot grow on demand on a node.
     ///
     /// # Errors
     /// [`Error::Unsupported`] if a mapping can change without a store by the program's threads.
@@ -52,6 +54,8 @@ impl Layout {
             if is_kernel || RESERVED.contains(&vma.range.start) {
                 continue;
             }
+
+            // The mapping belongs to no file.
             if vma.inode == 0 {
                 layout.anonymous.extend([vma.range.clone()]);
             }
@@ -60,7 +64,9 @@ impl Layout {
                 protection: Some(vma.protection),
             });
         }
-        // A restored vDSO is anonymous memory, and may have merged with its neighbors.
+
+        // After a restore, the vDSO is anonymous memory that may have merged with its neighbors, so
+        // it is cut out by its address.
         layout.apply(Region {
             range: vdso.clone(),
             protection: None,
@@ -92,13 +98,16 @@ impl Layout {
         self.find(address)?.protection
     }
 
-    /// Replaces whatever is mapped in the range of `region`.
+    /// Updates this sorted list of mappings as `mmap` or `munmap` would: `region` replaces whatever
+    /// is mapped in its range. A region without a protection only unmaps.
     pub(super) fn apply(&mut self, region: Region) {
         let Range { start, end } = region.range;
+
+        // `first..last` are the indices of the regions that overlap the range.
         let first = self.regions.partition_point(|it| it.range.end <= start);
         let last = self.regions.partition_point(|it| it.range.start < end);
 
-        // The regions at both ends keep their parts outside the range.
+        // The regions that contain the range's first and last byte keep their parts outside of it.
         let before = self.find(start).map(|old| Region {
             range: old.range.start..start,
             protection: old.protection,
@@ -115,14 +124,17 @@ impl Layout {
         self.regions.splice(first..last.max(first), parts);
     }
 
-    /// Returns the regions that turn this layout into `new`.
+    /// Returns the address ranges whose protection differs between these mappings and `new`, each
+    /// with its new protection, which is `None` if it has been unmapped. Applying them turns this
+    /// layout into `new`.
     pub(super) fn changes(&self, new: &Self) -> Vec<Region> {
         let regions = self.regions.iter().chain(&new.regions);
         let mut bounds = Vec::from_iter(regions.flat_map(|it| [it.range.start, it.range.end]));
         bounds.sort();
         bounds.dedup();
 
-        // Both layouts are uniform between two consecutive bounds.
+        // Neither layout changes between two consecutive bounds, so one address decides for each
+        // range.
         let mut changes = Vec::new();
         for range in bounds.windows(2).map(|pair| pair[0]..pair[1]) {
             let protection = new.protection(range.start);
@@ -134,11 +146,15 @@ impl Layout {
     }
 }
 
-/// Fails if `vma` is shared, unless it is a read-only file of the system.
+/// Fails if the mapping `vma` is shared, because others could then read or change its pages without
+/// the nodes that cache them noticing. A read-only file of the system is assumed not to change, and
+/// is allowed.
 fn check_sharing(vma: &Vma) -> Result<()> {
     if !vma.is_shared || (vma.protection == libc::PROT_READ && is_system_file(vma)) {
         return Ok(());
     }
+
+    // Linux lists shared anonymous memory as `/dev/zero`.
     let name = if vma.is_named("/dev/zero") {
         "memory".to_owned()
     } else {

@@ -27,7 +27,11 @@ impl Mesh {
         }
     }
 
-    /// Connects node `id` to the nodes before it, and accepts the connections of those after it.
+    /// Connects this node, number `id`, directly to all other remote nodes, whose `addresses` are
+    /// indexed by their ids. So that each pair has one connection, a node connects to those with
+    /// lower ids, and accepts those with higher ones.
+    ///
+    /// `connect` dials the given address, or accepts a connection if it gets `None`.
     pub(super) fn connect(
         &mut self,
         connect: Connect<'_>,
@@ -35,12 +39,15 @@ impl Mesh {
         addresses: &[String],
     ) -> Result<()> {
         self.nodes = addresses.iter().map(|_| None).collect();
-        // The home's node is reached through the home.
+
+        // Node 0 is skipped, because it is reached through the existing connection to its host.
         for (node, address) in addresses.iter().enumerate().take(id.into()).skip(1) {
             let mut connection = connect(Some(address))?;
             connection.send(&Handshake::Hello(id)).map_err(lost)?;
             self.nodes[node] = Some(connection);
         }
+
+        // The connections arrive in any order, so each starts with its node's id.
         for _ in usize::from(id) + 1..addresses.len() {
             let mut connection = connect(None)?;
             let Handshake::Hello(node) = exchange(&mut connection, None)? else {
@@ -58,8 +65,11 @@ impl Mesh {
         [&self.home].into_iter().chain(self.nodes.iter().flatten())
     }
 
-    /// Applies `operation` to the connection to `node`. The home decides about a failure, because
-    /// that is harmless while the threads are gathered.
+    /// Applies `operation` to the direct connection to `node`.
+    ///
+    /// If that fails, or the connection is gone, drops it, reports the failure to the *home* (the
+    /// coordinating host), and returns `T::default()`. Only the home knows whether the failure
+    /// matters: it is harmless while no threads run on the nodes.
     fn with_node<T: Default>(
         &mut self,
         node: usize,
@@ -80,9 +90,12 @@ impl Mesh {
         })
     }
 
-    /// Queues `message` for the home, or directly for the remote node that it is addressed to.
+    /// Queues `message` until the next `flush`. A message for another remote node takes the direct
+    /// connection to it. All others go to the *home*, the host of the original process, including
+    /// those for its node and for that process's memory.
     pub(super) fn queue(&mut self, mut message: ToHome) -> Result<()> {
         if let ToHome::Peer(envelope) = &mut message {
+            // Compress any page contents for the network.
             envelope.pack();
         }
         match message {
@@ -94,7 +107,8 @@ impl Mesh {
         }
     }
 
-    /// Sends the queued messages, with one write per connection.
+    /// Sends the queued messages to the other nodes and to the coordinating host (`home`), as far
+    /// as each connection accepts them without blocking. The rest stays queued for the next call.
     pub(super) fn flush(&mut self) -> Result<()> {
         for node in 0..self.nodes.len() {
             if self.nodes[node]
@@ -104,10 +118,15 @@ impl Mesh {
                 self.with_node(node, Connection::flush)?;
             }
         }
+
+        // This comes last, because a failure above queues a report for the home.
         self.home.flush().map(drop).map_err(lost)
     }
 
-    /// Reads from those [`connections`](Self::connections) whose entry in `ready` is set.
+    /// Returns the messages that have arrived on the connections that `poll` has reported as ready.
+    ///
+    /// `ready` has one entry for each of [`connections`](Self::connections): first that to the
+    /// coordinating host (`home`), and then only the open ones to other nodes.
     pub(super) fn receive(&mut self, ready: &[bool]) -> Result<Vec<ToNode>> {
         let mut ready = ready.iter().copied();
         let mut messages = Vec::new();

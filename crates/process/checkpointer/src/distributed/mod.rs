@@ -72,6 +72,9 @@ const CREDIT_BYTES: usize = 256 << 10;
 const REPORT_PERIOD_MIN: Micros = 20_000;
 const REPORT_PERIOD_MAX: Micros = 320_000;
 
+/// A deadline that has always passed.
+const IMMEDIATELY: Micros = 0;
+
 /// Returns how many bytes of pages may be queued on any of the `connections` now.
 fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
     if connections.all(|it| it.queued_bytes() < CREDIT_BYTES) {
@@ -111,7 +114,11 @@ enum Waiting {
     SpinFirst,
 }
 
-/// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready.
+/// Waits until one of `fds` is ready or the `deadline` has passed, and returns for each whether it
+/// is ready. Without a deadline, it waits indefinitely.
+///
+/// With `Waiting::SpinFirst`, it polls without sleeping for up to `SPIN`, because waking a sleeping
+/// core takes about as long as a network round trip.
 fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, waiting: Waiting) -> Result<Vec<bool>> {
     let spin_end = match waiting {
         Waiting::Sleep => None,
@@ -119,8 +126,14 @@ fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, waiting: Waiting) -> R
     };
     loop {
         let is_spinning = spin_end.is_some_and(|end| now() < end);
-        let sleep_end = if is_spinning { Some(0) } else { deadline };
+        let sleep_end = if is_spinning {
+            Some(IMMEDIATELY)
+        } else {
+            deadline
+        };
         let timeout = sleep_end.map(|end| Duration::from_micros(end.saturating_sub(now())));
+
+        // A timeout that is too long for a `timespec` becomes infinite.
         let timeout = timeout.and_then(|it| it.try_into().ok());
         let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
         if count > 0 || !is_spinning {

@@ -122,9 +122,13 @@ impl Team {
         self.get(RELEASED)
     }
 
-    /// Returns the node for the primary thread: `wanted` while it runs serial code, and otherwise
-    /// the home. Also records for the thread whether it must return before it synchronizes.
+    /// Returns the node on which the team's primary thread should start: `wanted` if it is between
+    /// two parallel regions, where it may follow its data, and otherwise the home node.
+    ///
+    /// In the first case, also stores in the team's `SERIAL` word whether the thread is away from
+    /// home. The preloaded library then has it moved back before it next synchronizes.
     pub(super) fn place_primary(&mut self, wanted: NodeId) -> NodeId {
+        // The word is zero, or not stored at all, within a parallel region.
         let Some(serial) = self.0.get_mut(SERIAL).filter(|it| **it != 0) else {
             return HOME_NODE;
         };
@@ -136,10 +140,15 @@ impl Team {
         wanted
     }
 
-    /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The primary
-    /// thread has run on node `primary`.
+    /// Merges the stopped nodes' `copies` of the OpenMP team's barrier state, and writes the result
+    /// into the original process `pid`, so that the team can be checkpointed or continue on that
+    /// host's `cpus` cores. The primary thread has run on node `primary`.
+    ///
+    /// Each thread has a *slot* of words, with its *phase* (the number of barriers that it has
+    /// reached) and the call site of the latest one. Does nothing if there is no team.
     pub(super) fn merge(copies: &[Self], primary: NodeId, pid: Pid, cpus: usize) -> Result<()> {
-        // Only the primary thread writes the words outside the slots.
+        // Only the primary thread writes the words outside the slots, so its node's copy is the
+        // base.
         let Some(base) = copies
             .get(usize::from(primary))
             .filter(|it| !it.0.is_empty())
@@ -148,6 +157,7 @@ impl Team {
         };
         let mut words = Vec::from_iter(base.words());
         for id in 0..base.size() {
+            // A copy can only lag behind, so the highest phase is the thread's true one.
             let latest = copies.iter().max_by_key(|copy| copy.get(slot(id, PHASE)));
             for index in [slot(id, PHASE), slot(id, SITE)] {
                 words[index] = latest.unwrap_or(base).get(index);
@@ -157,8 +167,12 @@ impl Team {
 
         let lowest_phase = (0..base.size()).map(|id| words[slot(id, PHASE)]).min();
         words[RELEASED] = lowest_phase.unwrap_or(base.released());
+
+        // Threads may be in futex waits, so the next release must wake them.
         words[HAS_SLEEPERS] = 1;
-        // At home, there is no node to which the threads would report their arrival.
+
+        // On one host, there is no node to which the threads must report their arrival, so every
+        // phase counts as reported.
         words[REPORTED] = u64::MAX;
         words[MAY_SPIN] = (base.size() <= cpus).into();
         let written = Tracee::main(pid).write(RANGE.start, &words[..]);
@@ -166,17 +180,24 @@ impl Team {
     }
 }
 
-/// Makes the programs that start with `environment` synchronize their OpenMP threads by messages.
-/// Call this once in each companion, also before a restore.
+/// Adds the embedded library `preload.c` to `LD_PRELOAD` in `environment`. It replaces OpenMP's
+/// barriers with ones that work across hosts, by messages instead of shared pages.
+///
+/// The library is an in-memory file of this process, which programs load through `/proc`. Call this
+/// once in each companion, also before a restore.
 pub fn preload_library(environment: &mut Vec<OsString>) -> Result<()> {
     const ACTION: &str = "provide the OpenMP library";
     const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/preload.so"));
     let file = memfd_create("plurix-openmp.so", MemfdFlags::CLOEXEC).context(ACTION)?;
+
+    // A restored program remembers the path, so the descriptor has the same number in each
+    // companion.
     let file = rustix::io::fcntl_dupfd_cloexec(file, LIBRARY_DESCRIPTOR).context(ACTION)?;
     let mut file = File::from(file);
     file.write_all(LIBRARY).context(ACTION)?;
     let path = procfs::path_of(&file).display().to_string();
-    // The path is valid only while the descriptor is open.
+
+    // The path is valid only while the descriptor is open, so it is never closed.
     std::mem::forget(file);
 
     let is_preload = |it: &&mut OsString| it.as_encoded_bytes().starts_with(b"LD_PRELOAD=");

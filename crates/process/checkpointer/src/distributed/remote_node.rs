@@ -11,7 +11,7 @@ use super::handshake::{Handshake, accept_offer, lost};
 use super::mesh::{Connect, Mesh};
 use super::message::{ToHome, ToNode};
 use super::node::{Node, Shadow};
-use super::{credit, wait};
+use super::{IMMEDIATELY, credit, wait};
 use crate::Namespaces;
 use crate::error::Result;
 use crate::tracer::Events;
@@ -63,7 +63,12 @@ pub fn check_host(_: &Namespaces) -> Result<()> {
     Shadow::new(&mut Events::default(), [0; 2]).map(drop)
 }
 
-/// Runs threads for the home at the other end of `home`, until either side fails.
+/// Makes this host a *node*, which runs some threads of a program on another host (its *home*),
+/// until either side fails. Completes the handshake on the connection `home`, and then runs the
+/// node's event loop.
+///
+/// `connect` opens the connections to other nodes, and `uploader` stores this node's pages for
+/// checkpoints.
 ///
 /// # Errors
 /// [`Incompatible`](crate::Error::Incompatible) if this host cannot run the threads, and
@@ -103,15 +108,20 @@ struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    /// Does all work that needs no waiting, and returns when more is due.
+    /// Does all of the node's work that needs no waiting, and sends the resulting messages. Returns
+    /// the time at which to call this again, unless an event comes first.
     fn advance(&mut self) -> Result<Option<Micros>> {
         while let Some((tid, stop)) = self.events.next_deferred() {
             self.node.on_event(self.events, tid, stop)?;
         }
+
+        // The number of bytes of pages that may be sent. It is zero while a connection is
+        // congested.
         let granted = credit(self.mesh.connections());
         let deadline = self.node.advance(granted)?;
         while let Some(message) = self.node.poll() {
             match message {
+                // A remote node uploads its pages for a checkpoint itself.
                 ToHome::Saved(number, pages) => {
                     self.uploader.submit(number, UploadEvent::Pages(pages))
                 }
@@ -119,14 +129,22 @@ impl Remote<'_> {
             }
         }
         self.mesh.flush()?;
+
+        // Threads that have passed a barrier resume only now, so that they do not delay the
+        // messages that other nodes are waiting for.
         self.node.resume_released()?;
 
         // If the flush has ended a congestion, the node can supply more pages immediately.
         let has_new_credit = credit(self.mesh.connections()) > granted;
-        Ok(if has_new_credit { Some(0) } else { deadline })
+        Ok(if has_new_credit {
+            Some(IMMEDIATELY)
+        } else {
+            deadline
+        })
     }
 
-    /// Waits for events until the `deadline`, and handles them.
+    /// Polls until the `deadline`, and handles what is ready: messages from other hosts, requests
+    /// of the checkpoint uploader, and the page faults and `ptrace` stops of this node's threads.
     fn wait_for_events(&mut self, namespaces: &Namespaces, deadline: Option<Micros>) -> Result<()> {
         // The indices in `fds`.
         const FAULTS: usize = 0;
@@ -153,12 +171,15 @@ impl Remote<'_> {
                 self.on_upload_request(number, request)?;
             }
         }
+        // A handshake with another node may have buffered further messages, which `poll` would not
+        // report.
         self.mesh
             .drain(|message| self.node.receive(self.events, message))?;
         if ready[FAULTS] {
             self.node.on_faults()?;
         }
         if ready[CHILDREN] {
+            // Clear the notification first, so that an event during the loop sets it again.
             namespaces.reset_children();
             while let Some((tid, stop)) = self.events.try_next()? {
                 self.node.on_event(self.events, tid, stop)?;
@@ -167,7 +188,9 @@ impl Remote<'_> {
         Ok(())
     }
 
-    /// Passes a message to the node, after doing the part that concerns the uploader or the mesh.
+    /// Handles a message from another host. The node's state machine does no I/O, so the parts that
+    /// concern the checkpoint uploader or the connections to other nodes (`mesh`) are done here
+    /// first.
     fn on_message(&mut self, message: ToNode) -> Result<()> {
         match message {
             ToNode::Upload(number, order) => {
@@ -175,11 +198,13 @@ impl Remote<'_> {
                 return Ok(());
             }
             ToNode::EndSnapshot | ToNode::Clear(_) => {
+                // Both messages discard the snapshot that is being uploaded, if there is one.
                 if let Some(number) = self.node.snapshot() {
                     self.uploader.submit(number, UploadEvent::Cancel);
                 }
             }
             ToNode::Prepare(ref setup) => {
+                // The addresses are present only if the set of nodes has changed.
                 if let Some(addresses) = &setup.addresses {
                     self.mesh.connect(self.connect, setup.id, addresses)?;
                 }
@@ -189,14 +214,18 @@ impl Remote<'_> {
         self.node.receive(self.events, message)
     }
 
-    /// Handles a request of the uploader for the snapshot with this number, which may have ended.
+    /// Handles a request of the background uploader, which stores the pages of this node's snapshot
+    /// number `snapshot` for a checkpoint. The uploader either asks for more pages, or has a report
+    /// for the coordinating host.
     fn on_upload_request(&mut self, snapshot: u64, request: UploadRequest) -> Result<()> {
         let is_current = self.node.snapshot() == Some(snapshot);
         match request {
             UploadRequest::Pages if is_current => self.node.receive(self.events, ToNode::SendSaved),
+            // The snapshot has ended meanwhile, so there are no more pages.
             UploadRequest::Pages => Ok(()),
             UploadRequest::Report { report, is_last } => {
-                // The threads must not wait for pages that a failed upload never takes.
+                // If the node still has pages after the last report, the upload has failed. Discard
+                // them, or the threads could wait forever for room in the snapshot's buffer.
                 if is_last && is_current {
                     self.node.receive(self.events, ToNode::EndSnapshot)?;
                 }

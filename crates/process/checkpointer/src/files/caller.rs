@@ -34,24 +34,33 @@ impl Thread<'_> {
         link(&self.tid.to_string()) == link("thread-self")
     }
 
-    /// Converts the `path` of `file` in the thread's mount namespace to the paths that it has here.
+    /// Converts the `path` that `file` has in the traced thread's mount namespace to candidate
+    /// paths in this process's namespace, one for each of our mounts that contains the file.
+    ///
+    /// The conversion goes through the file's path within its file system, which is the same in
+    /// both namespaces. Returns `None` if `/proc` does not reveal the file's mount.
     fn translate(&self, file: &File, path: &Path) -> Option<Vec<PathBuf>> {
+        // Find the thread's mount that contains the file.
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-        let id = procfs::field(&info, "mnt_id", 10)?;
+        let mount_id = procfs::field(&info, "mnt_id", 10)?;
         let mount = Mount::list(&self.tid.to_string())
             .into_iter()
-            .find(|it| it.id == id)?;
-        // Mount points are relative to the thread's root, and `path` to that of its namespace.
+            .find(|it| it.id == mount_id)?;
+
+        // `mountinfo` gives mount points relative to the thread's root directory, but `path` starts
+        // at the root of the namespace. Strip the root directory, so that the two can be compared.
         let root = fs::read_link(format!("/proc/{}/root", self.tid)).ok()?;
-        let inside = Path::new("/").join(path.strip_prefix(root).ok()?);
-        let within_file_system = mount.root.join(inside.strip_prefix(&mount.point).ok()?);
+        let from_thread_root = Path::new("/").join(path.strip_prefix(root).ok()?);
+        let below_mount_point = from_thread_root.strip_prefix(&mount.point).ok()?;
+        let within_file_system = mount.root.join(below_mount_point);
 
         let mut paths = Vec::new();
         for own in Mount::list("self") {
             if own.device == mount.device
                 && let Ok(below) = within_file_system.strip_prefix(&own.root)
             {
-                // Unlike `join`, this adds no slash for an empty path.
+                // If the file is itself the mount point, `below` is empty, and `join` would append
+                // a slash. Chaining the components avoids that.
                 paths.push(own.point.iter().chain(below).collect());
             }
         }
@@ -64,21 +73,29 @@ impl Caller for Thread<'_> {
         (self.execute)()
     }
 
-    /// Returns the paths at which the companion finds `file`.
+    /// Returns the paths at which this process finds `file`, which the traced thread is using.
+    ///
+    /// A thread in a container has other mounts, so its path may not be valid here. The result is
+    /// empty if the file has no path here, like a pipe or a file on a container's private mount.
     fn locate(&mut self, file: &File) -> Vec<PathBuf> {
         let Ok(path) = fs::read_link(procfs::path_of(file)) else {
             return Vec::new();
         };
+        // With the same mounts the path needs no conversion, and that of a deleted file could not
+        // be verified below. A name that is not absolute, such as `pipe:[7]`, is no path.
         if procfs::strip_deleted(&path).is_some() || self.shares_namespace("mnt") {
             return Vec::from_iter(path.is_absolute().then_some(path));
         }
+
+        // Collect candidate paths, and keep those that really lead to the file.
         let id = Stat::identify(file).ok().map(|it| it.id);
         let mut paths = self.translate(file, &path).unwrap_or_default();
-        // The thread may have inherited the descriptor.
+        // The thread may have inherited the descriptor from outside its container, in which case
+        // the unconverted path is the right one.
         paths.push(path);
-        paths.retain(|it| {
-            it.symlink_metadata()
-                .is_ok_and(|it| Some(FileId::of(&it)) == id)
+        paths.retain(|candidate| {
+            let found = candidate.symlink_metadata();
+            found.is_ok_and(|metadata| Some(FileId::of(&metadata)) == id)
         });
         paths
     }
@@ -112,7 +129,10 @@ struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the credentials from the directory `task` in `/proc`.
+    /// Reads the properties that determine a thread's access to files from `/proc/TASK`, where
+    /// `task` is a thread id or `thread-self`. Returns `None` if the thread's status is unreadable.
+    ///
+    /// The result serves to compare a traced thread's rights with those of the tracer.
     fn of(task: &str) -> Option<Self> {
         let status = fs::read(format!("/proc/{task}/status")).ok()?;
         let status = String::from_utf8_lossy(&status);
@@ -121,7 +141,8 @@ impl Credentials {
                 .iter()
                 .any(|it| line.starts_with(it))
         };
-        // The companion keeps this capability, which grants no access to files.
+        // The tracer keeps `CAP_SYS_PTRACE`, which the program lacks. It grants no access to files,
+        // so mask it out, or the two would never compare equal.
         let ignored = rustix::thread::CapabilitySet::SYS_PTRACE.bits();
         Some(Self {
             ids: status.lines().filter(has_ids).collect(),
@@ -160,10 +181,12 @@ impl Mount {
     }
 }
 
-/// Replaces each backslash and three octal digits with the byte that they stand for.
+/// Decodes a path in `/proc/PID/mountinfo`, where a special byte is written as a backslash and
+/// three octal digits, such as `\040` for a space. Returns `None` for a malformed escape.
 fn unescape(field: &[u8]) -> Option<PathBuf> {
     let mut parts = field.split(|it| *it == b'\\');
     let mut bytes = parts.next()?.to_vec();
+    // Every further part followed a backslash, and therefore starts with the digits.
     for part in parts {
         let (digits, rest) = part.split_at_checked(3)?;
         bytes.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);

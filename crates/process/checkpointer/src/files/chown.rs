@@ -33,8 +33,12 @@ pub(crate) fn new_owner(call: &Syscall) -> Option<Owner> {
     }
 }
 
-/// Returns whether the group of `owner` is not mapped, but `file` evidently has that owner already,
-/// so that the call can succeed without any effect. Warns once about a change that must fail.
+/// Returns whether a `chown` of `file` to `owner` would change nothing, but would still fail in the
+/// program's user namespace. The caller then skips the call and reports success.
+///
+/// The namespace maps only the user's primary group. Every other group appears as the overflow id
+/// (usually 65534), which the kernel rejects when a program passes it back to `chown`. If the call
+/// would really change the group, it is left to fail, and the user is warned once.
 pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bool {
     let Ok(metadata) = file.metadata() else {
         return false;
@@ -42,17 +46,21 @@ pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bo
     let keeps_own_user =
         metadata.uid() == geteuid().as_raw() && [UNCHANGED, metadata.uid()].contains(&owner.user);
     let is_group_mapped = [UNCHANGED, getegid().as_raw()].contains(&owner.group);
+    // Only an unmapped group on the user's own file needs help. The kernel decides the rest.
     if !keeps_own_user || is_group_mapped {
         return false;
     }
 
     let groups = getgroups().unwrap_or_default();
     let unmapped_groups = groups.iter().filter(|it| **it != getegid()).count();
-    // Several supplementary groups are indistinguishable.
+    // All unmapped groups have the same id here, so equal ids are evidence of the same group only
+    // if the user has at most one such group.
     if metadata.gid() == owner.group && unmapped_groups <= 1 {
         return true;
     }
-    // Without supplementary groups, the call also fails natively.
+
+    // A user without supplementary groups could not make this change without Plurix either, and
+    // therefore needs no warning.
     if unmapped_groups > 0 {
         static WARNING: Once = Once::new();
         let path = procfs::path_of(file).read_link().unwrap_or_default();

@@ -98,26 +98,32 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Returns `None` for a call that changes no file. This needs no file I/O.
+    /// Classifies a system call of the stopped `tracee` by the change that it would make to a file
+    /// or directory, so that the undo log can record the change first. Writes and mappings are
+    /// decoded elsewhere.
+    ///
+    /// Returns `None` for a call that changes no file. Paths stay addresses in the tracee's memory
+    /// until `resolve` looks them up, so this needs no file I/O.
     pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        // Convert legacy calls such as `open` to their `*at` forms, so that one arm handles both.
         let call = arch::to_portable(call);
         let at = PathArgument::at;
-        let named = |address| at(AT_FDCWD as u64, address);
+        let at_cwd = |address| at(AT_FDCWD as u64, address);
         let has = |flags: u64, flag: c_int| flags as c_int & flag != 0;
         Some(match (call.number, call.arguments) {
             (SYS_openat, [directory, path, flags, ..]) => {
                 Self::open(at(directory, path), flags as c_int)?
             }
             (SYS_openat2, [directory, path, how, ..]) => {
-                let [flags, _mode, rules] = tracee.read::<[u64; 3]>(how).ok()?;
+                let [flags, _mode, resolve_flags] = tracee.read::<[u64; 3]>(how).ok()?;
                 let mut path = at(directory, path);
-                path.is_confined = rules & RESOLVE_IN_ROOT != 0;
+                path.is_confined = resolve_flags & RESOLVE_IN_ROOT != 0;
                 Self::open(path, flags as c_int)?
             }
 
-            // A negative size makes these calls fail.
+            // With a negative size or offset these calls fail, so there is nothing to record.
             (SYS_truncate, [path, size, ..]) if size as i64 >= 0 => {
-                Self::Truncate(named(path), size)
+                Self::Truncate(at_cwd(path), size)
             }
             (SYS_ftruncate, [file, size, ..]) if size as i64 >= 0 => {
                 Self::Resize(file as c_int, size)
@@ -126,11 +132,12 @@ impl Request {
                 Self::Allocate(file as c_int, start..start + length, mode as c_int)
             }
 
-            (SYS_setxattr | SYS_removexattr, [path, ..]) => Self::SetAttributes(named(path)),
+            (SYS_setxattr | SYS_removexattr, [path, ..]) => Self::SetAttributes(at_cwd(path)),
             (SYS_lsetxattr | SYS_lremovexattr, [path, ..]) => {
-                Self::SetAttributes(named(path).following(false))
+                Self::SetAttributes(at_cwd(path).following(false))
             }
             (SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr, [file, ..]) => {
+                // A null path stands for the descriptor itself.
                 Self::SetAttributes(at(file, 0))
             }
             (SYS_fchmodat, [directory, path, ..]) => Self::SetAttributes(at(directory, path)),
@@ -146,11 +153,12 @@ impl Request {
             (SYS_mknodat, [directory, path, ..]) | (SYS_symlinkat, [_, directory, path, ..]) => {
                 Self::Create(at(directory, path), Creation::Other)
             }
-            // A Unix socket's address is its family, followed by a path unless it is abstract.
+            // Binding a Unix socket creates a file. The address starts with the two-byte `AF_UNIX`
+            // (1), followed by the path. A path that starts with NUL is abstract, and has no file.
             (SYS_bind, [_, address, ..])
                 if matches!(tracee.read::<[u8; 3]>(address), Ok([1, 0, 1..=255])) =>
             {
-                Self::Create(named(address + 2), Creation::Other)
+                Self::Create(at_cwd(address + 2), Creation::Other)
             }
             (SYS_linkat, [old_directory, old, new_directory, new, flags, _]) => {
                 let old = at(old_directory, old).following(has(flags, AT_SYMLINK_FOLLOW));
@@ -218,11 +226,14 @@ impl Request {
         }
     }
 
-    /// Resolves the paths and descriptors of this request, with the errors that the call would
-    /// have.
+    /// Resolves the paths and descriptors of this decoded system call to open files and directory
+    /// entries, and returns the operation that the undo log must record before the call runs.
+    ///
+    /// Returns `None` if the call would change nothing, such as `O_CREAT` for an existing file. A
+    /// failed lookup returns the error that the program's own call would get.
     fn look_up(&self, mut paths: Paths<'_>) -> io::Result<Option<Operation>> {
         let tracee = paths.tracee;
-        let open = |number| {
+        let writable_regular_file = |number| {
             let (file, stat) = open_if_writable(tracee, number)?;
             stat.is_file().then_some(file)
         };
@@ -236,10 +247,12 @@ impl Request {
             },
             Self::Truncate(path, size) => return truncation(paths.file(path)?, size),
             Self::Resize(number, size) => {
-                return Ok(open(number).map(|it| Operation::Resize(it, size)));
+                let file = writable_regular_file(number);
+                return Ok(file.map(|file| Operation::Resize(file, size)));
             }
             Self::Allocate(number, ref range, mode) => {
-                return Ok(open(number).map(|it| Operation::Allocate(it, range.clone(), mode)));
+                let file = writable_regular_file(number);
+                return Ok(file.map(|file| Operation::Allocate(file, range.clone(), mode)));
             }
             Self::SetAttributes(path) => Operation::SetAttributes(paths.file(path)?),
             Self::Create(path, creation) => Operation::Create(paths.entry(path)?, creation),
@@ -253,11 +266,13 @@ impl Request {
     }
 }
 
-/// Returns the operation that truncates `file` to `size`, if it is a regular file that the program
-/// may write.
+/// Returns the operation to record in the undo log for truncating `file` to `size`. Returns `None`
+/// if the truncation has no effect, because the file is not regular or the program may not write
+/// it.
 fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
-    // The root of a container may write the user's read-only files.
     let is_permitted = match rustix::fs::access(procfs::path_of(&file), Access::WRITE_OK) {
+        // `access` checks our rights, but the program may be root in a user namespace, and can then
+        // write the user's read-only files. So assume that it may write those.
         Err(rustix::io::Errno::ACCESS) => {
             file.metadata()?.uid() == rustix::process::geteuid().as_raw()
         }
@@ -266,10 +281,11 @@ fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
     Ok((is_permitted && Stat::identify(&file)?.is_file()).then_some(Operation::Resize(file, size)))
 }
 
-/// Returns an `O_PATH` descriptor of a file that the thread has open for writing as `number`.
+/// Returns an `O_PATH` descriptor and the status of the file of the descriptor `number` of
+/// `tracee`. Returns `None` if that descriptor is closed or not open for writing.
 pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, Stat)> {
     let link = format!("/proc/{}/fd/{number}", tracee.tid);
-    // The permissions of the link show the access mode of the descriptor.
+    // The kernel sets the link's write permission exactly if the descriptor is open for writing.
     if std::fs::symlink_metadata(&link).ok()?.mode() & S_IWUSR == 0 {
         return None;
     }
@@ -278,14 +294,19 @@ pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, S
     Some((file, stat))
 }
 
-/// Decodes a call of the `write` family. Returns `None` if it fails because of its arguments.
+/// Decodes a `write`, `pwrite64`, `writev`, `pwritev` or `pwritev2` of the stopped `tracee` for the
+/// undo log. The data is not copied: the result's `read` callback fetches it on demand.
+///
+/// Returns `None` if the kernel will reject the arguments, so that there is nothing to record.
 pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
     let [_, address, count, offset, _, flags] = call.arguments;
     let mut buffers = vec![Buffer {
         address,
         length: count,
     }];
-    if !matches!(call.number, SYS_write | SYS_pwrite64) {
+    let is_vectored = !matches!(call.number, SYS_write | SYS_pwrite64);
+    if is_vectored {
+        // Here `address` points to an array of `count` buffers (`struct iovec`).
         if count > UIO_MAXIOV as u64 {
             return Ok(None);
         }
@@ -297,14 +318,17 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
     let length = buffers
         .iter()
         .fold(0, |sum, it| it.length.saturating_add(sum));
+
     let has_offset = match call.number {
         SYS_write | SYS_writev => false,
+        // An offset of -1 selects the descriptor's current position.
         SYS_pwritev2 => offset as i64 != -1,
         _ => true,
     };
     if has_offset && (offset as i64) < 0 {
         return Ok(None);
     }
+
     let file = match tracee.inspect(call.arguments[0] as c_int) {
         Err(error) if error.raw_os_error() == Some(EBADF) => return Ok(None),
         file => file.context("access a file descriptor of the program")?,
@@ -317,33 +341,41 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
         offset: has_offset.then_some(offset),
         flags: if has_flags { flags as c_int } else { 0 },
         size_limit: sys::file_size_limit(tracee.pid).context("read a limit of the program")?,
+        // The bytes come from memory, not from another descriptor as with `splice`.
         is_transfer: false,
     }))
 }
 
-/// Fills `rest` from the program's `buffers`, after their first `skip` bytes.
+/// Fills `unfilled` with the data of a vectored write, which is the concatenation of `buffers` in
+/// the memory of `tracee`. Copying starts `skip` bytes into that data.
 fn gather(
     tracee: Tracee,
     buffers: &[Buffer],
     mut skip: u64,
-    mut rest: &mut [u8],
+    mut unfilled: &mut [u8],
 ) -> io::Result<()> {
     for &Buffer { address, length } in buffers {
         let skipped = skip.min(length);
-        let (next, tail) = rest.split_at_mut(rest.len().min((length - skipped) as usize));
-        tracee.read_unprotected(address.wrapping_add(skipped), next)?;
+        // `part` is empty for a buffer that is skipped entirely, or once the output is full.
+        let (part, tail) = unfilled.split_at_mut(unfilled.len().min((length - skipped) as usize));
+        // Like the program's own write, this fails for a page without read permission.
+        tracee.read_unprotected(address.wrapping_add(skipped), part)?;
         skip -= skipped;
-        rest = tail;
+        unfilled = tail;
     }
     Ok(())
 }
 
-/// Converts a path argument of the program to one that has the same meaning in the companion,
-/// unless the thread has another root. Use it only for what matters to checkpoints, which such a
-/// thread prevents.
+/// Reads the path at `address` in `tracee`, which is relative to its descriptor `directory`, and
+/// returns a path through `/proc/TID` by which this process reaches the same file. Returns `None`
+/// if the path is unreadable.
+///
+/// An absolute path is wrong for a thread that has changed its root directory. Such a thread
+/// prevents checkpoints, so use this function only for information that checkpoints need.
 pub(crate) fn translate(tracee: Tracee, directory: c_int, address: u64) -> Option<PathBuf> {
     let path = tracee.read_path(address).ok()?;
-    let own = PathBuf::from(format!("/proc/{}", tracee.tid));
+    let task = PathBuf::from(format!("/proc/{}", tracee.tid));
+    // These paths refer to the process that looks them up, so redirect them to the tracee.
     let aliases = [
         ("/proc/self", ""),
         ("/proc/thread-self", ""),
@@ -354,11 +386,13 @@ pub(crate) fn translate(tracee: Tracee, directory: c_int, address: u64) -> Optio
     ];
     for (alias, target) in aliases {
         if let Ok(rest) = path.strip_prefix(alias) {
-            return Some(own.join(target).iter().chain(rest).collect());
+            return Some(task.join(target).iter().chain(rest).collect());
         }
     }
+
+    // `join` leaves an absolute `path` as it is.
     Some(match directory {
-        AT_FDCWD => own.join("cwd").join(path),
-        number => own.join(format!("fd/{number}")).join(path),
+        AT_FDCWD => task.join("cwd").join(path),
+        number => task.join(format!("fd/{number}")).join(path),
     })
 }

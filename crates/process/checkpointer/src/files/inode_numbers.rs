@@ -8,15 +8,20 @@ use plurix_undo::InodeNumbers;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
 
-/// Adjusts the result of a call of the `stat` family that has succeeded.
+/// Rewrites the device and inode numbers that a successful `stat`, `fstat` or `statx` has stored in
+/// the memory of `tracee`.
+///
+/// A file that a restore has re-created has a new inode. `numbers` maps it to the one that the
+/// program saw before, so that the program still recognizes the file.
 pub(crate) fn adjust(numbers: &InodeNumbers, tracee: Tracee, call: &Syscall) -> io::Result<()> {
+    // This converts `stat` and `lstat` to `newfstatat`, which leaves `fstat` for the last arm.
     let call = crate::arch::to_portable(call);
     let address = match call.number {
         SYS_statx => return adjust_statx(numbers, tracee, call.arguments[4]),
         SYS_newfstatat => call.arguments[2],
         _ => call.arguments[1],
     };
-    // `struct stat` starts with the device and the inode.
+    // `struct stat` starts with the device and the inode, so only its first two words are replaced.
     tracee.write(address, &numbers.translate(tracee.read(address)?))
 }
 

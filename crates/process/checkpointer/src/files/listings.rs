@@ -52,16 +52,20 @@ impl Entry {
         (FIXED_BYTES + self.name.len()).next_multiple_of(8)
     }
 
-    /// Appends the entry to `bytes`. `next_offset` is the position of the entry that follows.
+    /// Appends this directory entry to `bytes` as a record of `getdents64` (the modern layout) or
+    /// of `getdents` (the legacy one). `next_offset` is the record's `d_off`: the directory offset
+    /// of the following entry.
     fn encode(&self, next_offset: u64, layout: DirentLayout, bytes: &mut Vec<u8>) {
         let end = bytes.len() + self.encoded_bytes();
         bytes.extend_from_slice(&self.inode.to_ne_bytes());
         bytes.extend_from_slice(&next_offset.to_ne_bytes());
         bytes.extend_from_slice(&(self.encoded_bytes() as u16).to_ne_bytes());
+        // The layouts differ only in where the file type is: before the name, or in the last byte.
         if layout == DirentLayout::Modern {
             bytes.push(self.kind);
         }
         bytes.extend_from_slice(&self.name);
+        // The zeros terminate the name and pad the record to a multiple of 8 bytes.
         bytes.resize(end, 0);
         if layout == DirentLayout::Legacy {
             bytes[end - 1] = self.kind;
@@ -90,9 +94,11 @@ struct Rest {
 }
 
 impl Rest {
-    /// Returns the next entry that is not hidden from the program.
+    /// Reads the next entry of the directory, or `None` at its end. Skips the entries that the
+    /// program must not see, such as the backups that Plurix keeps for rolling files back.
     fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
         loop {
+            // Repeat an earlier error, so that a retry cannot mistake it for the end.
             if let Some(error) = self.error {
                 return Err(error);
             }
@@ -110,13 +116,21 @@ impl Rest {
 }
 
 impl Listing {
-    /// Starts a listing of `directory`, whose entries are read on demand.
+    /// Starts a listing: a recorded pass over `directory`, from which the program's `getdents`
+    /// calls are answered. Entries are normally read on demand.
+    ///
+    /// `directory` is a duplicate of the program's descriptor. `slot` distinguishes this listing
+    /// from the others of the same directory, and `recorder` knows which entries to hide.
     fn open(directory: &File, slot: u64, recorder: Arc<Recorder>) -> io::Result<Self> {
-        let own = File::open(procfs::path_of(directory));
-        // A directory that has become unreadable can only be read with the program's descriptor.
-        let read_ahead = if own.is_ok() { 0 } else { usize::MAX };
-        let mut rest = Dir::new(own.or_else(|_| directory.try_clone())?)?;
+        // Reopen the directory, so that reading it does not move the program's offset.
+        let reopened = File::open(procfs::path_of(directory));
+        // If the directory has become unreadable, only the program's descriptor can read it. Its
+        // offset is about to be overwritten, so all entries must be read now instead of on demand.
+        let read_ahead = if reopened.is_ok() { 0 } else { usize::MAX };
+        let mut rest = Dir::new(reopened.or_else(|_| directory.try_clone())?)?;
         rest.rewind();
+
+        // The path is needed only to translate process ids in the names of `/proc`.
         let path = translates_ids().then(|| fs::read_link(procfs::path_of(directory)));
         let mut listing = Self {
             slot,
@@ -129,24 +143,30 @@ impl Listing {
             path: path.and_then(Result::ok),
             used_at: Instant::now(),
         };
-        listing.get(read_ahead)?;
+        listing.read_up_to(read_ahead)?;
         Ok(listing)
     }
 
-    /// Returns entry `index`, after reading the directory that far if necessary.
-    fn get(&mut self, index: usize) -> io::Result<Option<&Entry>> {
+    /// Reads and stores the directory's entries up to number `index`, unless that has been done,
+    /// and returns that entry. Returns `None` if the directory ends earlier, so `usize::MAX` reads
+    /// all.
+    fn read_up_to(&mut self, index: usize) -> io::Result<Option<&Entry>> {
         while self.entries.len() <= index {
             let Some(entry) = self.rest.as_mut().map_or(Ok(None), Rest::next)? else {
+                // The directory has ended, so close it.
                 self.rest = None;
                 break;
             };
             let inode = entry.ino();
             let mut name = entry.file_name().to_bytes().to_vec();
+            // After a restore without a PID namespace, processes have new ids. List them in `/proc`
+            // under the ids that the program knows.
             if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
                 let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
                 name = mapped.into_os_string().into_vec();
             }
             let kind = match entry.file_type() {
+                // A `DT_*` value is the file type bits of the mode, shifted down.
                 FileType::Unknown => libc::DT_UNKNOWN,
                 known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
             };
@@ -188,7 +208,14 @@ impl Listings {
         Arc::clone(lock(&self.directories).entry(directory).or_default())
     }
 
-    /// Performs a `getdents` or `getdents64` call for `directory`, a duplicate of its descriptor.
+    /// Emulates a `getdents` or `getdents64` call of `tracee`, and returns the number of bytes
+    /// stored in its buffer. `directory` is a duplicate of the call's descriptor, and shares its
+    /// offset.
+    ///
+    /// The kernel's directory offsets do not survive a restore, so the entries come from a
+    /// *listing*: a recorded pass over the directory, which checkpoints include. The descriptor's
+    /// offset is set to `index * SLOTS + slot`, where `slot` identifies one of the directory's
+    /// listings and `index` its next entry.
     pub(crate) fn read(
         &self,
         tracee: Tracee,
@@ -202,15 +229,18 @@ impl Listings {
         if stat.kind() != libc::S_IFDIR {
             return Err(Errno::NOTDIR.into());
         }
+
+        // Continue the listing that the offset names. Offset zero, as after `open` or `rewinddir`,
+        // starts a new listing in a free slot, and so does an unknown slot.
         let listings = self.of(stat.id);
         let mut listings = lock(&listings);
         let offset = directory.stream_position()?;
-        let find = |slot| listings.iter().position(|it| it.slot == slot);
-        let listing = match find(offset % SLOTS) {
+        let position_of = |slot| listings.iter().position(|it| it.slot == slot);
+        let listing = match position_of(offset % SLOTS) {
             Some(position) if offset > 0 => &mut listings[position],
             _ => {
                 let slot = (0..SLOTS)
-                    .find(|it| find(*it).is_none())
+                    .find(|it| position_of(*it).is_none())
                     .ok_or(Errno::MFILE)?;
                 listings.insert(0, Listing::open(&directory, slot, recorder)?);
                 self.started.fetch_add(1, Relaxed);
@@ -219,12 +249,14 @@ impl Listings {
         };
         listing.used_at = Instant::now();
 
+        // Encode as many entries as fit into the program's buffer.
         let slot = listing.slot;
         let offset_of = |index: u64| index * SLOTS + slot;
         let mut index = offset / SLOTS;
         let mut bytes = Vec::new();
-        while let Some(entry) = listing.get(index as usize)? {
+        while let Some(entry) = listing.read_up_to(index as usize)? {
             if bytes.len() + entry.encoded_bytes() > capacity as u32 as usize {
+                // Like the kernel, reject a buffer that is too small for even one entry.
                 if bytes.is_empty() {
                     return Err(Errno::INVAL.into());
                 }
@@ -233,6 +265,7 @@ impl Listings {
             index += 1;
             entry.encode(offset_of(index), layout, &mut bytes);
         }
+
         tracee
             .write(address, &bytes[..])
             .map_err(|_| Errno::FAULT)?;
@@ -240,10 +273,18 @@ impl Listings {
         Ok(bytes.len())
     }
 
-    /// Drops the listings that `processes` no longer use. Returns a descriptor of each directory
-    /// that remains. `processes` are all that existed at `listed_at`.
+    /// Frees the listings (recorded passes over a directory, which answer `getdents`) that the
+    /// program can no longer continue. Returns a `/proc/PID/fd/N` path for each listed directory
+    /// that is still open.
+    ///
+    /// `processes` are all processes of the job at the time `listed_at`. The job may be running, so
+    /// a directory that was read after that time is kept: a newer process may have it open.
     pub(crate) fn prune(&self, processes: &[Pid], listed_at: Instant) -> BTreeMap<FileId, String> {
+        // Restart the count of new listings that triggers the next pruning.
         self.started.store(0, Relaxed);
+
+        // Find the listed directories that are open, and the listing at which each descriptor is
+        // positioned. A descriptor's offset modulo `SLOTS` is the number (slot) of that listing.
         let mut open = BTreeMap::new();
         let mut current_slots = BTreeSet::new();
         for &pid in processes {
@@ -265,13 +306,16 @@ impl Listings {
         }
 
         lock(&self.directories).retain(|id, listings| {
-            // Keep a directory that another thread is reading, or has read since `listed_at`.
+            // Keep a directory that another thread is reading right now, and so holds the `Arc` of.
             let Some(Ok(listings)) = Arc::get_mut(listings).map(Mutex::get_mut) else {
                 return true;
             };
             if listings.iter().any(|it| it.used_at >= listed_at) {
                 return true;
             }
+
+            // Keep the newest listings, to which the program may return with `seekdir`. Keep an
+            // older one only if a descriptor is positioned in it.
             let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
             listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
             open.contains_key(id)
@@ -279,15 +323,21 @@ impl Listings {
         open
     }
 
-    /// Completes and returns the listings of the paused `processes`.
+    /// Returns the directory listings of the paused `processes` for a checkpoint. A listing is a
+    /// recorded pass over an open directory, from which the program's `getdents` calls are
+    /// answered.
     pub(crate) fn capture(&self, processes: &[Pid]) -> Result<Vec<SavedListing>> {
         let mut saved = Vec::new();
+        // Without any listings, avoid the scan of all descriptors that `prune` makes.
         if lock(&self.directories).is_empty() {
             return Ok(saved);
         }
         for (id, descriptor) in self.prune(processes, Instant::now()) {
             for listing in lock(&self.of(id)).iter_mut() {
-                (listing.get(usize::MAX)).context("read a directory that the program has open")?;
+                // Save the unread entries too, because the kernel's position in the directory
+                // cannot be restored.
+                let read_to_end = listing.read_up_to(usize::MAX);
+                read_to_end.context("read a directory that the program has open")?;
                 saved.push(SavedListing {
                     descriptor: descriptor.clone(),
                     slot: listing.slot,
@@ -298,14 +348,19 @@ impl Listings {
         Ok(saved)
     }
 
-    /// Attaches the `saved` listings to the directories of the restored processes.
+    /// Reinstates the `saved` directory listings of a checkpoint, so that a restored program that
+    /// was in the middle of `readdir` continues with the same entries. The processes and their
+    /// descriptors must already exist.
     pub(crate) fn restore(&self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
+            // The directory's inode may have changed, so identify it through the saved
+            // `/proc/PID/fd/N`, with the id of the restored process substituted for `PID`.
             let path = map_proc_path("".as_ref(), listing.descriptor.as_ref(), restored);
             let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
             lock(&self.of(id)).push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),
+                // A saved listing is complete, so nothing remains to be read from the directory.
                 rest: None,
                 path: None,
                 used_at: Instant::now(),

@@ -30,8 +30,14 @@ impl LockFiles {
         }
     }
 
-    /// Reports the lock files that none of the `processes` holds any longer to `recorder`.
+    /// Finds the lock files that the job's `processes` have released, forgets them, and reports
+    /// them to the undo log's `recorder`.
+    ///
+    /// A lock file is a directory or an empty file that the job has locked with `flock` to guard
+    /// other files. Once it is released, other processes may use those files, which matters for a
+    /// rollback.
     pub(crate) fn poll(&mut self, processes: &[Pid], recorder: &Recorder) {
+        // `self.0` has the lock files that were held so far. Without any, skip the scan of `/proc`.
         if self.0.is_empty() {
             return;
         }
@@ -50,11 +56,15 @@ impl LockFiles {
     }
 }
 
-/// Returns a warning if the restored `processes` hold a lock file, which was free in between.
+/// Returns a warning for the user if one of the restored `processes` holds a lock file: a directory
+/// or an empty file that is locked with `flock` to guard other files.
+///
+/// The lock was free between the failure and the restore, so another process may have changed the
+/// guarded files without the program noticing.
 pub(crate) fn warn_of_held_lock_files(processes: &[Pid]) -> Option<String> {
-    let is_lock_file = |it: &fs::DirEntry| {
-        let is_empty = |it: fs::Metadata| it.is_dir() || it.len() == 0;
-        locked_inode(it).is_some() && fs::metadata(it.path()).is_ok_and(is_empty)
+    let is_lock_file = |descriptor: &fs::DirEntry| {
+        let has_no_data = |file: fs::Metadata| file.is_dir() || file.len() == 0;
+        locked_inode(descriptor).is_some() && fs::metadata(descriptor.path()).is_ok_and(has_no_data)
     };
     let mut descriptors = processes.iter().flat_map(|it| procfs::descriptors(*it));
     let path = descriptors.find(is_lock_file)?.path().read_link().ok()?;
@@ -71,11 +81,15 @@ fn locked_inodes(processes: &[Pid]) -> BTreeSet<u64> {
     descriptors.filter_map(|it| locked_inode(&it)).collect()
 }
 
-/// Returns the inode that a `descriptor` in `/proc/PID/fd` has locked exclusively.
+/// Returns the inode number of the file on which `descriptor`, an entry of `/proc/PID/fd`, holds an
+/// exclusive `flock`. Returns `None` if it holds no such lock.
 fn locked_inode(descriptor: &fs::DirEntry) -> Option<u64> {
+    // `/proc/PID/fdinfo/N` lists the locks of descriptor `N`.
     let directory = descriptor.path().with_file_name("../fdinfo");
     let info = fs::read_to_string(directory.join(descriptor.file_name())).ok()?;
     info.lines().find_map(|line| {
+        // For example `lock: 1: FLOCK ADVISORY WRITE 359 08:01:11691 0 EOF`, where the seventh
+        // field is `MAJOR:MINOR:INODE`.
         let fields = Vec::from_iter(line.split_whitespace());
         let ["lock:", _, "FLOCK", _, "WRITE", _, file, ..] = fields[..] else {
             return None;

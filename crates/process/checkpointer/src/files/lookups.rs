@@ -16,30 +16,44 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
 use crate::tracer::syscall_policy::{Translated, Treatment};
 
-/// Checks the paths that `call` uses. The call must not proceed after an error.
+/// Checks the path arguments of a restored program's `call`, and returns whether the call proceeds
+/// or gets a result without running.
+///
+/// After a restore, a path may not lead to the same file as at the checkpoint. `check_path` repairs
+/// such a path if it can. Otherwise it returns an error, and the call must not proceed.
 pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+    // Usually all paths are as they were.
     if !files.checks_paths() {
         return Ok(Outcome::Proceed);
     }
+    // The table lists the path arguments. `kind` is the number of the call's `*at` form.
     let policy = syscall_table::policy(call.number);
     let kind = arch::to_portable(call).number;
     for argument in policy.paths {
         let directory = argument.directory_in(&call.arguments);
         let Some(path) = translate(tracee, directory, call.arguments[argument.path]) else {
+            // The path is unreadable, which the kernel will report.
             continue;
         };
+
+        // The rollback may have left a directory on disk that the program has yet to create again.
+        // Lookups through it must fail, except for the `mkdir` itself. The target of a new symbolic
+        // link is only text, and is not looked up.
         let is_link_target = kind == SYS_symlinkat && argument.path == 0;
         let creates_directory = kind == SYS_mkdirat;
         if !is_link_target && files.is_absent(&path, creates_directory) {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
         files.check_path(&path)?;
+        // To execute a script, the kernel also looks up the interpreter in its `#!` line.
         if let SYS_execve | SYS_execveat = kind
             && let Some(interpreter) = interpreter(&path)
         {
             files.check_path(&interpreter)?;
         }
     }
+
+    // `getdents` has no path argument, but must not list a directory that has lost files.
     if let Treatment::Translated(Translated::Listing(_)) = policy.treatment {
         let link = format!("/proc/{}/fd/{}", tracee.tid, call.arguments[0] as c_int);
         if let Ok(directory) = fs::read_link(link) {
@@ -49,12 +63,14 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
     Ok(Outcome::Proceed)
 }
 
-/// Returns the path in the `#!` line of a script.
+/// Returns the interpreter that the `#!` line of `script` names, or `None` if the file is
+/// unreadable or not a script.
 fn interpreter(script: &Path) -> Option<PathBuf> {
-    // Opening a FIFO would block.
+    // Open only regular files, because opening a FIFO would block.
     if !script.is_file() {
         return None;
     }
+    // The kernel also examines only the first 256 bytes.
     let mut head = [0; 256];
     let count = File::open(script).ok()?.read(&mut head).ok()?;
     let line = head[..count].strip_prefix(b"#!")?.trim_ascii_start();

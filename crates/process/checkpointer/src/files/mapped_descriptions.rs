@@ -48,25 +48,37 @@ impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
-    /// Notes an `munmap` or a call on a socket that is about to run. Returns `true` if the caller
-    /// must set [`may_be_shared`](Self::may_be_shared) when it succeeds.
+    /// Observes an `munmap`, `connect`, `bind` or socket creation that `tracee` is about to make.
+    ///
+    /// The tracer retains the open file description of each large shared mapping, to prove that
+    /// no outside process can write the file. An `munmap` releases descriptions. A Unix socket
+    /// could pass one to an outside process, which defeats the proof and sets `may_be_shared`.
+    ///
+    /// Returns `true` for a `connect` that has this effect only if it succeeds. The caller must
+    /// await its result, and set `may_be_shared` on success.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
         let [first, second, ..] = call.arguments;
+        // For `connect` and `bind`, `second` points to an address that starts with its two-byte
+        // family. `AF_UNIX` is 1, and the socket's path follows.
         let is_unix = || matches!(tracee.read::<[u8; 2]>(second), Ok([1, 0]));
         match call.number {
             libc::SYS_munmap => {
+                // The arguments are the address and the length, which the kernel rounds up to
+                // pages.
                 let end = first.saturating_add(second).saturating_add(PAGE_BYTES - 1);
                 self.release_unmapped(tracee.pid, first..end - end % PAGE_BYTES);
             }
             libc::SYS_connect if is_unix() => {
                 let path = tracee.read_path(second + 2).unwrap_or_default();
-                // `/var/run` is a link to `/run`.
+                // The C library's name services share no writable files, and are exempt. They are
+                // listed without `/var`, because `/var/run` is a link to `/run`.
                 let path = Path::new("/").join(path.strip_prefix("/var").unwrap_or(&path));
                 return !NAME_SERVICES.iter().any(|it| path.starts_with(it));
             }
             libc::SYS_connect => {}
             libc::SYS_bind => self.may_be_shared |= is_unix(),
-            // The filter selects only Unix datagram sockets.
+            // The seccomp filter reports only one other call: the creation of a Unix datagram
+            // socket, which can send to any address without `connect`.
             _ => self.may_be_shared = true,
         }
         false
@@ -90,8 +102,13 @@ impl MappedDescriptions {
         }
     }
 
-    /// Returns a retained description of the same file as `file`.
+    /// Looks for an open file description of the same inode as `file` among those that the tracer
+    /// retains for large shared mappings. Returns the file's id and a duplicate of that descriptor.
+    ///
+    /// A restore reuses the result instead of `file`, because stores to a mapped file are tracked
+    /// only while the file has a single description.
     pub(crate) fn find(&self, file: &File) -> Option<(FileId, File)> {
+        // Avoid the `fstat` if nothing is retained.
         if self.is_empty() {
             return None;
         }
@@ -103,12 +120,19 @@ impl MappedDescriptions {
         Some((id, found.try_clone().ok()?))
     }
 
-    /// Drops the descriptions of files that process `pid` maps nowhere but within `unmapped`.
+    /// Closes the descriptors that the tracer retains for the shared mappings of process `pid`, for
+    /// each file that the process no longer maps. A leftover descriptor would keep the program's
+    /// `flock` locks held.
+    ///
+    /// `unmapped` is the range of an `munmap` that is about to run, and counts as gone already. It
+    /// may be empty.
     pub(crate) fn release_unmapped(&mut self, pid: Pid, unmapped: Range<u64>) {
         if !self.files.keys().any(|(owner, _)| *owner == pid) {
             return;
         }
-        let remains = |it: &Vma| it.range.start < unmapped.start || it.range.end > unmapped.end;
+        let remains = |vma: &Vma| vma.range.start < unmapped.start || vma.range.end > unmapped.end;
+
+        // A process that has exited has no readable mappings, so all its descriptors are closed.
         let mut maps = procfs::maps(pid).unwrap_or_default();
         maps.retain(|it| it.is_shared && remains(it));
         let is_mapped = |id: &FileId| maps.iter().any(|it| it.inode == id.inode);

@@ -58,13 +58,16 @@ pub(crate) struct FileCalls {
 }
 
 impl FileCalls {
-    /// Records the path in a `call` of `inotify_add_watch(2)`.
+    /// Remembers the path of the file that a `call` of `inotify_add_watch(2)` is about to watch.
+    /// The kernel reports only the inode of a watch, but a checkpoint needs a path to re-create it.
     pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) {
         use rustix::fs::OFlags;
-        let follows = call.arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
+        let [_, path_address, mask, ..] = call.arguments;
+        let follows = mask as u32 & libc::IN_DONT_FOLLOW == 0;
         let mut flags = OFlags::PATH;
         flags.set(OFlags::NOFOLLOW, !follows);
-        if let Some(path) = translate(tracee, libc::AT_FDCWD, call.arguments[1])
+        // If the path cannot be opened, the program's call fails too, and creates no watch.
+        if let Some(path) = translate(tracee, libc::AT_FDCWD, path_address)
             && let Ok(file) = crate::sys::open(path, flags)
         {
             self.note_watched(&file);
@@ -89,17 +92,21 @@ impl FileCalls {
         }
     }
 
-    /// Warns once if `SO_PEERCRED` reports the companion, which has created the restored sockets.
+    /// Observes a `call` of `getsockopt(SO_PEERCRED)`, and warns once if the program will get a
+    /// wrong answer. The kernel reports the process that created a connection, and for a restored
+    /// socket that is this process instead of the program's real peer.
     pub(crate) fn on_peer_credentials(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
         call: &Syscall,
     ) {
+        // The option's value is a `struct ucred`, of which only the leading pid is read.
+        const PID_BYTES: u32 = 4;
+        let option = (libc::SOL_SOCKET, libc::SO_PEERCRED);
         if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
-            && let Ok(peer) =
-                crate::sys::socket::option(socket, (libc::SOL_SOCKET, libc::SO_PEERCRED), 4)
-            && peer == std::process::id().to_ne_bytes()
+            && let Ok(peer_pid) = crate::sys::socket::option(socket, option, PID_BYTES)
+            && peer_pid == std::process::id().to_ne_bytes()
             && !std::mem::replace(&mut self.has_warned_peer, true)
         {
             host.warn("SO_PEERCRED reports Plurix as the peer of a restored socket".to_owned());
@@ -107,8 +114,11 @@ impl FileCalls {
     }
 }
 
-/// Returns the job's files to their state in `checkpoint`, or at the start of the job if there is
-/// none. See [`Files::roll_back`].
+/// Returns the files that the job has changed to their state in `checkpoint`, or at the start of
+/// the job if there is none. `root` is the job's working directory, and `host` stores the undo log.
+///
+/// This adapts a checkpoint's image and pages to [`Files::roll_back`], whose result records the
+/// further changes of the job.
 pub fn roll_back_files(
     root: Root,
     host: Arc<dyn plurix_undo::Host>,
@@ -116,6 +126,7 @@ pub fn roll_back_files(
     checkpoint: Option<(&Image, &mut dyn PageSource)>,
     environment: &[OsString],
 ) -> Result<Files> {
+    // Let the rollback re-create a directory below a read-only parent, by mounting it there.
     let root = root.with_graft(namespaces::graft);
     let Some((image, source)) = checkpoint else {
         return Ok(Files::roll_back(root, host, policy, None, environment)?);
@@ -124,6 +135,7 @@ pub fn roll_back_files(
         snapshot: image.files(),
         open: &Vec::from_iter(image.open_files()),
         writable: &Vec::from_iter(image.writable_files()),
+        // Through this callback, the rollback fetches file contents that the checkpoint stores.
         pages: &mut |pages, write| {
             Ok(memory::load(source, pages, |range, bytes| {
                 write(range, bytes);
@@ -131,6 +143,7 @@ pub fn roll_back_files(
             })?)
         },
     };
+
     let files = Files::roll_back(root, host, policy, Some(checkpoint), environment)?;
     if image.has_locks() {
         let text = "the program's file locks were released by the failure, so other processes \
@@ -168,7 +181,11 @@ pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Opt
     files.find(|it| it.metadata().is_ok_and(|it| it.ino() == vma.inode))
 }
 
-/// Notes the protected mappings and the deleted files of the paused `processes`.
+/// Reports to the undo log in `files` which files the paused `processes` have open or mapped, so
+/// that it can recognize those that the program has deleted but still uses.
+///
+/// Also notes whether a shared file mapping is read-only but could be made writable. Only in that
+/// case do later `mprotect` calls have to be examined.
 pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
     let mut maps = Vec::new();
     for pid in processes {

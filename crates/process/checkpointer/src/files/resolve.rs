@@ -63,9 +63,13 @@ impl DirectoryCache {
         })
     }
 
-    /// Returns the cached directory at `path`, which is relative to the thread's descriptor
-    /// `start`, with its current status.
+    /// Returns the open directory to which `path` leads for the traced thread, with its current
+    /// status, if it is in the cache. A relative `path` starts at the thread's descriptor `start`.
+    ///
+    /// A hit costs a single `stat`, instead of a lookup component by component.
     fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
+        // Build the equivalent path relative to the thread's directory in `/proc`. `path` is empty
+        // or ends with a slash, so the appended `.` names the directory itself.
         let mut link = match start {
             _ if path.has_root() => "root/".into(),
             AT_FDCWD => "cwd/".into(),
@@ -73,8 +77,11 @@ impl DirectoryCache {
         };
         link.extend([path.as_os_str(), ".".as_ref()]);
         let stat = Stat::at(&self.task, link).ok()??;
-        let (known, directory) = self.directories.get(&stat.id)?;
-        (known.as_os_str() == path).then(|| (Arc::clone(directory), stat))
+
+        // The cache is keyed by inode. Accept only the path under which the directory was cached,
+        // because another one may contain a link that resolves differently for the thread.
+        let (cached_path, directory) = self.directories.get(&stat.id)?;
+        (cached_path.as_os_str() == path).then(|| (Arc::clone(directory), stat))
     }
 
     fn insert(&mut self, id: FileId, path: &Path, directory: &Arc<File>) {
@@ -97,9 +104,11 @@ pub(super) struct Resolver<'a> {
     links: u32,
 }
 
-/// Splits `path` into its directory and its last component, without any trailing slashes.
+/// Splits `path` into its directory, which is empty or ends with a slash, and its last component.
+/// For example, `a/b//` gives `a/` and `b`. Unlike `Path::file_name`, this preserves `.` and `..`.
 fn split(path: &Path) -> (&Path, &OsStr) {
     let mut bytes = path.as_os_str().as_bytes();
+    // Strip trailing slashes, but keep the one that is the root directory.
     while let [rest @ .., b'/'] = bytes
         && !rest.is_empty()
     {
@@ -147,17 +156,22 @@ impl<'a> Resolver<'a> {
         sys::open(format!("/proc/{}/root", self.tid), HANDLE)
     }
 
-    /// Returns the entry that `path` names, without following it.
+    /// Resolves `path` for the traced thread to a directory entry: the open parent directory and
+    /// the last name, as `mkdir`, `unlink` and `rename` use it. The entry need not exist, and is
+    /// not followed if it is a symbolic link.
     pub(super) fn entry(&mut self, path: &Path) -> io::Result<Entry> {
         let (parent, name) = split(path);
+        // An empty name, `.` and `..` can be neither created nor removed.
         if !is_ordinary(name) {
             return Err(Errno::INVAL.into());
         }
         let (directory, stat) = self.directory(parent)?;
-        let is_other =
+
+        // A trailing slash requires that the entry, if it exists, is a directory.
+        let is_non_directory =
             |it: rustix::fs::Stat| FileType::from_raw_mode(it.st_mode) != FileType::Directory;
         if has_trailing_slash(path)
-            && statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_other)
+            && statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(is_non_directory)
         {
             return Err(Errno::NOTDIR.into());
         }
@@ -168,14 +182,17 @@ impl<'a> Resolver<'a> {
         })
     }
 
-    /// Opens and examines the directory at `path`, which is empty or ends with a slash.
+    /// Opens the directory to which `path` leads for the traced thread, and returns it with its
+    /// status. Uses and fills the thread's directory cache, if there is one. `path` is empty or
+    /// ends with a slash.
     fn directory(&mut self, path: &Path) -> io::Result<(Arc<File>, Stat)> {
         if let Some(found) = self.cache.as_ref().and_then(|it| it.find(self.start, path)) {
             return Ok(found);
         }
         let directory = Arc::new(self.walk(None, path)?);
         let stat = Stat::of(&directory)?;
-        // A link can lead through `/proc/self`, which means something else in this process.
+        // Cache only a path that has followed no symbolic link. The cache validates a path by
+        // looking it up in this process, where a link through `/proc/self` would lead elsewhere.
         if self.links == 0
             && let Some(cache) = &mut self.cache
         {
@@ -189,8 +206,11 @@ impl<'a> Resolver<'a> {
         self.resolve_from(None, path, follows)
     }
 
-    /// Like [`resolve`](Self::resolve), for a `path` that is relative to `start` if that is given.
-    /// `follows` applies to a symbolic link in the last component.
+    /// Looks up `path` as the traced thread would. Returns an `O_PATH` descriptor of the file or,
+    /// if only the last component is missing, the directory entry that `O_CREAT` would create.
+    ///
+    /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
+    /// directory. `follows` selects whether to follow a symbolic link in the last component.
     fn resolve_from(
         &mut self,
         start: Option<File>,
@@ -198,13 +218,18 @@ impl<'a> Resolver<'a> {
         follows: bool,
     ) -> io::Result<Resolved> {
         let (parent, name) = split(path);
+        // A path that ends with `.`, `..` or a slash can only name an existing directory.
         if !is_ordinary(name) || has_trailing_slash(path) {
             return self.walk(start, path).map(Resolved::Existing);
         }
+
+        // The cache holds only paths that are relative to the system call's own directory.
         let directory = match start {
             None if self.cache.is_some() => self.directory(parent)?.0,
             start => Arc::new(self.walk(start, parent)?),
         };
+
+        // The kernel must not follow a link, because it would use our root and our `/proc/self`.
         let file = match openat(&directory, name, HANDLE | OFlags::NOFOLLOW, 0.into()) {
             Err(Errno::NOENT) => {
                 return Ok(Resolved::Absent(Entry {
@@ -219,29 +244,38 @@ impl<'a> Resolver<'a> {
             return Ok(Resolved::Existing(file));
         }
         match self.read_link(&directory, name)? {
+            // A link such as `/proc/PID/fd/N` leads directly to a file instead of a path.
             Target::Object(file) => Ok(Resolved::Existing(file)),
             Target::Path(path) => self.resolve_from(Some(directory.try_clone()?), &path, true),
         }
     }
 
-    /// Opens the object at `path`, which is relative to `start` if that is given. All symbolic
-    /// links are followed, and `..` stays within the thread's root.
+    /// Returns an `O_PATH` descriptor of the existing file at `path`, as the traced thread sees it:
+    /// all symbolic links are followed, and `..` stays within the thread's root directory.
+    ///
+    /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
+    /// directory.
     fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
         let (mut directory, path) = match (path.strip_prefix("/"), start) {
             (Ok(rest), _) => (self.root()?, rest),
             (Err(_), Some(start)) => (start, path),
             (Err(_), None) => (self.start()?, path),
         };
-        // Without links and `..`, a path means the same for every thread.
+
+        // Without links, and without a `..` that leaves `directory`, a path means the same for us
+        // as for the thread, so the kernel can resolve it in one call.
         let rules = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
         if !path.as_os_str().is_empty()
             && let Ok(file) = openat2(&directory, path, HANDLE, 0.into(), rules)
         {
             return Ok(file.into());
         }
+
+        // Otherwise, resolve one component at a time.
         for name in path {
             directory = match name.as_bytes() {
                 b"." => continue,
+                // At the thread's root, `..` is the root itself.
                 b".." if Stat::identify(&directory)?.id == Stat::identify(self.root()?)?.id => {
                     continue;
                 }
@@ -255,18 +289,24 @@ impl<'a> Resolver<'a> {
         Ok(directory)
     }
 
-    /// Reads the symbolic link `name` in `directory` as the thread would.
+    /// Returns where the symbolic link `name` in `directory` leads for the traced thread: to a path
+    /// that the caller must resolve or, for the special links in `/proc`, directly to an open file.
     fn read_link(&mut self, directory: &File, name: &OsStr) -> io::Result<Target> {
+        // Like the kernel, limit the number of links in one lookup, so that a cycle ends.
         self.links += 1;
         if self.links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
+
         if fstatfs(directory)?.f_type == PROC_SUPER_MAGIC {
             if Stat::identify(directory)?.id.inode != PROC_ROOT_INODE {
+                // Below the top of `/proc`, links such as `PID/fd/N` refer to files that may have
+                // no path, so only the kernel can follow them.
                 return Ok(Target::Object(
                     openat(directory, name, HANDLE, 0.into())?.into(),
                 ));
             } else if name == "self" || name == "thread-self" {
+                // The kernel would resolve these to our process instead of the thread.
                 return sys::open(format!("/proc/{}", self.tid), HANDLE).map(Target::Object);
             }
         }

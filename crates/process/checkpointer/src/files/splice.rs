@@ -38,8 +38,12 @@ struct End {
 }
 
 impl End {
+    /// Decodes the source or the target of a `splice`-like call of `tracee`. Duplicates
+    /// `descriptor`, and reads the explicit file offset that `offset_address` points to. Returns
+    /// `None` if the descriptor or the pointer is invalid.
     fn decode(tracee: Tracee, descriptor: u64, offset_address: u64) -> Option<Self> {
         let offset = match offset_address {
+            // With a null pointer, the call uses the descriptor's own position.
             0 => None,
             address => Some(tracee.read(address).ok()?),
         };
@@ -72,12 +76,17 @@ pub(crate) struct Splice {
 }
 
 impl Splice {
-    /// Returns `None` for a call that fails because of its arguments.
+    /// Decodes a `sendfile`, `splice` or `copy_file_range` of the stopped `tracee`, so that the
+    /// tracer can make the call in its place. Returns `None` if the kernel will reject the
+    /// arguments.
     pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        // Bring the arguments into the order of `splice`. `from` and `to` point to the offsets.
         let [source, from, target, to, length, flags] = match (call.number, call.arguments) {
             (SYS_sendfile, [target, source, from, length, ..]) => {
+                // `sendfile` has neither a target offset nor flags.
                 [source, from, target, 0, length, 0]
             }
+            // `copy_file_range` defines no flags, and fails if it gets any.
             (SYS_copy_file_range, [.., flags]) if flags as c_uint != 0 => return None,
             (_, arguments) => arguments,
         };
@@ -107,16 +116,24 @@ impl Splice {
         self.limit_to_available()
     }
 
-    /// Reduces the length to the bytes that the source has now. An error is the call's result.
+    /// Shortens this `splice`-like call to the bytes that its source can deliver right now. The
+    /// tracer can then make the call without blocking, and the undo log knows its length in
+    /// advance.
+    ///
+    /// Returns whether the call is ready, would wait for an empty pipe, or moves nothing. An error
+    /// is passed to the program as the result of its call.
     fn limit_to_available(&mut self) -> io::Result<Readiness> {
         if self.length == 0 {
             return Ok(Readiness::HasNoEffect);
         }
         let source = &self.source.file;
         let metadata = source.metadata()?;
-        let available = if metadata.file_type().is_fifo() && self.number == SYS_splice {
+        let is_pipe = metadata.file_type().is_fifo();
+        let available = if is_pipe && self.number == SYS_splice {
             let mut readable = [PollFd::new(source, PollFlags::IN)];
-            if poll(&mut readable, Some(&Default::default()))? == 0 {
+            // The zero timeout makes `poll` return immediately.
+            let would_block = poll(&mut readable, Some(&Default::default()))? == 0;
+            if would_block {
                 if self.flags & SPLICE_F_NONBLOCK != 0
                     || fcntl_getfl(source)?.contains(OFlags::NONBLOCK)
                 {
@@ -126,9 +143,12 @@ impl Splice {
             }
             rustix::io::ioctl_fionread(source)?
         } else if metadata.is_file() && (metadata.len() > 0 || source.read_at(&mut [0], 0)? == 0) {
+            // The size is reliable. A size of zero was confirmed by reading, because files in
+            // `/proc` report zero although they have contents.
             metadata.len().saturating_sub(self.source.position()?)
         } else {
-            // The size of a device or of a file in `/proc` is unknown, so the program must read it.
+            // The size of a device or of a file in `/proc` is unknown. `EINVAL` makes programs fall
+            // back to `read` and `write`.
             return Err(io::Error::from_raw_os_error(EINVAL));
         };
         self.length = self.length.min(available);
@@ -140,7 +160,11 @@ impl Splice {
         self.length == 0
     }
 
-    /// Applies the program's limit on file sizes, and describes the change to a regular file.
+    /// Describes this `splice`-like call to a regular file as a write, so that the undo log can
+    /// save the bytes that it will overwrite.
+    ///
+    /// Also shortens the call to the program's `RLIMIT_FSIZE`, or fails with `EFBIG`. The kernel
+    /// cannot enforce that limit, because the tracer makes the call in the program's place.
     pub(crate) fn as_write(&mut self) -> io::Result<Write> {
         let size_limit = sys::file_size_limit(self.tracee.pid)?;
         let offset = self.target.position()?;
@@ -151,6 +175,8 @@ impl Splice {
         Ok(Write {
             file: self.target.file.try_clone()?,
             length: self.length,
+            // The data comes from another descriptor, so the undo log cannot read it. `is_transfer`
+            // means that only the call itself can write the data.
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
             offset: self.target.offset,
             flags: 0,
@@ -159,9 +185,11 @@ impl Splice {
         })
     }
 
-    /// Makes the call, and returns the number of bytes.
+    /// Makes this `sendfile`, `splice` or `copy_file_range` in the program's place, on duplicates
+    /// of its descriptors. Returns the number of bytes that were moved.
     pub(crate) fn execute(&self) -> io::Result<usize> {
         let (source, target) = (&self.source.file, &self.target.file);
+        // The explicit offsets, or `None` where the call uses the descriptor's position.
         let (mut from, mut to) = (self.source.offset, self.target.offset);
         let (from, to) = (from.as_mut(), to.as_mut());
         let length = self.length as usize;
@@ -172,11 +200,14 @@ impl Splice {
             }
             _ => rustix::fs::copy_file_range(source, from, target, to, length)?,
         };
+        // The kernel has advanced only our copies of the offsets, so update the program's too.
         self.advance_offsets(count)?;
         Ok(count)
     }
 
-    /// Takes the next part of a stream from the source, after `done` bytes. It is empty at the end.
+    /// Reads the next chunk from the source of this `splice`-like call, whose target is the
+    /// program's output stream, so that the caller can forward the bytes. `done` is the number of
+    /// bytes in the earlier chunks. The result is empty once the call is complete.
     pub(crate) fn read(&mut self, done: usize) -> io::Result<Vec<u8>> {
         const PART_BYTES: usize = 16 << 20;
         let mut bytes = vec![0; PART_BYTES.min(self.length as usize - done)];
@@ -185,6 +216,7 @@ impl Splice {
             None => self.source.file.read(&mut bytes)?,
         };
         bytes.truncate(count);
+        // Update an explicit offset in the program's memory, as the kernel would have.
         self.advance_offsets(done + count)?;
         Ok(bytes)
     }

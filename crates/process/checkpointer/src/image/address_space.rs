@@ -60,7 +60,12 @@ struct PendingObject {
 }
 
 impl<'a> Builder<'a> {
-    /// Loads the `unnamed` files, and the staging area of the job's first, empty `process`.
+    /// Starts to restore the memory of a job, by loading the pages that processes share: those of
+    /// the `unnamed` files (deleted files and memfds), of System V segments, and of the pools
+    /// (private pages that are shared since a `fork`).
+    ///
+    /// `process` is the job's first, still empty process, from which the others inherit the pools.
+    /// `index` lists the stored pages, and `source` provides their contents.
     pub(super) fn new(
         image: &'a Image,
         index: &'a PageIndex,
@@ -79,9 +84,12 @@ impl<'a> Builder<'a> {
             created: BTreeMap::new(),
             unloaded: None,
         };
+        // Count the mappings of each library or shared memory object, so that its file can be
+        // closed after the last one.
         for id in image.mappings().filter_map(Mapping::object) {
             builder.objects.entry(id).or_default().mappings += 1;
         }
+
         for (index, file) in unnamed {
             builder.load_file(file, memory::file_address(*index))?;
         }
@@ -90,25 +98,33 @@ impl<'a> Builder<'a> {
         Ok(builder)
     }
 
-    /// Leaves out the large mappings of the largest process if the job has more than `room` bytes.
-    /// Their pages are later loaded onto other hosts.
+    /// Chooses pages that this restore does not load, if the job's stored pages exceed the `room`
+    /// bytes that this host may use. They are later loaded onto other hosts.
+    ///
+    /// The pages come from the large anonymous mappings of a single process: the one that has the
+    /// most such pages. The choice is recorded in `self.unloaded`.
     pub(super) fn leave_out(&mut self, room: u64) {
         if self.index.pages.len() <= room {
             return;
         }
+
+        // The index stores the pages of a process at `base` plus their virtual address.
         let candidates = self.image.processes.iter().map(|image| {
             let pid = image.pid();
             let base = self.index.spaces[&pid].base;
             let stored = relative_to(&self.index.pages, base).collect();
             let large = RangeSet::from_iter(image.lazy_mappings(&stored)).intersection(&stored);
+            // Pinned pages must be present, because the restore or the kernel accesses them.
             let pages = large.difference(&image.pinned_pages());
             Unloaded { pid, base, pages }
         });
-        let candidates = candidates.filter(|it| !it.pages.is_empty());
-        self.unloaded = candidates.max_by_key(|it| it.pages.len());
+        let candidates = candidates.filter(|candidate| !candidate.pages.is_empty());
+        self.unloaded = candidates.max_by_key(|candidate| candidate.pages.len());
     }
 
-    /// Returns the addresses of the restored job's pages, and those that have been left out.
+    /// Ends the restore of memory. Returns the page index for the next checkpoint, in which the new
+    /// process ids and the new in-memory files replace the saved ones. Also returns the pages that
+    /// were left out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         let spaces = self.index.spaces.iter();
         let spaces = spaces.map(|(pid, space)| (restored(*pid), space.clone()));
@@ -120,12 +136,15 @@ impl<'a> Builder<'a> {
         (index, self.unloaded)
     }
 
-    /// Fills the System V segments that some process has attached.
+    /// Writes the stored pages into the new, empty System V shared memory segments. This covers the
+    /// segments that some process had attached; the others have their contents in the image.
     fn load_segments(&mut self) -> Result<()> {
         let mappings = self.image.mappings();
-        let segments = mappings.filter_map(|it| it.segment().zip(it.object()));
+        let segments = mappings.filter_map(|mapping| mapping.segment().zip(mapping.object()));
+        // The map removes duplicates, so that a segment with several mappings is loaded once.
         for (id, object) in BTreeMap::from_iter(segments) {
             let mut segment = Attachment::new(id).context(ACTION)?;
+            // This is the range of the checkpoint's addresses that holds the segment's pages.
             let addresses = &self.index.objects[object];
             let pages = self.index.pages.within(addresses.clone()).collect();
             memory::load(self.source, &pages, |range, bytes| {
@@ -136,7 +155,8 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Fills `file` with the pages from address `base` on.
+    /// Writes the stored contents into `file`, which already has its final size. The checkpoint
+    /// stores the byte at offset `n` of the file at the address `base + n`.
     fn load_file(&mut self, file: &File, base: u64) -> Result<()> {
         let size = file.metadata().context(ACTION)?.len();
         let pages = self.index.pages.within(whole_pages(base..base + size));
@@ -156,7 +176,11 @@ impl<'a> Builder<'a> {
         Some(shift(mapping.range.clone(), base))
     }
 
-    /// Maps the staging area into the first `process`, and loads the pools into it.
+    /// Loads the pools into a temporary staging area in the job's first `process`.
+    ///
+    /// A pool holds the private pages that several processes have shared since a `fork`. Only
+    /// `fork` can share them again, so they are loaded before the other processes are created. Each
+    /// process later moves its parts of the inherited area to their final addresses.
     fn stage(&mut self, process: &mut Target<'_>) -> Result<()> {
         let mut pool_ranges = RangeSet::default();
         let mut used = RangeSet::from(RESERVED);
@@ -166,7 +190,8 @@ impl<'a> Builder<'a> {
                 used.insert(mapping.range.clone());
             }
         }
-        // The area lies in the largest range of addresses that no process uses.
+        // The area lies in the largest range of addresses that no process uses, so that it is not
+        // in the way of any final mapping.
         let gaps = RangeSet::from(TABLE_BYTES..ADDRESS_END).difference(&used);
         let largest_gap = gaps.iter().max_by_key(|gap| gap.end - gap.start);
         let start = largest_gap.map_or(0, |gap| gap.start);
@@ -174,7 +199,8 @@ impl<'a> Builder<'a> {
         let mut end = start;
         let mut batch = Batch::default();
         for range in pool_ranges.iter() {
-            // Huge pages can only move between equally aligned addresses.
+            // `mremap` preserves huge pages only between equally aligned addresses, so keep the
+            // range's offset within the span of one page table.
             let address = end.next_multiple_of(TABLE_BYTES) + range.start % TABLE_BYTES;
             end = address + (range.end - range.start);
             self.staged.insert(range.start, address);
@@ -189,8 +215,10 @@ impl<'a> Builder<'a> {
         })
     }
 
-    /// Restores the memory of a copy of the first process. Returns the loader of the pages that
-    /// system calls cannot access yet.
+    /// Gives `process`, which is a fork of the job's first, empty process, the mappings and pages
+    /// that `image` describes. `channel` passes the mapped files to it.
+    ///
+    /// Returns a loader if some pages are missing, and are to be loaded while the program runs.
     pub(super) fn restore(
         &mut self,
         image: &'a ProcessImage,
@@ -199,16 +227,26 @@ impl<'a> Builder<'a> {
     ) -> Result<Option<Loader>> {
         self.take_staged(image, process)?;
         self.create_mappings(image, process, channel)?;
+        // If the program has disabled huge pages, that must apply before its pages are loaded.
         image.resources.threads.main().prepare_loading(process)?;
         let loader = self.load_pages(image, process)?;
-        let temporary = std::mem::replace(&mut process.state.executable, image.executable.clone());
-        image.executable.vdso.restore(process, &temporary.vdso)?;
+
+        // So far, the tracer's record describes the empty process, which has this kernel's vDSO.
+        // The program's saved vDSO is replaced with that one, or redirected to it.
+        let of_empty_process =
+            std::mem::replace(&mut process.state.executable, image.executable.clone());
+        image
+            .executable
+            .vdso
+            .restore(process, &of_empty_process.vdso)?;
+        // Guard regions, locks and seals come last, because they could hinder the steps above.
         mappings::protect(process, &image.mappings)?;
         Ok(loader)
     }
 
-    /// Creates the mappings that did not come from the staging area. Applies the advice and the
-    /// NUMA policy to all mappings.
+    /// Makes `process` create the mappings of `image`, without their private pages. Those with
+    /// pooled pages (shared since a `fork`) are skipped, because `take_staged` has already moved
+    /// them into place. Every mapping gets its `madvise` advice and its NUMA policy.
     fn create_mappings(
         &mut self,
         image: &'a ProcessImage,
@@ -216,6 +254,7 @@ impl<'a> Builder<'a> {
         channel: &Channel,
     ) -> Result<()> {
         let mut batch = Batch::default();
+        // Protection keys, for example, must be allocated before a mapping can use them.
         mapping_attributes::restore_registrations(process, &mut batch);
         for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
             for mapping in mappings {
@@ -247,11 +286,16 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Moves the mappings with pooled pages into place, and unmaps the rest of the staging area.
+    /// Gives `process` the pages that it shared with other processes through `fork`.
+    ///
+    /// Such pages form a pool for each family, which is the set of processes forked from one
+    /// `execve`. `process` has inherited all pools in a temporary staging area. It moves each
+    /// mapping that has pooled pages from there to its final address, and unmaps the rest.
     fn take_staged(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
         let pool_base = self.index.pools[&image.executable.family];
         let pool_pages = RangeSet::from_iter(relative_to(&self.index.pages, pool_base));
-        // The pool also has pages that only other members of the family use.
+        // The pool also has pages that only other members of the family share. They move with the
+        // mapping, so they are discarded afterwards, and read as zeros again.
         let foreign = pool_pages.difference(&self.index.spaces[&image.pid()].pooled);
 
         let mut calls = Vec::new();
@@ -268,6 +312,7 @@ impl<'a> Builder<'a> {
                 calls.push((SYS_madvise, vec![start, end - start, MADV_DONTNEED as u64]));
             }
         }
+
         let Range { start, end } = self.staging_area;
         if start < end {
             calls.push((SYS_munmap, vec![start, end - start]));
@@ -283,8 +328,9 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Returns the in-memory file of an object. It is closed after its last mapping, because a job
-    /// may have more objects than descriptors.
+    /// Returns the in-memory file for one more mapping of object `id`, which is a code file or
+    /// shared memory. The first call creates the file. The builder retains it only until the last
+    /// mapping, because a job may have more objects than the limit on open files permits.
     fn open_object(&mut self, id: &'a ObjectId, process: &mut Target<'_>) -> Result<Arc<File>> {
         let pending = self.objects.remove(id).unwrap_or_default();
         let file = match pending.file {
@@ -301,8 +347,9 @@ impl<'a> Builder<'a> {
         Ok(file)
     }
 
-    /// Creates an in-memory file with the stored pages of an object, and records its new id for
-    /// the next checkpoint.
+    /// Creates a memfd with the stored pages of object `id`, which is a code file or shared memory.
+    /// The memfd has another inode than the original, so its id is recorded, by which the next
+    /// checkpoint recognizes the object.
     fn create_object(&mut self, id: &ObjectId, process: &mut Target<'_>) -> Result<Arc<File>> {
         let addresses = &self.index.objects[id];
         let file = memfd_create(memfd_name(id), MemfdFlags::CLOEXEC).context(ACTION)?;
@@ -313,6 +360,8 @@ impl<'a> Builder<'a> {
 
         let new_id = id.of_copy(&file).context(ACTION)?;
         self.created.insert(new_id.clone(), addresses.clone());
+        // The id of shared memory has no name. A code file stays open, because later checkpoints
+        // could not open a memfd by its name.
         let is_code = !new_id.name.is_empty();
         if is_code {
             process.code.insert(new_id, Arc::clone(&file));
@@ -320,14 +369,19 @@ impl<'a> Builder<'a> {
         Ok(file)
     }
 
-    /// Loads the private pages that the process needs first, and returns the loader of the others.
+    /// Writes the stored private pages of `image` into `process`.
+    ///
+    /// If possible, large anonymous mappings are loaded lazily, through a userfaultfd while the
+    /// program runs; the returned loader does that. Returns `None` if no loader is needed.
     fn load_pages(
         &mut self,
         image: &ProcessImage,
         process: &mut Target<'_>,
     ) -> Result<Option<Loader>> {
+        // The index stores the pages of a process at `base` plus their virtual address.
         let base = self.index.spaces[&image.pid()].base;
         let mut pages = RangeSet::from_iter(relative_to(&self.index.pages, base));
+        // Skip the pages for which this host lacks the room. They go to other hosts.
         if let Some(unloaded) = &self.unloaded
             && unloaded.base == base
         {
@@ -336,13 +390,17 @@ impl<'a> Builder<'a> {
         let source = &mut Shifted(self.source, base);
 
         let lazy = image.lazy_mappings(&pages);
-        // Processes that cooperate would wait for all pages in their first system calls anyway.
+        // Lazy loading pays off only for a single process without pages from a `fork`. Processes
+        // that cooperate would wait for all pages in their first system calls anyway.
         let is_alone = self.image.processes.len() == 1 && self.staged.is_empty();
+        let no_features = 0;
+        // If the host provides no usable userfaultfd, all pages are loaded now.
         if !lazy.is_empty()
             && is_alone
-            && let Some(userfault) = process.events.userfault(process.pid, 0)?
+            && let Some(userfault) = process.events.userfault(process.pid, no_features)?
             && let Ok(mut loader) = Loader::new(userfault, base, lazy.clone(), &pages)
         {
+            // The restore or the kernel accesses the pinned pages, so they cannot wait.
             loader.preload(source, &image.pinned_pages())?;
             let eager = pages.difference(&lazy.into_iter().collect());
             image.write_pages(process, source, &eager)?;
@@ -359,7 +417,8 @@ fn staging_address(staged: &BTreeMap<u64, u64>, address: u64) -> u64 {
     range.map_or(0, |(start, staged_at)| staged_at + (address - start))
 }
 
-/// Returns a name for the copy of an object, so that `/proc/PID/maps` still shows what it is.
+/// Returns the name for the memfd that replaces a mapped code file or shared memory in a restore.
+/// It is the original's file name, if any, so that `/proc/PID/maps` still shows what is mapped.
 fn memfd_name(id: &ObjectId) -> &[u8] {
     const NAME_BYTES_MAX: usize = 200;
     let path = Path::new(&id.name);
@@ -367,7 +426,7 @@ fn memfd_name(id: &ObjectId) -> &[u8] {
         return b"plurix-shared";
     };
     let name = name.as_encoded_bytes();
-    // After an earlier restore, the object is already a copy.
+    // After an earlier restore, the original is already a memfd. Do not repeat the prefix.
     let name = name.strip_prefix(b"memfd:").unwrap_or(name);
     &name[..name.len().min(NAME_BYTES_MAX)]
 }
@@ -391,7 +450,8 @@ impl ProcessImage {
             if !bytes.is_empty() {
                 return main.write(range.start, bytes);
             }
-            // The pages are zero, as new anonymous memory already is.
+            // Empty `bytes` mean that the pages are all zeros. New anonymous memory already is, but
+            // a mapping of a file would show the file's contents, so it is overwritten.
             for part in file_backed.within(range) {
                 let zeros = vec![0_u8; (part.end - part.start) as usize];
                 main.write(part.start, &zeros[..])?;
@@ -400,7 +460,8 @@ impl ProcessImage {
         })
     }
 
-    /// Returns the mappings whose stored `pages` are loaded while the program runs.
+    /// Returns the address ranges of the mappings that are worth loading lazily, while the program
+    /// already runs: private anonymous memory with at least `LAZY_BYTES_MIN` of stored `pages`.
     fn lazy_mappings(&self, pages: &RangeSet) -> Vec<Range<u64>> {
         let stored_bytes =
             |range: &Range<u64>| RangeSet::from_iter(pages.within(range.clone())).len();

@@ -18,24 +18,30 @@ use crate::tracer::translation::Permutation;
 use crate::tracer::{HAS_PIDFD_GETFD, ProcessTree, Target};
 
 impl Image {
-    /// Starts to track the writes to the current mappings of the [paused](ProcessTree::pause)
-    /// program, so that pages can be copied before the capture. Pass the tracker of the previous
-    /// checkpoint.
+    /// Prepares the pre-copy phase of a checkpoint, in which pages are copied while the program
+    /// runs: starts to track the writes to the current mappings of the [paused](ProcessTree::pause)
+    /// program. `tracker` is that of the previous checkpoint, and is created if it is `None`.
     pub fn prepare(tree: &mut ProcessTree, tracker: &mut Option<Tracker>) -> Result<()> {
-        // Do not copy pages again and again for checkpoints that will be refused.
+        // The last capture found state that cannot be restored. A trial capture fails if that state
+        // still exists, so that no pages are copied for a checkpoint that will be refused.
         if tree.was_refused {
             KernelState::capture(tree, &mut Collector::default())?;
         }
+
         let mappings = tree.for_each(|process| mappings::capture(process, &[]))?;
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
+        // Mapped files are examined while the program runs as well, which shortens the later pause.
         tracker.begin_survey(tree, &mappings, Epoch::Current);
         Ok(())
     }
 
-    /// Captures the [paused](ProcessTree::pause) program. `tracker` is updated, or created if it is
-    /// `None`, and must then be [scanned](Tracker::scan) before the program resumes. The returned
-    /// files must be synced before the checkpoint commits.
+    /// Captures the state of the [paused](ProcessTree::pause) program, apart from the contents of
+    /// its memory, and starts a new epoch of the undo log, to which files can be rolled back.
+    ///
+    /// `tracker`, which finds the changed pages, is updated, or created if it is `None`. The caller
+    /// must [scan](Tracker::scan) it before the program resumes, and sync the returned files before
+    /// the checkpoint commits.
     ///
     /// # Errors
     /// [`Error::Unsupported`] if the program holds a resource that cannot be restored.
@@ -57,12 +63,14 @@ impl Image {
             listings: tree.file_calls.listings.capture(&tree.processes.ids())?,
             last_pid: last_pid.trim().parse().unwrap_or(tree.id()),
             ids: Permutation::current(),
+            // This placeholder is replaced below, once the new epoch has started.
             files: files::Snapshot::default(),
         };
         image.assert_consistent();
         files::inspect(&mut tree.files, &tree.processes.ids())?;
 
-        // Tell the tracker which memory and which unnamed files the checkpoint stores as pages.
+        // Tell the tracker which memory and which unnamed files (deleted files and memfds) the
+        // checkpoint stores as pages.
         let mappings: Mappings = image
             .processes
             .iter()
@@ -70,6 +78,7 @@ impl Image {
             .collect();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
+        // The survey has what was learned about the mapped files while the program ran.
         let survey = tracker.end_survey(tree, &mappings);
         let is_mapped = |index| image.mappings().any(|it| it.unnamed_file() == Some(index));
         let unnamed = tree.files.take_unnamed(collector.unnamed, is_mapped);
@@ -94,15 +103,18 @@ struct KernelState {
 }
 
 impl KernelState {
-    /// Examines a paused job, and adds its open files to `collector`. Fails if the job has state
-    /// that cannot be restored.
+    /// Reads the kernel's state of all processes of a paused job, and adds their open files to
+    /// `collector`. Fails if the job has state that cannot be restored.
     fn capture(tree: &mut ProcessTree, collector: &mut Collector) -> Result<Self> {
-        // The flag remains set if one of the steps fails.
+        // The flag remains set if a step fails. `Image::prepare` then checks that the obstacle is
+        // gone before it copies pages for the next checkpoint.
         tree.was_refused = true;
         let hierarchy = Hierarchy::capture(tree)?;
 
-        // Descriptors come first: a process may map an unnamed file that only another has open.
+        // The descriptors of all processes come before any mappings, because a process may map a
+        // deleted file or a memfd that only another process has open.
         let mut tables = tree.for_each(|process| Descriptors::capture(process, collector))?;
+        // Sockets belong to the whole job, so any process will do for them.
         let any_pid = *tree.ids().first().ok_or(Error::Gone)?;
         collector.add_sockets(&mut tree.target(any_pid))?;
         let processes = tree.for_each(|process| {
@@ -123,7 +135,11 @@ impl KernelState {
 }
 
 impl ProcessImage {
-    /// Examines a paused process. The job has the `unnamed` files open, each with its index.
+    /// Reads the state of one paused process, whose `descriptors` have been captured already. Fails
+    /// if the process could not be restored within this host's limits.
+    ///
+    /// `unnamed` lists the job's open deleted files and memfds, each with its index in the
+    /// checkpoint, so that mappings can refer to them.
     fn capture(
         process: &mut Target<'_>,
         descriptors: Descriptors,

@@ -109,6 +109,7 @@ impl Resource for Clocks {
     /// Reads the clocks and the CPU times inside the process, as the program sees them.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
+        // The last argument of `query` is the position of the system call's output pointer.
         let [realtime, monotonic, boot] = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME]
             .map(|clock| batch.query::<timespec>(SYS_clock_gettime, &[clock as u64], 1));
         let own_time = CpuTime::query(&mut batch, RUSAGE_SELF);
@@ -119,7 +120,8 @@ impl Resource for Clocks {
             let time: Time = batch.get(address);
             time.seconds * SECOND + time.fraction
         };
-        // The kernel knows neither the companion's shifts nor the CPU time before the last restore.
+        // The kernel's values lack two things that the tracer adds for the program: the CPU time
+        // from before the last restore, and the shift that keeps the clocks monotonic across hosts.
         let own_earlier = process.state.cpu_time;
         let children_earlier = process.state.children_cpu_time;
         Ok(Self {
@@ -139,7 +141,9 @@ impl Resource for Clocks {
     }
 }
 
-/// Adds the CPU time before the restore to the output of a successful system `call`.
+/// Corrects the output of a successful system `call` of `tracee` that reports CPU time. The
+/// kernel's counters restart at zero in a restored process, so this adds the time that was used
+/// before the restore. `result` is the call's return value.
 pub(crate) fn add_cpu_time(
     process: &Target<'_>,
     tracee: Tracee,
@@ -155,12 +159,14 @@ pub(crate) fn add_cpu_time(
     };
     match call.number {
         SYS_wait4 => {
+            // The result is the id of the child, and the fourth argument points to its `rusage`.
             let of_child = process.state.exited_children.get(&(result as Pid));
             add_to_rusage(tracee, fourth, of_child.copied().unwrap_or_default())
         }
-        // The buffer is optional.
+        // The buffer is optional, and a null pointer leaves nothing to correct.
         SYS_times if first == 0 => Ok(()),
         SYS_times => {
+            // A `struct tms` has the user and system times of the process, then of its children.
             let mut ticks: [i64; 4] = tracee.read(first)?;
             let earlier = of_process.ticks().into_iter().chain(of_children.ticks());
             for (field, time) in ticks.iter_mut().zip(earlier) {
@@ -179,6 +185,7 @@ pub(crate) fn add_cpu_time(
         // This is `clock_gettime`.
         _ => {
             let earlier = match CpuClock::decode(first as clockid_t) {
+                // The id 0 stands for the caller. Clocks of other processes are not corrected.
                 CpuClock::Thread(0) => of_thread(tracee.tid),
                 CpuClock::Thread(tid) => of_thread(tid),
                 CpuClock::Process(pid) if pid == 0 || pid == process.pid => of_process,
@@ -215,8 +222,9 @@ enum CpuClock {
 }
 
 impl CpuClock {
-    /// Decodes the id of a CPU-time clock. Apart from the two constants, such an id is the
-    /// complement of a process or thread id, followed by three flag bits.
+    /// Returns whose CPU time `clock` measures, with the id 0 for the caller. Apart from the two
+    /// constants, the kernel encodes such a clock as `!id << 3 | flags`, where `id` is a process or
+    /// thread id.
     fn decode(clock: clockid_t) -> Self {
         const PER_THREAD: clockid_t = 4;
         let id = !(clock >> 3);

@@ -38,7 +38,9 @@ impl Channel {
         Ok(Self { socket, number })
     }
 
-    /// Runs and empties `batch`, then gives `file` to the process. Returns its descriptor number.
+    /// Sends `file` to the stopped `process` with `SCM_RIGHTS`, and returns the descriptor number
+    /// that it gets there. The calls that are waiting in `batch` run first, together with the
+    /// `recvmsg`, which leaves `batch` empty.
     pub(super) fn pass(
         &self,
         process: &mut Target<'_>,
@@ -52,7 +54,8 @@ impl Channel {
         let data = [IoSlice::new(&[0])];
         sendmsg(&self.socket, &data, &mut control, SendFlags::empty()).context(ACTION)?;
 
-        // The process receives the file. The number stays negative if it has no free descriptor.
+        // Make the process receive the file. The control buffer is filled with ones, so that the
+        // number reads as -1 if the process has no free descriptor and the kernel writes none.
         let mut batch = std::mem::take(batch);
         let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
         let header = batch.put(&MessageHeader {

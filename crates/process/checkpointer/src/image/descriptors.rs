@@ -29,7 +29,8 @@ struct Descriptor {
 }
 
 impl Descriptors {
-    /// Describes the descriptors of a paused process, and adds their files to `collector`.
+    /// Describes the descriptor table of a paused process. `collector` captures the open file
+    /// descriptions, which processes may share, so each entry stores only an index into its list.
     pub(super) fn capture(process: &mut Target<'_>, collector: &mut Collector) -> Result<Self> {
         let files = OpenFile::list(process.pid)?.into_iter();
         let descriptors = files.map(|mut file| {
@@ -44,7 +45,9 @@ impl Descriptors {
         descriptors.collect::<Result<_>>().map(Self)
     }
 
-    /// Gives all descriptors to the process, and closes its end of `channel`.
+    /// Rebuilds the descriptor table of a new, stopped `process`. `opener` opens each file in the
+    /// companion, and `channel` passes it to the process, which moves it to its former number.
+    /// Closes the process's end of `channel` afterwards.
     pub(super) fn restore(
         &self,
         process: &mut Target<'_>,
@@ -53,6 +56,8 @@ impl Descriptors {
     ) -> Result<()> {
         let mut batch = Batch::default();
         for descriptor in &self.0 {
+            // If another descriptor shares the open file description, the opener fetches it from
+            // this one. The move below must therefore run before the next iteration.
             let holder = Holder {
                 pid: process.pid,
                 number: descriptor.number,
@@ -62,10 +67,13 @@ impl Descriptors {
             renumber(&mut batch, received, descriptor.number as u64);
             process.run(&mut std::mem::take(&mut batch))?;
         }
+
         batch.call(ACTION, SYS_close, &[channel.number]);
+        // Epoll interests and `O_ASYNC` depend on descriptor numbers, which are final now.
         opener.complete(process.pid, self, &mut batch);
 
-        // Flags and locks come last, because moving a descriptor would lose them.
+        // Close-on-exec flags and locks come last, because the steps above duplicate and close
+        // descriptors, which would clear the flags and release POSIX locks.
         for descriptor in self.0.iter().filter(|it| it.closes_on_exec) {
             let arguments = [descriptor.number, F_SETFD, FD_CLOEXEC].map(|it| it as u64);
             batch.call(ACTION, SYS_fcntl, &arguments);
@@ -74,7 +82,8 @@ impl Descriptors {
         file_locks::restore(process, self.0.iter().map(|it| (it.number, &it.locks[..])))
     }
 
-    /// Asserts invariant 4 of the [image](super) for this table.
+    /// Asserts that the descriptors are in ascending order, and that each refers to an open file
+    /// description in `files`. This is invariant 4 of the [image](super).
     pub(super) fn assert_consistent(&self, files: &OpenFiles) {
         assert!(
             self.0

@@ -25,13 +25,16 @@ pub(super) enum Lock {
 }
 
 impl Lock {
-    /// Parses a line in the format of `/proc/locks`. Returns `None` for other leases.
+    /// Parses a line in the format of `/proc/locks` into the arguments of the call that takes the
+    /// lock again. Returns `None` for a malformed line, and for any lease (`F_SETLEASE`) but an
+    /// active read lease, because those cannot be restored.
     fn parse(line: &str) -> Option<Self> {
         let kind = line.split_whitespace().skip(1).take(3);
         if kind.eq(["LEASE", "ACTIVE", "READ"]) {
             return Some(Self::ReadLease);
         }
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
+        // The same lock mode, as an operation of `flock` and as a lock type of `fcntl`.
         let (operation, kind) = match lock.kind {
             LockKind::Write => (LOCK_EX | LOCK_NB, F_WRLCK),
             _ => (LOCK_SH | LOCK_NB, F_RDLCK),
@@ -64,13 +67,15 @@ impl Lock {
     }
 }
 
-/// Returns the locks that are held through the descriptor of `file`.
+/// Returns the locks that are held through the descriptor of `file`, as its `fdinfo` lists them.
+/// Refuses the checkpoint for a lease (`F_SETLEASE`) that a restore could not take again.
 pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
     let refuse = || unsupported(format!("holds a lease on {}", file.path.display()));
     let mut locks = Vec::new();
     for line in file.info.lines().filter_map(|it| it.strip_prefix("lock:")) {
         match Lock::parse(line) {
-            // The companion has a deleted file open for writing while it restores the file.
+            // The kernel grants no read lease while a file is open for writing, and the companion
+            // has a deleted file open for writing while it restores the file.
             Some(Lock::ReadLease) if is_unlinked(&file.path) => return refuse(),
             Some(lock) => locks.push(lock),
             None => return refuse(),
@@ -79,7 +84,9 @@ pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
     Ok(locks)
 }
 
-/// Takes the locks of each descriptor, which the previous process may hold until it has exited.
+/// Makes `process` take its file locks again. `descriptors` has each descriptor number with its
+/// locks. Retries for up to `LOCK_TIMEOUT`, because the failed original of the process holds the
+/// locks until it has exited, or on NFS until the server has given up on its host.
 pub(super) fn restore<'a>(
     process: &mut Target<'_>,
     descriptors: impl Iterator<Item = (i32, &'a [Lock])>,
@@ -95,6 +102,7 @@ pub(super) fn restore<'a>(
     loop {
         match process.run(&mut batch) {
             Err(Error::System { .. }) if start.elapsed() < LOCK_TIMEOUT => {
+                // The delay grows with the time waited, up to one second.
                 std::thread::sleep(Duration::from_secs(1).min(start.elapsed() / 4));
             }
             result => return result,

@@ -20,7 +20,8 @@ const NAMES: [(u32, &str, char); 6] = [
 ];
 const ACTION: &str = "read the resource limits";
 
-/// Checks that this host permits a restore with the given numbers of descriptors and mappings.
+/// Checks that this host permits the restore of a process that needs a limit of `descriptors` open
+/// files, and has `mappings` memory mappings. A restore needs a few mappings of its own.
 pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
     let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(ACTION)?.hard;
     if descriptors > limit {
@@ -28,6 +29,8 @@ pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
             "needs a limit of {descriptors} open files to be restored, but 'ulimit -Hn' is {limit}"
         ));
     }
+
+    // If the sysctl setting cannot be read, the mappings are assumed to fit.
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     match limit.trim().parse::<usize>() {
         Ok(limit) if mappings + SPARE_MAPPINGS > limit => unsupported(format!(
@@ -73,23 +76,28 @@ pub(super) struct RestoreLimits {
 }
 
 impl Image {
-    /// Chooses the limits and the layout with which the first process of a restore starts.
+    /// Chooses the resource limits with which the first process of a restore starts, and whether
+    /// its address space is randomized. `initial` has the limits with which the job was launched.
     ///
-    /// The kernel derives the address of new mappings from the stack limit at `execve`, and all
-    /// restored processes inherit that address. It must leave room for every stack. If possible, it
-    /// is the original one of the largest process, whose repeated work then gets the same pointers.
+    /// Only the stack limit matters; the others are lifted. At `execve`, the kernel derives from it
+    /// the `mmap` base, below which new mappings go, and all restored processes inherit that base.
+    /// The base must leave room for every saved stack to grow. If possible, it is the former base
+    /// of the largest process, so that repeated work gets the same pointers from `mmap`.
     pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<RestoreLimits> {
         const STACK: usize = RLIMIT_STACK as usize;
         const UNLIMITED: Limit = Limit { soft: !0, hard: !0 };
         let processes = || self.processes.iter();
 
-        // With randomization, the kernel leaves enough room for the largest stack limit.
+        // With randomization, the largest stack limit suffices, because the kernel adds room for
+        // the random offset of a stack.
         let stack_limits = processes().map(|process| process.limits[STACK].soft);
         let randomized_limit = stack_limits.fold(initial[STACK].soft, u64::max);
 
-        // Without it, the limit must also cover the random gap above each saved stack.
+        // Without randomization, the limit must also cover the gap above each saved stack.
         let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
         let needed_limit = randomized_limit.saturating_add(gaps.max().unwrap_or(0));
+
+        // This is the stack limit that reproduces the `mmap` base of the largest process.
         let largest = processes().max_by_key(|process| process.mapped_bytes());
         let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
             Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),

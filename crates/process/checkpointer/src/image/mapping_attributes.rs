@@ -63,7 +63,9 @@ struct NumaPolicy {
 }
 
 impl Attributes {
-    /// Parses the `VmFlags` of a mapping. Returns the first one that cannot be restored.
+    /// Converts the two-letter `VmFlags` of a mapping in `/proc/PID/smaps` to the attributes that a
+    /// restore must set. Skips the flags that follow from the mapping's protection and backing. The
+    /// error is the first flag that cannot be restored.
     fn parse(flags: &str) -> Result<Self, &str> {
         let mut attributes = Self::default();
         for flag in flags.split_whitespace().filter(|it| !IMPLIED.contains(it)) {
@@ -72,13 +74,15 @@ impl Attributes {
                 "gd" => attributes.flags |= MAP_GROWSDOWN,
                 "dc" => attributes.advice.push(MADV_DONTFORK),
                 "wf" => attributes.advice.push(MADV_WIPEONFORK),
+                // A locked mapping has the `mlock2` flags 0, unless "lf" also appears.
                 "lo" => attributes.lock = attributes.lock.or(Some(0)),
                 "lf" => attributes.lock = Some(MLOCK_ONFAULT),
                 "dp" => attributes.is_droppable = true,
                 "sl" => attributes.is_sealed = true,
-                // The guard regions themselves are only in the page tables.
+                // This only means that guard regions may exist. `find_guards` locates them.
                 "gu" => {}
                 _ => {
+                    // The remaining known flags are performance hints, such as huge pages.
                     let (_, advice) = HINTS.iter().find(|(name, _)| *name == flag).ok_or(flag)?;
                     attributes.advice.push(*advice);
                 }
@@ -161,7 +165,8 @@ struct Entry {
 }
 
 impl MappingFlags {
-    /// Reads the flags of process `pid`, which may be running.
+    /// Reads the address range, the protection key and the `VmFlags` of each mapping of process
+    /// `pid` from `/proc/PID/smaps`. The process may be running.
     pub fn read(pid: Pid) -> Result<Self> {
         let mut entries = Vec::new();
         let mut entry = Entry::default();
@@ -188,7 +193,9 @@ impl MappingFlags {
     }
 }
 
-/// Returns the guard pages among `candidates`. They look swapped out, but cannot be read.
+/// Returns the pages among `candidates` that process `pid` has made guard pages with
+/// `MADV_GUARD_INSTALL`. Depending on the kernel, `pagemap` shows such a page only as swapped out,
+/// so a read confirms it: a swapped page can be read, but a guard page cannot.
 fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
     /// Bits in an entry of `/proc/PID/pagemap`.
     const SWAPPED_OR_GUARD: u64 = 1 << 62 | 1 << 58;
@@ -217,22 +224,28 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
     Ok(guards)
 }
 
-/// Adds the attributes to the `mappings` of the paused program.
+/// Fills in the attributes of the `mappings` of a paused process, such as advice, locks, guard
+/// regions and NUMA policies. Refuses the checkpoint for an attribute that cannot be restored.
 pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
+    // This is what the tracer has seen the program request in its system calls.
     let observed = &process.state.observed.memory;
-    // Flags from before the pause suffice if the program has set nothing but performance hints.
+    // Reading `smaps` is slow, so it may have been done before the pause. That copy can be out of
+    // date, which is harmless if the program has set nothing but performance hints.
     let smaps = match process.state.mapping_flags.take() {
         Some(recent) if !observed.has_flags => recent,
         _ => MappingFlags::read(process.pid)?,
     };
-    // A mapping that is newer than those flags has no entry.
+    // A mapping that is newer than that copy has no entry, and gets default attributes.
     let no_entry = Entry::default();
     for mapping in mappings.iter_mut() {
+        // The kernel sets the attributes of its vDSO itself.
         if mapping.range != process.state.kernel_code {
             let entry = smaps.find(&mapping.range).unwrap_or(&no_entry);
             mapping.attributes = capture_mapping(process, mapping, entry)?;
         }
     }
+
+    // NUMA policies take a system call per mapping, so they are read only if the program set any.
     if observed.has_policies {
         for mappings in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
             capture_policies(process, mappings)?;
@@ -242,6 +255,7 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
 }
 
 /// Returns the attributes of `mapping`, apart from its NUMA policy, given its `entry` in `smaps`.
+/// Refuses the checkpoint for an attribute that cannot be restored.
 fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Result<Attributes> {
     let observed = &process.state.observed.memory;
     let range = mapping.range.clone();
@@ -249,18 +263,23 @@ fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Re
         |what: &str| Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start));
     let mut attributes = Attributes::parse(&entry.flags)
         .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
+
+    // A huge mapping may have been merged from several, and exceed what the kernel's overcommit
+    // check grants in one request.
     if range.end - range.start > RESERVED_BYTES_MAX {
         attributes.flags |= MAP_NORESERVE;
     }
 
-    // The kernel has a key of its own for execute-only memory.
+    // A restore allocates only the protection keys that the program still has. Key 0 is the
+    // default, and the kernel assigns a key of its own to execute-only memory.
     if observed.keys.contains(&entry.key) {
         attributes.key = entry.key;
     } else if entry.key != 0 && mapping.protection != PROT_EXEC {
         return Err(refuse("a protection key that it has freed"));
     }
 
-    // Search where the program was seen to install guards, or else in all of a flagged mapping.
+    // Search for guard pages where the tracer saw the program install them. If there is no such
+    // range, but the kernel's flag "gu" reports guards, search the whole mapping.
     let mut candidates: RangeSet = observed.guards.within(range.clone()).collect();
     if candidates.is_empty() && entry.flags.contains("gu") {
         candidates = range.into();
@@ -269,15 +288,18 @@ fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Re
     Ok(attributes)
 }
 
-/// Adds the NUMA policy to those `mappings` that do not have the default one.
+/// Makes the paused `process` call `get_mempolicy(2)` for each of `mappings`, and records each NUMA
+/// policy other than the default one.
 fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
     let mut batch = Batch::default();
     let mut outputs = Vec::new();
     for mapping in mappings.iter() {
+        // `put` reserves an output buffer in the process, and returns its address.
         let mode = batch.put(&0_u64);
         let nodes = batch.put(&NodeMask::default());
         let flags = abi::MPOL_F_ADDR as u64;
         let arguments = [mode, nodes, NODE_BITS, mapping.range.start, flags];
+        // A failed call leaves the mode at zero, which is `MPOL_DEFAULT`.
         batch.try_call(SYS_get_mempolicy, &arguments);
         outputs.push((mode, nodes));
     }
@@ -295,11 +317,14 @@ fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Resul
     Ok(())
 }
 
-/// Adds the calls that repeat the program's registrations in an empty address space.
+/// Adds the calls to `batch` that repeat what the program has registered with the kernel for its
+/// whole process: its memory protection keys, the tracer that it has permitted with
+/// `PR_SET_PTRACER`, and its `membarrier(2)` commands. `process` must not have any keys yet.
 pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
     const ACTION: &str = "allocate the program's protection keys, which need a CPU with PKU";
     let memory = &process.state.observed.memory;
-    // The kernel assigns the lowest free key, so allocate them all, and then free the unused ones.
+    // The kernel assigns the lowest free key. To get the same numbers, allocate all keys up to the
+    // program's highest, and then free those that it did not have.
     let keys = 1..=memory.keys.last().copied().unwrap_or(0);
     for _ in keys.clone() {
         batch.call(ACTION, SYS_pkey_alloc, &[]);
@@ -307,6 +332,7 @@ pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
     for key in keys.filter(|it| !memory.keys.contains(it)) {
         batch.call(ACTION, SYS_pkey_free, &[key]);
     }
+
     if let Some(tracer) = process.state.observed.permitted_tracer {
         // This fails on a host without Yama, which needs no permission.
         batch.try_call(SYS_prctl, &[PR_SET_PTRACER as u64, tracer]);

@@ -196,7 +196,8 @@ impl Mapping {
         }
     }
 
-    /// Returns the named file that stores to this mapping can change.
+    /// Returns the location of the mapped file if the program can change that file by writing to
+    /// this memory: the file has a name, and the mapping is shared and currently writable.
     pub(crate) fn writable_file(&self) -> Option<&Location> {
         match &self.backing {
             Backing::File { file, is_writable }
@@ -209,14 +210,16 @@ impl Mapping {
     }
 }
 
-/// Describes the mappings of the paused process. The job has the `unnamed` files open.
+/// Describes the mappings of a paused process, and decides for each where a restore gets its
+/// contents from. Their attributes are filled in later. `unnamed` lists the job's open deleted
+/// files and memfds, each with its index in the checkpoint.
 pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
     let maps = program_maps(process)?;
 
-    // All mappings of an object are treated alike, so first collect the facts about each object.
+    // All mappings of one object (a file or shared memory) must be restored alike. So first find
+    // the objects that contain code, and those that can change through a shared mapping.
     let is_executable = |vma: &&Vma| vma.protection & libc::PROT_EXEC != 0;
     let code = BTreeSet::from_iter(maps.iter().filter(is_executable).map(ObjectId::of_shared));
-    // Other shared mappings cannot change, so a private copy is stored, and only once.
     let can_change = |vma: &&Vma| {
         vma.is_shared
             && (vma.protection & libc::PROT_WRITE != 0
@@ -229,12 +232,15 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     for vma in &maps {
         let object = ObjectId::of_shared(vma);
         let backing = match find_backing(process, vma, &code, unnamed)? {
+            // An object that cannot be opened again normally becomes a private copy. If it can
+            // change, it must remain shared, so that processes see each other's writes.
             Backing::Copy if shared.contains(&object) => Backing::Shared(object),
             backing => backing,
         };
         mappings.push(Mapping {
             range: vma.range.clone(),
             protection: vma.protection,
+            // Copies and code cannot change, so they are restored as private mappings.
             is_shared: vma.is_shared && !matches!(backing, Backing::Copy | Backing::Code(_)),
             offset: vma.offset,
             backing,
@@ -244,16 +250,18 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     Ok(mappings)
 }
 
-/// Lists the mappings of a process, without those of the kernel and of the companion's stub.
-/// Refuses an address space that a restore could not lay out again.
+/// Lists the program's mappings, without the kernel's and those in the tracer's `RESERVED` range.
+/// Refuses the checkpoint for an address space that a restore could not lay out again.
 fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
     let mut maps = procfs::maps(process.pid)?;
+    // The tracer maps this range only while it needs it, so any mapping there is the program's.
     if maps.iter().any(|vma| vma.overlaps(&OVERFLOW)) {
         let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
         return unsupported(text);
     }
 
-    // After a restore, the program's vDSO may be a patched copy, which has no name.
+    // A restore needs the vDSO at its recorded address. After an earlier restore, it may be a
+    // patched copy without the name `[vdso]`, so any mapping at that address is accepted.
     let vdso = &process.state.executable.vdso.range;
     let may_be_copy = *vdso != process.state.kernel_code || shifts_clocks();
     let is_vdso =
@@ -272,7 +280,8 @@ fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
     Ok(maps)
 }
 
-/// Asserts invariant 3 of the [image](super) for the `mappings` of one process.
+/// Asserts that the `mappings` of one process consist of whole pages, are in ascending order, do
+/// not overlap, and lie in user space. This is invariant 3 of the [image](super).
 pub(super) fn assert_ordered(mappings: &[Mapping]) {
     let mut previous_end = 0;
     for mapping in mappings {
@@ -286,21 +295,27 @@ pub(super) fn assert_ordered(mappings: &[Mapping]) {
     }
 }
 
-/// Decides how `vma` is restored. `code` lists the objects that have an executable mapping.
+/// Decides where a restore gets the contents of the mapping `vma` from, or refuses the checkpoint.
+/// `code` lists the files that have an executable mapping, and `unnamed` the job's open deleted
+/// files and memfds.
 fn find_backing(
     process: &mut Target<'_>,
     vma: &Vma,
     code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
+    // A System V segment can be restored only in the job's own IPC namespace. Otherwise, its name
+    // is among those that are refused next.
     if vma.is_named("/SYSV") && super::system_v::is_isolated() {
         return Ok(segment_backing(process.pid, vma));
     }
     if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {
         return refuse(vma);
     }
+
     let is_code = code.contains(&ObjectId::of_shared(vma));
-    // Libraries reserve the gaps between their segments with inaccessible mappings.
+    // Two kinds of file mappings are restored as anonymous memory: the inaccessible ones with which
+    // libraries reserve the gaps between their segments, and private ones of `/dev/zero`.
     let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
     let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
     if vma.inode != 0 && !is_gap && !is_private_zeros {
@@ -308,6 +323,7 @@ fn find_backing(
     } else if vma.is_named("[stack]") {
         Ok(Backing::Stack)
     } else if vma.is_named("[vdso]") {
+        // The program has cached addresses in this vDSO, and another kernel has a different one.
         Ok(Backing::Copy)
     } else {
         Ok(Backing::Anonymous)
@@ -321,15 +337,19 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
     let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
     let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
     Backing::Segment {
-        // The inode number is the id, so only the name identifies the object as a segment.
+        // The inode number is only the segment's id, so `of_code` adds the name to make it unique.
         object: ObjectId::of_code(vma),
         id: vma.inode as i32,
         flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
     }
 }
 
-/// Decides how a mapping of a file is restored. The pages are copied if the file is out of reach.
-/// `code` lists the objects that have an executable mapping.
+/// Decides where a restore gets the contents of `vma`, which maps a file.
+///
+/// Code and read-only system files are stored in the checkpoint, because another host may lack
+/// them. Other files are mapped again by name. If the file cannot be opened, the mapped pages are
+/// copied. `code` lists the files that have an executable mapping, and `unnamed` the job's open
+/// deleted files and memfds.
 fn file_backing(
     process: &mut Target<'_>,
     vma: &Vma,
@@ -338,6 +358,7 @@ fn file_backing(
 ) -> Result<Backing> {
     let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
     let id = ObjectId::of_code(vma);
+    // The companion already has this code file open, so its name no longer matters.
     if !is_writable && process.code.contains(&id) {
         return Ok(Backing::Code(id));
     }
@@ -348,7 +369,8 @@ fn file_backing(
         .files
         .other_name(vma.inode)
         .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
-    if hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
+    let is_nameless = hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name));
+    if is_nameless {
         return Ok(unnamed_backing(vma, unnamed));
     }
 
@@ -361,18 +383,21 @@ fn file_backing(
             Backing::Copy
         });
     }
+
     let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
             let file = NamedFile::new(location);
             Ok(Backing::File { file, is_writable })
         }
+        // This is a device or a similar object, whose state cannot be saved.
         Ok(_) => refuse(vma),
         Err(_) => Ok(Backing::Copy),
     }
 }
 
-/// Finds the file of `vma` among the `unnamed` files that the job has open.
+/// Finds the file of `vma`, which has no name, among the job's open `unnamed` files (deleted files
+/// and memfds). If it is not there, it cannot be opened, so the mapped pages are copied.
 fn unnamed_backing(vma: &Vma, unnamed: &[(usize, File)]) -> Backing {
     for (index, file) in unnamed {
         if maps_file(vma, &procfs::path_of(file)) {
@@ -391,8 +416,8 @@ fn refuse(vma: &Vma) -> Result<Backing> {
     unsupported(format!("maps {}{}", name.display(), device_remedy(name)))
 }
 
-/// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Each tmpfs counts
-/// its inodes from 1, so their numbers alone are ambiguous.
+/// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Equal inode numbers
+/// do not prove that, because each tmpfs counts from 1, so the file systems must match too.
 fn maps_file(vma: &Vma, path: &Path) -> bool {
     let Ok(file) = path.metadata() else {
         return false;
@@ -403,11 +428,15 @@ fn maps_file(vma: &Vma, path: &Path) -> bool {
     if file.dev() == vma.device {
         return true;
     }
+
+    // The devices differ. For memfds and anonymous shared memory, that is conclusive.
     if SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)) {
         return false;
     }
-    // For Btrfs and overlays, `/proc` shows another device than `stat` does. Ask the nearest
-    // directory that still exists, or compare the names.
+
+    // For Btrfs and overlays, however, `/proc` shows another device than `stat` does. So take the
+    // device from the mapped name's nearest surviving directory. Failing that, `path` may be a link
+    // in `/proc/PID/fd` that shows the same deleted name.
     let directory = vma
         .name
         .ancestors()
@@ -417,19 +446,23 @@ fn maps_file(vma: &Vma, path: &Path) -> bool {
         || fs::read_link(path).is_ok_and(|target| target == vma.name)
 }
 
-/// Fails if the program has shared memory that cannot be stored.
+/// Refuses the checkpoint if `mappings` have shared memory that cannot be stored. This concerns
+/// memory without a descriptor, which can be read only through a mapping.
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
     for mapping in mappings {
-        if !matches!(
+        let lacks_descriptor = matches!(
             mapping.backing,
             Backing::Shared(_) | Backing::Segment { .. }
-        ) {
+        );
+        if !lacks_descriptor {
             continue;
         }
+        // A private mapping of shared memory may show modified pages instead of the shared ones.
         if !mapping.is_shared {
             return unsupported("maps a closed file without a name both shared and privately");
         }
-        // Reading such a mapping allocates all of its pages.
+        // Reading such a mapping allocates all of its pages, even untouched ones, so limit its
+        // size.
         if mapping.length() > SHARED_BYTES_MAX {
             return unsupported("maps more than 4 GiB of shared memory without a file descriptor");
         }
@@ -438,7 +471,9 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
 }
 
 impl Mapping {
-    /// Opens the named or unnamed file of the mapping, if it has one.
+    /// Opens the file that a restore maps for this mapping: a file with a name, or one of the
+    /// re-created `unnamed` files (deleted files and memfds). Returns `None` for other mappings. A
+    /// file that the program can write through the mapping is registered for change tracking.
     pub(super) fn open(
         &self,
         process: &mut Target<'_>,
@@ -456,7 +491,8 @@ impl Mapping {
                 let mut file = file.open(process.files.root(), O_RDWR)?;
                 let inode = file.metadata().context("inspect a file")?.ino();
                 process.files.on_mapped_for_writing(inode);
-                // Stores are tracked only while the file has a single description.
+                // Checkpoints can track writes through mappings only while the file has a single
+                // open file description, so reuse that of an earlier mapping.
                 let mapped = &mut process.events.mapped;
                 if let Some((_, existing)) = mapped.find(&file) {
                     file = existing;
@@ -470,7 +506,8 @@ impl Mapping {
             } => {
                 let file = find_allocated(unnamed, *index);
                 let opened = if *is_write_sealed {
-                    // A mapping that could become writable would prevent the seal.
+                    // The write seal is added later, which the kernel refuses while a shared
+                    // mapping could become writable. So map a read-only descriptor.
                     File::open(procfs::path_of(file))
                 } else {
                     file.try_clone()
@@ -481,11 +518,14 @@ impl Mapping {
         }
     }
 
-    /// Adds the calls that map and close the descriptor `file`, or that map anonymous memory.
+    /// Adds the calls to `batch` that create this mapping at its former address. `file` is the
+    /// descriptor of the mapped file in the process, which the calls also close. It is `None` for
+    /// anonymous memory and for a System V segment.
     pub(super) fn map(&self, batch: &mut Batch, file: Option<u64>) {
         let [start, length] = self.span();
         if let Backing::Segment { id, flags, .. } = self.backing {
-            // `mprotect` may have split the segment. Its first part attaches all of it.
+            // `mprotect` may have split the segment into several mappings. The first one attaches
+            // the whole segment, and each one then sets its own protection.
             if self.offset == 0 {
                 batch.call(ACTION, libc::SYS_shmat, &[id as u64, start, flags as u64]);
             }
@@ -493,16 +533,18 @@ impl Mapping {
             batch.call(ACTION, libc::SYS_mprotect, &arguments);
             return;
         }
-        let (source, number, offset) = match file {
+
+        let no_descriptor = u64::MAX;
+        let (anonymous_flag, number, offset) = match file {
             Some(number) => (0, number, self.offset),
-            None => (MAP_ANONYMOUS, !0, 0),
+            None => (MAP_ANONYMOUS, no_descriptor, 0),
         };
         let kind = match self.backing {
             _ if self.is_shared => MAP_SHARED,
             Backing::Stack => MAP_PRIVATE | MAP_GROWSDOWN,
             _ => MAP_PRIVATE,
         };
-        let flags = (kind | source | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
+        let flags = (kind | anonymous_flag | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
         let arguments = [start, length, self.protection as u64, flags, number, offset];
         batch.call(ACTION, libc::SYS_mmap, &arguments);
         if file.is_some() {
@@ -522,7 +564,8 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
     Ok(batch)
 }
 
-/// Restricts the access to mappings after their pages have been written.
+/// Makes `process` restore those attributes of its `mappings` that must wait until the pages have
+/// been written, such as guard regions, memory locks, protection keys and seals.
 pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<()> {
     for mappings in mappings.chunks(MAPPINGS_PER_BATCH) {
         let mut batch = Batch::default();

@@ -19,13 +19,15 @@ pub(super) struct MemoryLayout {
 }
 
 impl Resource for MemoryLayout {
-    /// Reads the bounds of the segments and the auxiliary vector of a paused process.
+    /// Reads what `prctl(PR_SET_MM_MAP)` needs to restore a paused process: the bounds of its code,
+    /// data, heap, arguments and environment, and its auxiliary vector.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
-        // `/proc` does not show the end of the heap. A failed `brk` returns it.
+        // `/proc` does not show the end of the heap, but `brk(0)` fails and returns it.
         let call = batch.try_call(libc::SYS_brk, &[0]);
         process.run(&mut batch)?;
         let program_break = batch.result(call).context("read the program break")?;
+
         let stat = procfs::stat(process.pid)?;
         let auxv = procfs::read(process.pid, "auxv")?;
         let map = MemoryMap {
@@ -35,6 +37,7 @@ impl Resource for MemoryLayout {
             stack: stat.startstack,
             arguments: [stat.arg_start, stat.arg_end].map(Option::unwrap_or_default),
             environment: [stat.env_start, stat.env_end].map(Option::unwrap_or_default),
+            // A restore sets this pointer, after it has copied the vector into the new process.
             auxv: 0,
             auxv_size: auxv.len() as u32,
             executable: SAME_EXECUTABLE,

@@ -193,7 +193,9 @@ impl Image {
         Ok(warnings.into_iter().collect())
     }
 
-    /// Asserts invariants 1 to 6 of [this module](self).
+    /// Asserts that the parts of the image refer only to parts that exist, and that its lists are
+    /// sorted. A restore relies on both without checking. The numbers in the messages are those of
+    /// the invariants in [this module](self).
     fn assert_consistent(&self) {
         let pids = Vec::from_iter(self.processes.iter().map(ProcessImage::pid));
         assert!(
@@ -206,6 +208,7 @@ impl Image {
                 "image invariant 2: process {pid} has no state"
             );
         }
+
         self.open_files.assert_consistent();
         let unnamed = self.open_files.unnamed();
         for process in &self.processes {

@@ -24,12 +24,13 @@ impl Resource for ProcSettings {
         })))
     }
 
-    /// Writes the saved values to the files of the new process.
+    /// Writes the saved `oom_score_adj` and `coredump_filter` to `/proc` for the new process. A
+    /// value is `None` if the program had only inherited it, so this host's value applies.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let pid = process.pid;
         for ((name, prefix), value) in FILES.iter().zip(&self.0) {
             if let Some(value) = value {
-                // This host may enforce a higher OOM score.
+                // A failure is ignored, because this host may forbid an OOM score as low as before.
                 let _ = std::fs::write(format!("/proc/{pid}/{name}"), format!("{prefix}{value}"));
             }
         }

@@ -27,8 +27,12 @@ use crate::tracer::{Batch, Launch, ProcessTree, Skeleton, Start, Target, set_lim
 const RESTORE_UNNAMED: &str = "restore an unnamed file";
 
 impl Image {
-    /// Restores the job with its stored `pages`. `files` must have been rolled back to this image.
-    /// If a loader is returned, the program cannot continue without it.
+    /// Re-creates the job's processes from this image, and resumes them unless they need more
+    /// memory than `launch.room`.
+    ///
+    /// `pages` lists the stored pages, and `source` provides their contents. `files` must have been
+    /// rolled back to this image. If a loader is returned, some pages are still missing, and the
+    /// caller must run the loader for the program to make progress.
     ///
     /// # Errors
     /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program
@@ -44,7 +48,8 @@ impl Image {
         self.assert_consistent();
         self.assert_covered_by(pages);
 
-        // Create the first process, and the objects that belong to the whole job.
+        // Create the first process, and the objects that belong to the whole job: deleted files and
+        // memfds, System V objects, and pseudo-terminals.
         let unnamed = self.allocate_unnamed(&files)?;
         let (mut tree, socket) = self.spawn(namespaces, launch, files)?;
         self.system_v.restore()?;
@@ -58,8 +63,10 @@ impl Image {
         tree.stop_signals = self.stop_signals.restored();
         let (channels, loader) =
             self.restore_memory_and_threads(&mut tree, launch, memory, &socket)?;
+        // Repeat `IPC_RMID` only now, because it would destroy a segment that is not yet attached.
         self.system_v.remove_marked()?;
 
+        // Restore the descriptors, and then the remaining state of files and processes.
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         self.restore_descriptors(&mut tree, channels, &mut opener)?;
         for (saved, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
@@ -70,7 +77,8 @@ impl Image {
             image.resources.restore(&mut image.target(&mut tree))?;
         }
 
-        // Closing the companion's descriptors must not cause inotify events for the program.
+        // Close the companion's own descriptors before inotify watches and signal-driven I/O are
+        // enabled, so that the program gets no events for that.
         let notifications = opener.finish();
         drop(unnamed);
         notifications.enable(&self.open_files, &mut self.processes[0].target(&mut tree))?;
@@ -79,7 +87,9 @@ impl Image {
         Ok((tree, loader))
     }
 
-    /// Asserts invariant 7 of the [image](super), and the invariants of the index itself.
+    /// Asserts that the index `pages` is consistent, and has addresses for all memory of this
+    /// image: for each process, for the pages that it shares with its family (the forks of one
+    /// `execve`), and for each mapped object. This is invariant 7 of the [image](super).
     fn assert_covered_by(&self, pages: &PageIndex) {
         pages.assert_consistent();
         for process in &self.processes {
@@ -103,8 +113,9 @@ impl Image {
         Ok(unnamed)
     }
 
-    /// Creates the job's first process. It is stopped, has no memory, and its only descriptor is
-    /// the peer of the returned socket.
+    /// Creates the job's first process as an empty shell, from which the others are forked. It is
+    /// stopped and has none of the program's memory. Its only descriptor, number 0, is the peer of
+    /// the returned socket, through which it later receives its files.
     fn spawn(
         &self,
         namespaces: Namespaces,
@@ -117,6 +128,7 @@ impl Image {
             limits,
             has_fixed_layout,
         } = self.limits_while_restoring(&launch.limits)?;
+        // The working directory, the umask and the limits are placeholders until later steps.
         let skeleton = Skeleton {
             pid: self.ids.visible(self.hierarchy.root),
             descriptors: vec![(0, peer.as_fd())],
@@ -128,22 +140,28 @@ impl Image {
         };
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
         tree.exit = self.exit;
-        // New address spaces must not reuse the number of a saved family.
+
+        // Each address space gets a number from the counter `last_space`. Saved processes retain
+        // the number of the space in which their program was executed (their `family`), so advance
+        // the counter beyond those.
         let families = self.processes.iter().map(|it| it.executable.family);
         tree.processes.last_space += families.max().unwrap_or(0);
 
         let mut process = tree.target(tree.id());
         let mut batch = clear_address_space(process.pid, &mut process.state.executable.vdso)?;
-        // The programs that the job executes from now on get a randomized layout again.
+        // Clear `ADDR_NO_RANDOMIZE`, so that programs executed later get a randomized layout again.
         batch.try_call(libc::SYS_personality, &[0]);
+        // The batch moves the vDSO, and the tracer must know where the kernel's code is.
         process.state.kernel_code = process.state.executable.vdso.range.clone();
         process.run(&mut batch)?;
         Ok((tree, socket.into()))
     }
 
-    /// Gives each empty process its mappings, pages and threads. Each has inherited the peer of
-    /// `socket`. Returns the channel for passing files to each, and the loader of the missing
-    /// pages, which only a job with a single process can have.
+    /// Gives each new, empty process its mappings, pages and threads.
+    ///
+    /// Every process has inherited the peer of `socket`, through which it receives files. Returns
+    /// that channel for each process, in the order of `self.processes`. Also returns the loader of
+    /// the pages that are loaded while the program runs, if there are any.
     fn restore_memory_and_threads<'a>(
         &'a self,
         tree: &mut ProcessTree,
@@ -157,20 +175,26 @@ impl Image {
             let process = &mut image.target(tree);
             process.state.observed = image.observed.clone();
             let channel = Channel::new(process, Arc::clone(socket), image.descriptors.spare())?;
+            // Only a job with a single process gets a loader, so none is overwritten here.
             loader = memory.restore(image, process, &channel)?;
+            // Every process has inherited `/proc/self/exe` from the job's first program.
             if image.executable.path != launch.path {
                 image.restore_executable(process, &channel)?;
             }
             image.resources.threads.create(process, &self.ids)?;
             channels.push(channel);
         }
+
+        // Later steps need to know where the pages are stored, and which have been left out.
         let (addresses, unloaded) = memory.finish();
         tree.restored = addresses;
         tree.unloaded = unloaded;
         Ok((channels, loader))
     }
 
-    /// Opens the job's files, and passes them to each process through its entry in `channels`.
+    /// Restores the descriptors of all processes. `channels` has the socket that passes files to
+    /// each, in the order of `self.processes`. The job's sockets are created first, because
+    /// descriptors refer to them, and filled last, because queued messages may carry open files.
     fn restore_descriptors(
         &self,
         tree: &mut ProcessTree,
@@ -188,20 +212,26 @@ impl Image {
         opener.fill_sockets(&mut first.target(tree))
     }
 
-    /// Applies the restrictions that could have made the earlier steps fail: the seccomp filter,
-    /// locked memory and resource limits. Then resumes the job, unless pages were left out.
+    /// Finishes a restore. Applies the restrictions that could have made the earlier steps fail:
+    /// the seccomp filter, locked memory and resource limits. Then resumes the job.
+    ///
+    /// If pages were left out because this host lacks the room, the job stays paused, so that the
+    /// caller can first load them onto other hosts.
     fn start(
         &self,
         tree: &mut ProcessTree,
         launch: &Launch,
         loader: Option<&Loader>,
     ) -> Result<()> {
+        // From now on, the program sees its former process ids, even if the real ones differ.
         translation::activate(&self.ids);
         tree.confine(launch, Start::Restored, self.last_pid)?;
         for image in &self.processes {
             mapping_attributes::restore_future_locks(&mut image.target(tree))?;
             set_limits(restored(image.pid()), &image.limits)?;
         }
+
+        // The tracer must know whether pages are still being loaded in the background.
         tree.tasks.loading = loader.map(|it| Arc::clone(&it.progress));
         if tree.unloaded.is_none() {
             tree.resume()?;
@@ -216,8 +246,9 @@ impl ProcessImage {
         tree.target(restored(self.pid()))
     }
 
-    /// Lets the process open or execute `/proc/self/exe`, which is that of the job's first process
-    /// so far. An empty file stands in if this host lacks the executable.
+    /// Points `/proc/self/exe` of `process` to the executable that it was running. So far, the link
+    /// is that of the job's first process, from which `process` was forked. An empty file stands in
+    /// if this host lacks the executable.
     fn restore_executable(&self, process: &mut Target<'_>, channel: &Channel) -> Result<()> {
         let file = File::open(&self.executable.path)
             .or_else(|_| memfd_create("missing", MemfdFlags::CLOEXEC).map(File::from))
@@ -230,6 +261,8 @@ impl ProcessImage {
             .set_executable(&mut batch, number);
         batch.try_call(libc::SYS_close, &[number]);
         process.run(&mut batch)?;
+        // If the kernel has refused, the tracer corrects the program's accesses to the link
+        // instead.
         process.state.executable.has_wrong_link = batch.result(call).is_err();
         Ok(())
     }

@@ -68,13 +68,16 @@ impl Search {
     }
 }
 
-/// Advances all open `searches` by one step, with a single batch of calls.
+/// Performs one step of each unfinished binary search in `searches`, each of which looks for the
+/// `SEM_UNDO` adjustment of one semaphore. `process` makes one probing `semop` per search, which
+/// has no effect, but reveals whether the adjustment is below a bound.
 fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
     let mut batch = Batch::default();
     let mut probes = Vec::new();
     for search in searches.iter_mut().filter(|it| it.is_open()) {
         let bound = match search.candidates.start {
-            // Nearly all adjustments are zero.
+            // The first step has excluded negative values. Nearly all adjustments are zero, and the
+            // bound 1 confirms that in one more step.
             0 => 1,
             start => i32::midpoint(start, search.candidates.end),
         };
@@ -93,7 +96,9 @@ fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
 }
 
 impl Resource for SemaphoreUndo {
-    /// Finds the adjustment of this process for each semaphore of the job, by a binary search.
+    /// Finds the adjustments that `SEM_UNDO` will apply to the job's System V semaphores when
+    /// `process` exits. The kernel does not show them, so a binary search over the range of an
+    /// `i16` finds each one, with `semop` calls that have no effect.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut searches = Vec::new();
         for object in system_v::list(Class::Semaphores)? {
@@ -105,9 +110,12 @@ impl Resource for SemaphoreUndo {
                 });
             }
         }
+
         while searches.iter().any(Search::is_open) {
             bisect(process, &mut searches)?;
         }
+
+        // Each range now has one value left. Only adjustments other than zero need to be saved.
         searches.retain(|search| search.candidates.start != 0);
         let adjustments = searches
             .iter()

@@ -79,7 +79,8 @@ impl Setting {
         matches!(self, Self::Option(prctl) if prctl.set == option)
     }
 
-    /// Returns the setting that `call` changes, if any.
+    /// Returns the scheduling, memory or `prctl` setting that the system `call` changes, if any.
+    /// The tracer records it, so that checkpoints read only the settings that the program uses.
     pub(crate) fn changed_by(call: &Syscall) -> Option<Self> {
         Some(match (call.number, call.arguments[0] as c_int) {
             (SYS_sched_setattr | SYS_sched_setscheduler | SYS_sched_setparam, _) => {
@@ -105,7 +106,9 @@ pub(super) struct Value {
 }
 
 impl Value {
-    /// Reads those `settings` of a stopped thread that this kernel has.
+    /// Makes the stopped thread `tracee` report its value of each of `settings`, such as its
+    /// scheduling policy or a `prctl` option. A setting whose query fails is omitted, because this
+    /// kernel lacks it.
     pub(super) fn capture(
         events: &mut Events,
         tracee: Tracee,
@@ -117,10 +120,12 @@ impl Value {
             // These are the addresses at which a call can store its output.
             let number = batch.put(&0_u64);
             let structure = batch.put(&NodeMask::default());
+            // A process id of 0 stands for the calling thread.
             let (call, arguments) = match setting {
                 Setting::Scheduling => (SYS_sched_getattr, [0, structure, SCHED_ATTR_BYTES]),
                 Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0, 0]),
                 Setting::MemoryPolicy => (SYS_get_mempolicy, [number, structure, NODE_BITS]),
+                // This argument reads the personality without changing it.
                 Setting::Personality => (SYS_personality, [u32::MAX.into(), 0, 0]),
                 Setting::Speculation(kind) => {
                     (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
@@ -139,7 +144,8 @@ impl Value {
             if let Ok(result) = batch.result(call) {
                 values.push(Self {
                     setting,
-                    // A query either returns its value, or stores it and returns zero.
+                    // A query either returns its value, or stores it and returns zero. The other
+                    // operand is zero in both cases, so the bitwise or yields the value.
                     number: result | batch.get::<u64>(number),
                     structure: batch.get(structure),
                 });
@@ -153,8 +159,9 @@ impl Value {
         self.setting.is_prctl(PR_SET_THP_DISABLE)
     }
 
-    /// Adds the call that sets the value. Tuning that this host rejects, such as a NUMA node that
-    /// it lacks, is dropped.
+    /// Adds the system call to `batch` that gives a restored thread this value of the setting. Most
+    /// settings only tune performance, so the call may fail, for example for a NUMA node that this
+    /// host lacks.
     pub(super) fn restore(&self, batch: &mut Batch) {
         let number = self.number;
         let structure = batch.put(&self.structure);
@@ -165,19 +172,21 @@ impl Value {
             Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure, NODE_BITS]),
             Setting::Personality => (SYS_personality, [number, 0, 0]),
             Setting::Speculation(kind) => {
-                // The query adds this bit to show that the setting can be changed.
+                // The query has added this bit to show that the setting can be changed. It is not
+                // part of the value.
                 let control = number & !u64::from(PR_SPEC_PRCTL);
                 prctl(PR_SET_SPECULATION_CTRL, kind, control)
             }
             Setting::Option(Prctl { set, .. }) => match set {
                 PR_MCE_KILL => prctl(set, PR_MCE_KILL_SET as u64, number),
-                // The query combines the switch in bit 0 with its flags.
+                // The query has returned the switch in bit 0 and the flags in the other bits, but
+                // they are set as two arguments.
                 PR_SET_THP_DISABLE => prctl(set, number & 1, number & !1),
                 _ => prctl(set, number, 0),
             },
         };
         if self.setting.is_prctl(abi::PR_SET_MDWE) {
-            // This is a security restriction, which must not be dropped.
+            // Memory-deny-write-execute is a security restriction, so a failure ends the restore.
             batch.call(
                 "restore PR_SET_MDWE, which needs Linux 6.3",
                 call,

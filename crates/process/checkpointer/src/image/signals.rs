@@ -52,10 +52,12 @@ pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
 }
 
 impl Resource for Signals {
-    /// Makes the process report the action of each signal, and reads its shared queue.
+    /// Reads the signal state that the threads of a paused process share: the action of each
+    /// signal, and the pending signals that are addressed to the whole process.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         let query = |signal| {
+            // Without a new action, `rt_sigaction` only stores the old one, through argument 2.
             batch.query::<SignalAction>(SYS_rt_sigaction, &[signal, 0, 0, SIGSET_BYTES], 2)
         };
         let actions = Vec::from_iter(catchable().map(query));
@@ -66,7 +68,8 @@ impl Resource for Signals {
         })
     }
 
-    /// Makes the process install the actions, and send the pending signals to itself.
+    /// Makes a restored process install its saved signal actions, and queue its pending signals
+    /// again by sending them to itself.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's signals";
         let mut batch = Batch::default();

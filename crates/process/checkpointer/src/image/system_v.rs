@@ -58,22 +58,25 @@ pub(crate) fn is_isolated() -> bool {
     OUTSIDE.lock().is_ok_and(|it| !it.is_empty())
 }
 
-/// Warns if `call` asks for an object that exists only in the host's namespace.
+/// Warns the user if the system `call` asks for a System V object that exists on the host, but that
+/// the job cannot see because it has its own IPC namespace.
 pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
     // `shmat` names an object by its id, and the other calls by its key.
     let name = call.arguments[0] as c_int;
     let is_id = call.number == SYS_shmat;
     let class = match call.number {
         SYS_shmat => Class::Segment,
+        // This key always creates a new object.
         _ if name == IPC_PRIVATE => return,
         SYS_semget => Class::Semaphores,
         SYS_msgget => Class::Queue,
         SYS_shmget => Class::Segment,
         _ => return,
     };
+
     let is_named = |object: &Object| name == if is_id { object.id } else { object.key };
-    let contains_it = |objects: Vec<Object>| objects.iter().any(is_named);
-    if list_outside(class).is_some_and(contains_it) && !list(class).is_ok_and(contains_it) {
+    let has_object = |objects: Vec<Object>| objects.iter().any(is_named);
+    if list_outside(class).is_some_and(has_object) && !list(class).is_ok_and(has_object) {
         host.warn(format!(
             "the program cannot see the System V object {name:#x} of a process outside the job; \
              set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they exist"
@@ -93,11 +96,13 @@ pub(super) struct Object {
     usage: i64,
 }
 
-/// Parses a `table` in `/proc/sysvipc`. Its heading is skipped, because it has no numbers.
+/// Lists the System V objects in `table`, which is the open file in `/proc/sysvipc` for their
+/// `class`. The heading fails to parse as numbers, and is thereby skipped.
 fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     let parse = |row: &str| {
         let fields = Vec::from_iter(row.split_whitespace());
-        // These are the columns `qnum` and `otime`.
+        // The usage of a queue is its number of messages (column `qnum`), and that of a semaphore
+        // set is the time of its last operation (`otime`). It is not used for a segment.
         let usage = fields.get(if class == Class::Queue { 4 } else { 8 })?;
         Some(Object {
             class,
@@ -145,7 +150,11 @@ enum Contents {
 pub(super) struct SystemV(Vec<(Object, Contents)>);
 
 impl SystemV {
-    /// Captures the objects of a paused job whose processes have `mappings`.
+    /// Captures the System V semaphore sets, message queues and shared memory segments of a paused
+    /// job. `mappings` are those of all its processes, and show which segments are attached.
+    ///
+    /// An attached segment is stored as pages, like other memory. The contents of all other objects
+    /// are copied into the image, which is why the size of detached segments is limited.
     pub(super) fn capture<'a>(mappings: impl Iterator<Item = &'a Mapping>) -> Result<Self> {
         let mappings = Vec::from_iter(mappings.filter(|it| it.segment().is_some()));
         let mut objects = Vec::new();
@@ -161,6 +170,7 @@ impl SystemV {
             if is_segment && !is_attached {
                 detached_bytes += object.size;
             }
+            // The owner needs read permission for the capture, and write permission for a restore.
             if object.mode & 0o600 != 0o600 {
                 return unsupported("has a System V object without read and write permission");
             } else if detached_bytes > DETACHED_BYTES_MAX {
@@ -192,7 +202,9 @@ impl SystemV {
         Ok(())
     }
 
-    /// Creates all objects with their ids and contents. Attached segments are filled later.
+    /// Creates the job's System V objects with their former ids and contents. This needs an IPC
+    /// namespace of its own, in which all ids are free. Segments that were attached stay empty, and
+    /// are filled later with the job's other memory.
     pub(super) fn restore(&self) -> Result<()> {
         const ACTION: &str = "restore a System V object with its id";
         if !self.0.is_empty() && !is_isolated() {
@@ -209,33 +221,39 @@ impl SystemV {
     }
 }
 
-/// Creates `objects` with their ids, by creating and removing those in between. The sysctl settings
-/// `kernel.*_next_id` require root before Linux 5.19.
+/// Creates the System V `objects`, which are sorted by id, so that each gets its former id. The
+/// sysctl settings `kernel.*_next_id` require root before Linux 5.19, so this creates and removes
+/// objects until the kernel assigns the wanted id.
 ///
-/// The kernel assigns the free slots cyclically, and increments the sequence number when it wraps
-/// around. The cycle grows with the number of objects, so fillers occupy the slots below a target.
+/// An id is `sequence * SLOTS + slot`, where the slot is an index into the kernel's table. The
+/// kernel assigns the free slots cyclically, and increments the sequence number when it wraps
+/// around. The cycle grows with the number of existing objects, so a high slot is reached only
+/// while temporary objects, the fillers, occupy those below it.
 fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io::Result<()> {
+    // The id that the kernel has assigned last. The first one will be 0.
     let mut last_id = -1;
     let mut occupied_slots = BTreeSet::new();
     let mut fillers = Vec::new();
     for object in objects {
         while last_id < object.id {
-            let has_sequence = last_id / SLOTS == object.id / SLOTS;
+            let is_sequence_reached = last_id / SLOTS == object.id / SLOTS;
             let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
-            if !has_sequence {
-                // Without fillers, the kernel wraps around sooner.
+            if !is_sequence_reached {
+                // The kernel must wrap around first, which it does sooner without fillers.
                 fillers.drain(..).try_for_each(|id| class.remove(id))?;
             } else if (last_id + 1..object.id).any(is_free) {
+                // The kernel would assign a lower slot first, so occupy that one.
                 last_id = class.create(IPC_PRIVATE, 1, 0)?;
                 fillers.push(last_id);
                 continue;
             }
-            // The next id may be the right one.
+            // The next id may be the right one, so create the real object, and remove it if not.
             last_id = class.create(object.key, object.size, object.mode & 0o777)?;
             if last_id != object.id {
                 class.remove(last_id)?;
             }
         }
+        // The kernel has skipped the wanted id.
         if last_id > object.id {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
@@ -251,14 +269,16 @@ impl Object {
         (0..self.size).map(value).collect()
     }
 
-    /// Returns whether `mappings` contain this segment. `shmat(2)` can only map all of it.
+    /// Returns whether this shared memory segment is among the `mappings` of the job's processes.
+    /// Refuses the checkpoint if only a part of it is mapped, because a restore uses `shmat(2)`,
+    /// which can only map all of it.
     fn is_attached(&self, mappings: &[&Mapping]) -> Result<bool> {
         let of_segment = mappings
             .iter()
             .copied()
             .filter(|it| it.segment() == Some(self.id));
         let of_segment = Vec::from_iter(of_segment);
-        // `mprotect` splits one attachment into several mappings.
+        // `mprotect` splits one attachment into several mappings, so join those again.
         let is_contiguous = |first: &&Mapping, second: &&Mapping| {
             first.range.end == second.range.start && first.offsets().end == second.offsets().start
         };
@@ -273,6 +293,8 @@ impl Object {
 
     /// Copies the contents of the object, which is not an attached segment, without changing it.
     fn read(&self) -> io::Result<Contents> {
+        // For a queue, `size` is the total number of bytes, which bounds each message, and `usage`
+        // is the number of messages.
         let peek = |index| ipc::peek(self.id, index, self.size as usize);
         Ok(match self.class {
             Class::Semaphores => Contents::Values(self.values()?),
@@ -284,11 +306,13 @@ impl Object {
         })
     }
 
-    /// Gives the saved `contents` to the newly created object.
+    /// Gives the saved `contents` to this newly created System V object: the values of a semaphore
+    /// set, the messages and the capacity of a queue, or the bytes of a detached segment.
     fn write(&self, contents: &Contents) -> io::Result<()> {
         match contents {
             Contents::Values(values) => {
-                // By convention, a time other than zero marks a set as initialized.
+                // `usage` is the saved time of the last `semop`. By convention, programs take a
+                // time other than zero to mean that the set is initialized, so set one again.
                 if self.usage != 0 {
                     ipc::touch(self.id)?;
                 }
@@ -301,6 +325,7 @@ impl Object {
                 messages.iter().try_for_each(|it| ipc::send(self.id, it))?;
                 ipc::capacity(self.id, Some(*capacity)).map(drop)
             }
+            // An attached segment is filled later, with the job's other memory.
             Contents::Attached => Ok(()),
             Contents::Detached(bytes) => Attachment::new(self.id)?.bytes().write_all(bytes),
         }

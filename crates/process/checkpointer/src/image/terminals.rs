@@ -60,10 +60,12 @@ struct Session {
 }
 
 impl Session {
-    /// Returns the session that terminal `index` controls, given the `stats` of all processes.
+    /// Returns the session whose controlling terminal is `/dev/pts/{index}`, if any, given the
+    /// `stats` of all processes of the job.
     fn find(index: u32, stats: &[Stat]) -> Option<Self> {
         let device = libc::makedev(SLAVE_MAJOR, index) as i32;
         let member = stats.iter().find(|stat| stat.tty_nr == device)?;
+        // Members of the session may lack a controlling terminal, which `/proc` shows as 0.
         let is_detached = |stat: &&Stat| stat.session == member.session && stat.tty_nr == 0;
         Some(Self {
             leader: member.session,
@@ -80,7 +82,9 @@ pub(super) fn open_slave(index: u32, flags: i32) -> io::Result<File> {
 }
 
 impl Terminals {
-    /// Captures the terminals of a paused job, which has `sides` open.
+    /// Captures the modes, the queued data and the session of each pseudo-terminal of a paused job.
+    /// `sides` lists the master and slave sides that the job has open, and `processes` its process
+    /// ids. Refuses the checkpoint unless the job has the master of each terminal.
     pub(super) fn capture<'a>(
         sides: &[Terminal],
         processes: impl Iterator<Item = &'a Pid>,
@@ -88,6 +92,7 @@ impl Terminals {
         let mut terminals = BTreeMap::new();
         for side in sides {
             if let Terminal::Master(index, holder) = *side {
+                // A restore needs its own instance of `/dev/pts`, to get the same index again.
                 if !namespaces::is_isolated() {
                     return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
                 }
@@ -96,6 +101,7 @@ impl Terminals {
                 terminals.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
             }
         }
+
         for side in sides {
             if let Terminal::Slave(index) = side
                 && !terminals.contains_key(index)
@@ -103,6 +109,7 @@ impl Terminals {
                 return unsupported(format!("has the outside terminal /dev/pts/{index} open"));
             }
         }
+
         if !terminals.is_empty() {
             let stats: Vec<Stat> = processes
                 .map(|pid| procfs::stat(*pid))
@@ -130,10 +137,12 @@ impl Terminals {
         Ok(())
     }
 
-    /// Completes the sessions once all process groups exist.
+    /// Gives each controlling terminal its former foreground process group, and detaches the
+    /// members of its session that had no controlling terminal. All process groups must exist.
     pub(super) fn restore_job_control(&self, events: &mut Events) -> Result<()> {
         for (index, session) in self.sessions() {
-            // This fails if all members of the foreground group have exited.
+            // This fails if all members of the foreground group have exited. The error is ignored,
+            // because no process is left to put in the foreground.
             let _ = request(
                 events,
                 session.leader,
@@ -148,21 +157,25 @@ impl Terminals {
         Ok(())
     }
 
-    /// Creates the terminals with their indexes, modes and queued data.
+    /// Creates the job's pseudo-terminals in a new instance of `/dev/pts`, with their former
+    /// indexes, modes and queued data. Returns their master sides by index.
     pub(super) fn restore(&self) -> Result<Masters> {
         let mut masters = Masters::new();
         let Some(&last) = self.0.keys().next_back() else {
             return Ok(masters);
         };
         namespaces::mount_terminals().context("mount /dev/pts")?;
-        // The kernel assigns the lowest free index.
+
+        // The kernel assigns the lowest free index. So open all terminals up to the highest saved
+        // index, and then close those that the job did not have.
         for index in 0..=last {
             let master = File::options().read(true).write(true).open("/dev/pts/ptmx");
             masters.insert(index, master.context(RESTORE)?);
         }
         masters.retain(|index, _| self.0.contains_key(index));
+
         for ((index, state), master) in self.0.iter().zip(masters.values()) {
-            // A new terminal is locked.
+            // Unlock the new terminal, so that its slave can be opened.
             TIOCSPTLCK.call(master, 0).context(RESTORE)?;
             TIOCSWINSZ.call(master, state.window).context(RESTORE)?;
             let slave = open_slave(*index, O_RDWR | O_NONBLOCK).context(RESTORE)?;
@@ -172,8 +185,12 @@ impl Terminals {
     }
 }
 
-/// Makes an `ioctl(2)` request for terminal `index` in a stopped process. `pid` and `value` are ids
-/// in the image.
+/// Makes the stopped process `pid` open `/dev/pts/{index}`, and call `ioctl(2)` on it with the
+/// request `code` and a pointer to `value`. Job control requests work only from within the
+/// terminal's session.
+///
+/// `pid` and `value` (a process group, or 0 if unused) are ids from the checkpoint, which are
+/// converted to those of the restored processes.
 fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: Pid) -> Result<()> {
     let [pid, value] = [pid, value].map(crate::tracer::translation::restored);
     let mut open = Batch::default();
@@ -183,6 +200,7 @@ fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: 
     events.run(Tracee::main(pid), &mut open)?;
     let slave = open.result(call).context(RESTORE)?;
 
+    // The next calls need the descriptor's number, so they form a second batch.
     let mut batch = Batch::default();
     let value = batch.put(&value);
     batch.call(RESTORE, libc::SYS_ioctl, &[slave, code as _, value]);
@@ -190,11 +208,13 @@ fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: 
     events.run(Tracee::main(pid), &mut batch)
 }
 
-/// Refuses a terminal whose queues could not be written back. Otherwise opens its slave. The
-/// job has the `sides` open.
+/// Opens the slave side of pseudo-terminal `index`, so that a capture can read its queued data.
+/// Refuses the checkpoint if that data could not be written back, or if the program would notice
+/// the access. `sides` lists the terminal sides that the job has open.
 fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<File> {
     let refuse = |state| unsupported(format!("has a pseudo-terminal {state}"));
-    // Closing a slave that was never open would signal a hang-up to the master.
+    // When the companion closes the only descriptor of the slave, the master gets a hang-up. That
+    // is harmless only if the job has the slave open too, or the master has already got one.
     let is_slave_open = sides.contains(&Terminal::Slave(index));
     if !is_slave_open && !readiness(master).contains(PollFlags::HUP) {
         return refuse("whose slave side the job has not opened");
@@ -202,19 +222,22 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
     let Ok(slave) = open_slave(index, O_RDWR | O_NONBLOCK) else {
         return refuse("that is locked");
     };
+
+    // Each of these three values is 0 for an ordinary terminal.
     let packet_mode = TIOCGPKT.get(master);
     let line_discipline = TIOCGETD.get(&slave);
     let exclusive_mode = TIOCGEXCL.get(&slave);
     let special = [packet_mode, line_discipline, exclusive_mode];
     let modes = TCGETS2.get(&slave).context(CAPTURE)?;
-    if special.iter().any(|it| !matches!(it, Ok(0))) || modes.local & EXTPROC != 0 {
+    if special.iter().any(|value| !matches!(value, Ok(0))) || modes.local & EXTPROC != 0 {
         return refuse("in packet or exclusive mode, or with a special line discipline");
     }
+
     let has_room = |side: &File, limit| {
         readiness(side).contains(PollFlags::OUT)
-            && ioctl_fionread(side).is_ok_and(|it| it < limit as u64)
+            && ioctl_fionread(side).is_ok_and(|unread| unread < limit as u64)
     };
-    // The count of the input omits an incomplete line.
+    // The slave's count of unread input omits an incomplete line, so its limit is lower.
     if !has_room(master, QUEUE_BYTES) || !has_room(&slave, QUEUE_BYTES / 2) {
         return refuse("that is stopped or full");
     }
@@ -232,7 +255,9 @@ fn drain(mut side: &File) -> io::Result<Vec<Vec<u8>>> {
     Ok(reads)
 }
 
-/// Waits for the kernel thread that passes input to the line discipline.
+/// Polls until `is_done`, for at most ten seconds. Input that is written to a pseudo-terminal takes
+/// effect only after a kernel thread has passed it to the line discipline, so callers wait for that
+/// effect.
 fn wait_until(is_done: impl Fn() -> bool) -> io::Result<()> {
     let start = Instant::now();
     while !is_done() {
@@ -245,7 +270,8 @@ fn wait_until(is_done: impl Fn() -> bool) -> io::Result<()> {
 }
 
 impl State {
-    /// Reads the modes, and empties both queues. Then writes the data back.
+    /// Reads the modes, the window size and the queued data of a pseudo-terminal. The queues cannot
+    /// be examined in place, so they are emptied and then filled again.
     fn capture(master: &File, slave: &File) -> io::Result<Self> {
         let mut state = Self {
             modes: TCGETS2.get(slave)?,
@@ -255,9 +281,11 @@ impl State {
         if state.modes.local & ICANON == 0 {
             state.input = drain(slave)?.concat();
         } else {
+            // In canonical mode, each read returns one complete line.
             state.lines = drain(slave)?;
         }
-        // This reveals an incomplete line, or fewer bytes than `VMIN`.
+        // Raw mode makes the remaining input readable: an incomplete line, or fewer bytes than
+        // `VMIN`.
         TCSETS2.call(slave, state.raw_modes())?;
         state.input.extend(drain(slave)?.concat());
         state.output = drain(master)?.concat();
@@ -274,12 +302,15 @@ impl State {
         }
     }
 
-    /// Fills the empty queues without processing or echoing the data again, and sets the modes.
+    /// Writes the saved output and input into the empty queues of a pseudo-terminal, and then sets
+    /// its saved modes. The data was processed and echoed when it was first written, so the
+    /// terminal is in raw mode meanwhile.
     fn fill(&self, mut master: &File, mut slave: &File) -> io::Result<()> {
         TCSETS2.call(slave, self.raw_modes())?;
         slave.write_all(&self.output)?;
         if self.modes.local & ICANON == 0 {
             master.write_all(&self.input)?;
+            // The kernel processes input asynchronously, and must finish before the modes change.
             wait_until(|| ioctl_fionread(slave) == Ok(self.input.len().min(QUEUE_BYTES) as u64))?;
         } else if !self.lines.is_empty() || !self.input.is_empty() {
             self.type_lines(master, slave)?;
@@ -287,8 +318,11 @@ impl State {
         TCSETS2.call(slave, self.modes).map(drop)
     }
 
-    /// Enters the input in canonical mode, because a change of mode would merge the lines.
+    /// Writes the saved input of a terminal in canonical mode, as if a user typed it: the complete
+    /// `self.lines`, and then the incomplete line `self.input`. Returns once the kernel has
+    /// processed it. Writing in raw mode and switching afterwards would merge the lines.
     fn type_lines(&self, mut master: &File, slave: &File) -> io::Result<()> {
+        // Enable line editing, escaping and flow control, but no echo.
         let mut modes = self.raw_modes();
         modes.input = IXON;
         modes.local = ICANON | IEXTEN;
@@ -299,18 +333,22 @@ impl State {
         });
         TCSETS2.call(slave, modes)?;
 
-        // Each byte of the text is escaped, so that only the `last` one has a special meaning.
+        // Precede each byte of `text` with the literal-next character, so that only the appended
+        // `last` byte has a special meaning.
         let quote = |text: &[u8], last| {
             Vec::from_iter(text.iter().flat_map(|byte| [literal, *byte]).chain([last]))
         };
         for line in &self.lines {
+            // A line without a newline was ended with the end-of-file character.
             let keys = match line.strip_suffix(b"\n") {
                 Some(text) => quote(text, b'\n'),
                 None => quote(line, end_of_file),
             };
             master.write_all(&keys)?;
         }
-        // The effect of flow control shows that the preceding input has been processed.
+
+        // The kernel processes input asynchronously. So append the stop character: once it has made
+        // the slave unwritable, all earlier input has been processed. Then restart the output.
         master.write_all(&quote(&self.input, stop))?;
         wait_until(|| !readiness(slave).contains(PollFlags::OUT))?;
         master.write_all(&[start])?;

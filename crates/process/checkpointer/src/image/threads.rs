@@ -95,7 +95,8 @@ fn affinity(tid: Pid) -> Option<Vec<usize>> {
 }
 
 impl Thread {
-    /// Reads the state of a stopped thread. Most of it is visible only to the thread itself.
+    /// Reads the state of the stopped thread `tid`. Most of it is visible only to the thread
+    /// itself, so the thread is made to run a batch of system calls.
     fn capture(process: &mut Target<'_>, tid: Pid) -> Result<Self> {
         let tracee = Tracee {
             tid,
@@ -105,22 +106,27 @@ impl Thread {
         let context = capture_context(process, tracee, rseq.address)?;
 
         let mut batch = Batch::default();
+        // The last argument of `query` is the position of the system call's output pointer.
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
         let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
         let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
         let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
+        // `get_robust_list` stores two words: the address of the list's head, and its size.
         let robust_list = batch.put(&[0_u64; 2]);
         let arguments = [0, robust_list, robust_list + 8];
         batch.call(CAPTURE, SYS_get_robust_list, &arguments);
         let may_use_optional_registers = optional_registers::query_permission(&mut batch);
         let priority = batch.call(CAPTURE, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
-        // The kernel releases a robust mutex only if it contains the real id of its owner.
+
+        // When a thread exits, the kernel releases a robust mutex only if it contains the thread's
+        // real id. Without a PID namespace, a restore changes that id, so the list of held mutexes
+        // must be empty, in which case its head points to itself.
         let head: u64 = batch.get(robust_list);
-        // The head of an empty list points to itself.
         if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|first| first != head) {
             return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
         }
+
         Ok(Self {
             priority: batch.result(priority).context(CAPTURE)?,
             tid,
@@ -134,7 +140,10 @@ impl Thread {
             robust_list: batch.get(robust_list),
             rseq,
             settings: Value::capture(process.events, tracee, &process.state.observed.settings)?,
+            // A mask that equals that of the calling thread (id 0) was only inherited from this
+            // host, and is not saved.
             affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
+            // The tracer knows the time that the thread had used before the last restore.
             cpu_time: cpu_time(&batch) + process.tasks.get(tid).cpu_time,
         })
     }
@@ -153,7 +162,8 @@ impl Thread {
         process.run(&mut batch)
     }
 
-    /// Gives the stopped thread its saved state.
+    /// Gives a newly created, stopped thread the state of this saved one. The registers and the
+    /// signal mask come last, because the thread first has to make system calls for the restore.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let tid = restored(self.tid);
         let tracee = Tracee {
@@ -162,11 +172,14 @@ impl Thread {
         };
         let mut batch = self.restoring_calls(tracee);
         if process.is_unprivileged {
-            // Drop the capability that the process has had for the restore.
+            // The job has had capabilities in its user namespace only for the restore. Six zero
+            // words clear the effective, permitted and inheritable sets.
             let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
             batch.call(ACTION, SYS_capset, &arguments);
         }
 
+        // Update the tracer's record of the thread. A job control stop (`is_suspended`) applies to
+        // the whole process, and so far only the main thread's record has it.
         let is_suspended = process.tasks.get(process.pid).is_suspended;
         let task = process.tasks.get(tid);
         task.cpu_time = self.cpu_time;
@@ -236,17 +249,23 @@ impl Thread {
 fn capture_context(process: &mut Target<'_>, tracee: Tracee, rseq_area: u64) -> Result<Context> {
     let tid = tracee.tid;
     let mut registers = ptrace::registers(tid).context(CAPTURE)?;
-    // An interrupted sequence must be aborted. After the stub has run, the kernel would miss that.
+    // A thread that was interrupted in a restartable sequence must continue at its abort handler.
+    // The kernel would miss that once the thread has run the tracer's injected code, so redirect
+    // the live thread as well.
     if let Some(abort) = rseq_abort(tracee, rseq_area, registers.instruction_pointer()) {
         registers.set_instruction_pointer(abort);
         ptrace::set_registers(tid, registers).context(CAPTURE)?;
     }
-    // The kernel's state for continuing a call is lost, so the call starts again.
+
+    // The kernel's state for `restart_syscall` cannot be saved. So make the saved registers repeat
+    // the original call from its start.
     process.tasks.get(tid).resolve_restart(&mut registers);
     if registers.needs_restart_block() {
         registers.set_result(-ERESTARTNOHAND);
     }
+
     let context = Context::read(tid, registers)?;
+    // Refuse the checkpoint if the thread uses registers that cannot be saved.
     optional_registers::check_unused(&context)?;
     Ok(context)
 }

@@ -32,9 +32,12 @@ struct Timer {
 }
 
 impl Resource for Timers {
-    /// Lists the POSIX timers in `/proc`, and makes the process report the setting of each timer.
+    /// Captures the three interval timers and all POSIX timers of a paused process. `/proc` lists
+    /// the POSIX timers, but only the process itself can read their remaining times.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
+        // With a leading newline, the first entry starts with the same separator as the others.
         let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
+        // Restoring a timer takes as many calls as its id, so high ids are refused.
         let parse = |text| Timer::parse(text).filter(|it| it.id <= TIMER_ID_MAX);
         let timers: Option<Vec<_>> = listing.split("\nID: ").skip(1).map(parse).collect();
         let Some(mut timers) = timers else {
@@ -66,7 +69,8 @@ impl Resource for Timers {
         const ACTION: &str = "restore the program's timers";
         let mut batch = Batch::default();
         for (kind, mut setting) in (0..).zip(self.interval_timers) {
-            // This timer stands at zero while its signal is pending, which would disarm it.
+            // A periodic real-time timer shows no remaining time while its signal is pending.
+            // Setting zero would disarm it, so start a new period instead.
             if kind == ITIMER_REAL as u64 && setting.remaining == Time::default() {
                 setting.remaining = setting.interval;
             }
@@ -76,6 +80,7 @@ impl Resource for Timers {
 
         // The kernel assigns ids in sequence, so temporary timers use up those in between.
         let mut next_id = 0;
+        // `timer_create` needs an address for the new id, which is known and never read.
         let created = batch.put(&0_u64);
         for timer in &self.timers {
             for unused in next_id..timer.id {
@@ -99,28 +104,36 @@ impl Resource for Timers {
 }
 
 impl Timer {
-    /// Checks that the threads which the timer refers to are among `threads`, and makes its clock
-    /// independent of the thread that creates the timer.
+    /// Prepares this timer for a restore, in which the main thread creates all timers. If its clock
+    /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
+    /// thread. Refuses the checkpoint if that thread is unknown, or if the timer refers to a thread
+    /// that is not among the process's `threads`.
     fn resolve(&mut self, threads: &[Pid]) -> Result<()> {
-        // A CPU-time clock has the complement of an id, zero for the caller, above three flag bits.
+        // A CPU-time clock is encoded as `!id << 3 | flags`, where the id 0 means the caller.
         const FLAGS: i32 = 0b111;
         const PER_THREAD: i32 = 0b100;
         const CALLING_THREAD_CLOCK: i32 = -2;
-        let target = self.event.thread;
+        let signaled = self.event.thread;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;
         }
+
         let is_cpu_clock = self.clock < 0;
-        let mut owner = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
-        if is_cpu_clock && owner == 0 && self.clock & PER_THREAD != 0 {
-            // The kernel does not show the creator. Profilers signal the thread that they measure.
+        // This is the thread or process whose CPU time the clock measures, or 0 if it names none.
+        let mut measured = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
+        let measures_creator = is_cpu_clock && measured == 0 && self.clock & PER_THREAD != 0;
+        if measures_creator {
+            // The kernel does not show which thread has created the timer. Assume that it is the
+            // signaled one, as in profilers. That thread is known only if the timer signals a
+            // specific thread, or if the process has only one.
             if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
                 return unsupported("has a timer for the CPU time of an unknown thread");
             }
-            owner = target;
-            self.clock = (!owner << 3) | (self.clock & FLAGS);
+            measured = signaled;
+            self.clock = (!measured << 3) | (self.clock & FLAGS);
         }
-        if !threads.contains(&target) || (owner != 0 && !threads.contains(&owner)) {
+
+        if !threads.contains(&signaled) || (measured != 0 && !threads.contains(&measured)) {
             return unsupported("has a timer for a thread that has exited");
         }
         Ok(())

@@ -28,7 +28,9 @@ pub(crate) struct Vdso {
 }
 
 impl Vdso {
-    /// Finds the vDSO among the `maps` of a new process. The range is empty if there is none.
+    /// Locates the vDSO among the `maps` of the new process `tracee`, and reads the offsets of its
+    /// functions from its ELF symbols, so that a restore can redirect them. Each function is
+    /// identified by the number of its system call. The range is empty if there is no vDSO.
     pub(crate) fn find(tracee: Tracee, maps: &[Vma]) -> Result<Self> {
         const ACTION: &str = "read the vDSO";
         let Some(vma) = maps.iter().find(|it| it.is_named("[vdso]")) else {
@@ -49,16 +51,23 @@ impl Vdso {
         Ok(Self { range, offsets })
     }
 
-    /// Makes the restored copy of this vDSO work. `new` is that of the kernel, which replaces the
-    /// copy if they are equal, and if its data pages fit in front of it.
+    /// Makes the program's calls to its vDSO work after a restore. `self` is the saved vDSO, a copy
+    /// of which is at its former address, and `new` is this kernel's vDSO.
+    ///
+    /// If both have the same code, the kernel's vDSO is moved over the copy. Otherwise, the
+    /// functions of the copy are patched to jump to `new`.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let main = Tracee::main(process.pid);
         let maps = procfs::maps(process.pid)?;
+        // Without a time namespace, the kernel's vDSO would return this host's clocks. The copy is
+        // patched to add the job's shifts instead.
         if shifts_clocks() {
             process.state.kernel_code = self.range.clone();
             return self.shift_clocks(main);
         }
-        // The kernel's data pages have been moved to `VDSO`, and its code follows them.
+
+        // A vDSO needs its data pages directly in front of its code, so they must fit there too.
+        // They are now at `VDSO`, and end where the code of `new` starts.
         let data_bytes = new.range.start.saturating_sub(VDSO);
         let data = self.range.start.saturating_sub(data_bytes)..self.range.start;
         let has_room = !maps.iter().any(|vma| vma.overlaps(&data));
@@ -76,13 +85,16 @@ impl Vdso {
         Some(bytes)
     }
 
-    /// Replaces all functions with system calls, to whose results the job's clock shifts are added.
+    /// Patches this vDSO in `tracee` so that `clock_gettime` makes a system call, and adds the
+    /// job's shift for that clock to the result. The shifts keep the monotonic clocks from jumping
+    /// after a restore on a host without time namespaces.
     pub(crate) fn shift_clocks(&self, tracee: Tracee) -> Result<()> {
         const SECOND: i64 = 1_000_000_000;
         if self.range.is_empty() {
             return Ok(());
         }
-        // The new `clock_gettime` and its table of `timespec`s go just before the trampolines.
+        // The new `clock_gettime` is followed by a table with a `timespec` for each clock. Both go
+        // just before the trampolines, which `redirect` puts at the end of the vDSO.
         let shifts = (0..stub::CLOCKS).map(clock_shift);
         let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
         let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
@@ -102,14 +114,17 @@ impl Vdso {
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         const ACTION: &str = "redirect the vDSO";
         for (index, (call, offset)) in (1..).zip(&self.offsets) {
-            // `getrandom` keeps a state whose layout depends on the kernel.
+            // `getrandom` becomes a system call too, because the program holds a state for it whose
+            // layout depends on the kernel.
             let target = new.offsets.get(call);
             let target = target.filter(|_| *call != libc::SYS_getrandom);
             let code = match target {
                 Some(offset) => far_jump(new.range.start + offset),
                 None => syscall_function(*call),
             };
-            // A function may be as short as one near jump, so the code goes to the end.
+
+            // A function may be too short for `code`. So `code` goes into a trampoline at the end
+            // of the vDSO, and the function starts with a near jump to it.
             let entry = self.range.start + offset;
             let trampoline = self.range.end - index * TRAMPOLINE_BYTES;
             tracee.write(trampoline, &code[..]).context(ACTION)?;
@@ -120,8 +135,9 @@ impl Vdso {
     }
 }
 
-/// Adds the calls that move the kernel's vDSO among `maps`, and returns the new range of its code.
-/// The vDSO finds its data at a fixed distance, so that moves too, and begins at `address`.
+/// Adds the calls to `batch` that move the kernel's vDSO, and returns the new range of its code,
+/// which is empty if the process's `maps` have no vDSO. The code finds its data pages (`[vvar]`) at
+/// a fixed distance, so they move with it, and the whole block starts at `address`.
 pub(super) fn move_to(address: u64, mut maps: Vec<Vma>, batch: &mut Batch) -> Range<u64> {
     maps.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
     let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;

@@ -32,7 +32,8 @@ enum Place {
 }
 
 impl Place {
-    /// Describes the working directory of a paused process.
+    /// Determines how a restore finds the working directory of a paused process. Usually that is by
+    /// its name, but deleted directories and those in `/proc/PID` need other means.
     fn capture(process: &Target<'_>) -> Result<Self> {
         const ACTION: &str = "read the program's working directory";
         let link = format!("/proc/{}/cwd", process.pid);
@@ -40,6 +41,8 @@ impl Place {
         if !is_unlinked(&path) && !is_of_process(&path) {
             return Ok(Self::Named(process.files.root().locate(&path)));
         }
+
+        // If even `stat` fails, the directory is stale, as after its deletion on NFS.
         let Ok(metadata) = fs::metadata(&link) else {
             return Ok(Self::Stale);
         };
@@ -51,7 +54,9 @@ impl Place {
                 None => unsupported("has its working directory in Plurix's part of /proc"),
             };
         }
-        // The directory has been deleted. A descriptor for it must remain the same inode.
+
+        // The directory has been deleted. If the process also has it open, a restore enters it
+        // through that descriptor, so that both remain the same inode.
         let is_same = |file: &&OpenFile| FileId::of(&file.metadata) == FileId::of(&metadata);
         if let Some(file) = descriptors.iter().find(is_same) {
             return Ok(Self::Open(file.number));
@@ -80,18 +85,21 @@ impl Resource for WorkingDirectory {
         })
     }
 
-    /// Opens the directory in the companion. Then makes the process enter it and set its mask.
+    /// Restores the working directory and the umask of `process`. The directory may have no name,
+    /// so the companion opens or re-creates it, and the process enters it through `/proc`.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's working directory";
         let root = process.files.root();
         let main = Tracee::main(process.pid);
         let directory = match &self.place {
+            // A stale directory has no location, and is replaced with a deleted one.
             Place::Named(_) | Place::Stale => root.open_directory(self.location())?,
             Place::Open(number) => main.descriptor(*number).context(ACTION)?,
             Place::Proc(entry) => entry.open(libc::O_PATH).context(ACTION)?.into(),
             Place::Deleted(deleted) => deleted.open(root).context(ACTION)?,
         };
-        // The process enters the directory through the companion's descriptor in `/proc`.
+
+        // `path_of` gives the link in `/proc` to the companion's descriptor.
         let mut batch = Batch::default();
         let path = batch.put(format!("{}\0", procfs::path_of(&directory).display()).as_bytes());
         batch.call(ACTION, libc::SYS_chdir, &[path]);

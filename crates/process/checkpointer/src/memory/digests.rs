@@ -73,14 +73,17 @@ impl Digests {
         }
     }
 
-    /// Moves the digests of `pages` to a new set with the same key.
+    /// Removes the digests (content hashes) of the pages at the addresses `pages`, and returns them
+    /// as a new set. That set has the same hash key, so that it can be merged back later.
     #[must_use]
     pub fn split_off(&mut self, pages: &RangeSet) -> Self {
         let mut part = BTreeMap::new();
-        for pages in pages.iter().flat_map(Pages::covering) {
-            if let Some(digests) = self.blocks.get_mut(&pages.block) {
-                let moved = part.entry(pages.block).or_insert_with(empty_block);
-                for (_, index) in pages.addresses().map(position) {
+        // Digests are stored in one array for each aligned block of pages, so visit the addresses
+        // block by block.
+        for in_block in pages.iter().flat_map(Pages::covering) {
+            if let Some(digests) = self.blocks.get_mut(&in_block.block) {
+                let moved = part.entry(in_block.block).or_insert_with(empty_block);
+                for (_, index) in in_block.addresses().map(position) {
                     moved[index] = digests[index].take();
                 }
             }
@@ -91,9 +94,11 @@ impl Digests {
         }
     }
 
-    /// Adds the digests of a set that was [split off](Self::split_off) this one. An empty set
-    /// takes the key of `other`.
+    /// Adds the page digests (content hashes) of `other`, which was [split off](Self::split_off)
+    /// this set. Where both have a digest for a page, that of `other` wins.
     pub fn merge(&mut self, other: Self) {
+        // Digests are comparable only under the same hash key. An empty set has none that depend on
+        // its key, so it can adopt that of `other`.
         if self.blocks.is_empty() {
             self.key = other.key;
         }

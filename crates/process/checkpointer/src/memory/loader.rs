@@ -27,27 +27,32 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const WINDOW_BYTES: u64 = 2 << 20;
 const ACTION: &str = "load the program's memory";
 
-/// Fetches `pages`, and passes each range to `write` with its bytes, which are empty for zeros.
+/// Fetches all `pages` of a checkpoint from `source`, and passes each range to `write` as it
+/// arrives. An empty byte slice stands for a range of zeros.
+///
+/// Requests are pipelined, with a bounded number of bytes in flight.
 pub(crate) fn load(
     source: &mut dyn PageSource,
     pages: &RangeSet,
     mut write: impl FnMut(Range<u64>, &[u8]) -> io::Result<()>,
 ) -> Result<()> {
     let mut blocks = pages.chunks(BLOCK_BYTES).into_iter();
-    let mut outstanding = 0;
+    let mut bytes_in_flight = 0;
     loop {
-        // No page fault waits behind these requests, so the window can be larger.
-        while outstanding < 4 * WINDOW_BYTES
+        // `WINDOW_BYTES` is small so that a page fault does not queue behind many requests. No
+        // faults are served here, so more bytes may be in flight.
+        while bytes_in_flight < 4 * WINDOW_BYTES
             && let Some(block) = blocks.next()
         {
-            outstanding += block.len();
+            bytes_in_flight += block.len();
             block.iter().try_for_each(|range| source.request(range))?;
         }
-        if outstanding == 0 {
+        if bytes_in_flight == 0 {
             return Ok(());
         }
+        // Block until pages arrive. The empty slice means that no descriptor ends the wait early.
         for (range, bytes) in source.receive(&[])? {
-            outstanding = still_outstanding(outstanding, &range);
+            bytes_in_flight = still_outstanding(bytes_in_flight, &range);
             write(range, &bytes).context(ACTION)?;
         }
     }
@@ -86,14 +91,20 @@ impl Progress {
         self.state().is_complete
     }
 
-    /// Returns whether `call` may run before loading is complete. If so, waits for its pages.
+    /// Decides whether a system `call` of a restored process may run while its memory is still
+    /// being loaded in the background. A call that touches a missing page would fail with `EFAULT`.
+    ///
+    /// For common calls whose memory accesses are known, this blocks until their pages are loaded,
+    /// and returns `true`. For any other it returns `false`, and the caller must hold the thread
+    /// until all memory is loaded.
     pub(crate) fn admit(&self, call: &Syscall) -> bool {
         use libc::*;
         let [_, buffer, length, ..] = call.arguments;
-        let data = match call.number {
+        let data_buffer = match call.number {
             SYS_read | SYS_write | SYS_pread64 | SYS_pwrite64 => {
                 buffer..buffer.saturating_add(length)
             }
+            // These calls have no data buffer, only small structures and paths.
             SYS_futex | SYS_sched_yield | SYS_nanosleep | SYS_clock_nanosleep
             | SYS_clock_gettime | SYS_getrusage | SYS_times | SYS_getpid | SYS_gettid
             | SYS_openat | SYS_newfstatat | SYS_fstat | SYS_lseek | SYS_fsync | SYS_close
@@ -101,19 +112,23 @@ impl Progress {
             number if is_pause(number) => 0..0,
             _ => return false,
         };
-        // Treat every argument as a pointer to at most one page of data.
+
+        // Cover those structures and paths by treating every argument as a pointer to at most one
+        // page of data. For an argument that is no pointer, this at worst loads a page early.
         let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
-        let ranges = Vec::from_iter(pointers.into_iter().chain([data]).map(whole_pages));
-        let is_waiting = |state: &mut State| {
+        let ranges = Vec::from_iter(pointers.into_iter().chain([data_buffer]).map(whole_pages));
+        let must_wait = |state: &mut State| {
             let is_missing = |it: &Range<u64>| state.missing.within(it.clone()).next().is_some();
             ranges.iter().any(is_missing) && !state.is_complete
         };
+
         let mut state = self.state();
-        if is_waiting(&mut state) {
+        if must_wait(&mut state) {
+            // Ask the loader thread to fetch these pages first, and wake it through its eventfd.
             state.wanted.extend_from_slice(&ranges);
             // The write fails only if a wake-up is already pending.
             let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
-            drop(self.changed.wait_while(state, is_waiting));
+            drop(self.changed.wait_while(state, must_wait));
         }
         true
     }
@@ -138,11 +153,15 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Intercepts the accesses to `mappings`, and prepares to load their part of `stored`.
+    /// Creates a loader that fills the memory of a restored process while the process is already
+    /// running. Registers `mappings` with `userfault`, so that an access to a missing page waits.
     ///
-    /// Nothing may have accessed the mappings or their neighbors yet. The kernel could have
-    /// allocated a huge page, whose other pages would then be zero instead of missing. It neither
-    /// allocates nor collapses huge pages over the missing pages of a registered mapping.
+    /// `stored` are the pages that have contents in the checkpoint; the others are zero. `base` is
+    /// added to an address of the process to get the page's address in the checkpoint.
+    ///
+    /// Nothing may have accessed the mappings or their neighbors yet. Such an access could have
+    /// allocated a huge page, whose other pages would read as zeros instead of faulting. After the
+    /// registration, the kernel no longer creates huge pages over missing pages.
     pub(crate) fn new(
         userfault: Userfault,
         base: u64,
@@ -186,33 +205,43 @@ impl Loader {
         load(source, &stored, |range, bytes| self.install(range, bytes))
     }
 
-    /// Loads all pages, first those that the program waits for. Afterwards, wake
-    /// [`ProcessTree::run`](crate::ProcessTree::run).
+    /// Loads the remaining memory of a restored, running process from `source`, and returns when
+    /// all of it is present. Pages that the program waits for come first, and the rest is
+    /// prefetched.
     ///
-    /// After an error the program must not continue, so the companion has to exit.
+    /// Afterwards, the caller must wake [`ProcessTree::run`](crate::ProcessTree::run), which
+    /// resumes the threads that waited for the end of loading. After an error the memory is
+    /// incomplete, so the caller must exit instead of letting the program continue.
     pub fn run(&mut self, source: &mut dyn PageSource) -> Result<()> {
+        // Let the source take the addresses of the process instead of those of the checkpoint.
         let source = &mut Shifted(source, self.base);
         loop {
-            // Request the pages that threads and system calls are waiting for.
+            // Request the pages on which threads have faulted.
             for fault in self.userfault.faults().context(ACTION)? {
                 self.fetch(source, whole_pages(fault.address..fault.address + 1))?;
             }
-            // The read fails if no wake-up is pending.
+
+            // Request the pages that system calls need. The tracer announces those through an
+            // eventfd, which this read resets. It fails harmlessly if nothing was announced.
             let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
             let wanted = std::mem::take(&mut self.progress.state().wanted);
             for range in wanted {
                 self.fetch(source, range)?;
             }
 
-            // Fill the rest of the window with background requests.
+            // Prefetch other pages, but keep few bytes in flight, because the next fault queues
+            // behind them.
             while self.outstanding < WINDOW_BYTES
                 && let Some(address) = self.next_unrequested()
             {
                 self.request(source, address..address + PAGE_BYTES)?;
             }
             if self.outstanding == 0 {
+                // Nothing is in flight, and nothing was left to request.
                 break;
             }
+
+            // Wait for pages, but return early for a new fault or system call.
             let wake = [self.userfault.as_fd(), self.progress.wake.as_fd()];
             for (range, bytes) in source.receive(&wake)? {
                 self.outstanding = still_outstanding(self.outstanding, &range);
@@ -222,8 +251,10 @@ impl Loader {
         self.finish()
     }
 
-    /// Stops intercepting accesses, and lets all system calls proceed.
+    /// Ends the background loading of a restored process's memory: unregisters its mappings from
+    /// the userfaultfd, and wakes the system calls that wait for pages.
     fn finish(&self) -> Result<()> {
+        // From now on a missing page reads as zeros, so every stored page must have been installed.
         let lost = self.stored.intersection(&self.progress.state().missing);
         assert!(
             lost.is_empty(),
@@ -248,14 +279,19 @@ impl Loader {
         stored.iter().try_for_each(|it| self.request(source, it))
     }
 
-    /// Requests the blocks that overlap `range`.
+    /// Asks `source` for the checkpoint's pages in `range`, without waiting for them. The range is
+    /// widened to aligned blocks, to prefetch its neighbors. Pages that are not stored or were
+    /// already requested are skipped.
     fn request(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
-        let blocks = range.start & !(BLOCK_BYTES - 1)..range.end.next_multiple_of(BLOCK_BYTES);
+        let first_block = range.start & !(BLOCK_BYTES - 1);
+        let blocks = first_block..range.end.next_multiple_of(BLOCK_BYTES);
         let stored: RangeSet = self.stored.within(blocks.clone()).collect();
         for range in stored.difference(&self.requested).iter() {
             self.outstanding += range.end - range.start;
             source.request(range)?;
         }
+
+        // Background prefetching continues from here, so that it follows the program's accesses.
         self.cursor = blocks.end;
         self.requested.insert(blocks);
         Ok(())
@@ -278,18 +314,21 @@ impl Loader {
         }
     }
 
-    /// Fills the pages in `range` with `bytes`, or with zeros if that is empty, and wakes the
-    /// threads that wait for them.
+    /// Maps the missing pages in `range` into the restored process, with the contents `bytes`, or
+    /// with zeros if `bytes` is empty. Wakes the threads and system calls that wait for them.
     fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
-        // One request must not span several mappings.
+        // One userfaultfd operation cannot span several mappings, so fill each one's part
+        // separately.
         for mapping in &self.mappings {
             let part = mapping.start.max(range.start)..mapping.end.min(range.end);
             if part.is_empty() {
                 continue;
             }
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            // `get` fails only for empty `bytes`.
             let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
-            self.userfault.fill_all(part, fill, false)?;
+            let is_write_protected = false;
+            self.userfault.fill_all(part, fill, is_write_protected)?;
         }
         self.progress.state().missing.remove(range);
         self.progress.changed.notify_all();

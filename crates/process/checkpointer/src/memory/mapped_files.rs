@@ -35,7 +35,11 @@ pub(super) struct MappedFiles {
     views: Vec<View>,
 }
 
-/// Lists those `mappings` through which the job can change named files.
+/// Lists the mappings through which the job's processes can write named files.
+///
+/// Comparing the lists from two pauses shows whether such a mapping was added, removed or inherited
+/// in between. Each entry therefore includes the id of its address space, which `execve` changes,
+/// and the number of times that this address space has been forked.
 fn views(tree: &ProcessTree, mappings: &Mappings) -> Vec<View> {
     let mut views = Vec::new();
     for (&pid, mappings) in mappings {
@@ -57,7 +61,12 @@ fn views(tree: &ProcessTree, mappings: &Mappings) -> Vec<View> {
 }
 
 impl MappedFiles {
-    /// Starts to observe the paused job. Returns `None` if the kernel cannot.
+    /// Starts a *survey*, which compares large mapped files with their backups while the job runs,
+    /// so that the next checkpoint's pause need not. The job must be paused now.
+    ///
+    /// The files' writable mappings are write-protected, so that `end` can tell which pages the job
+    /// has modified meanwhile. Returns `None` if the kernel cannot track those writes. `epoch` says
+    /// whether a checkpoint has just been taken in this pause.
     pub(super) fn begin(
         tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
@@ -65,9 +74,12 @@ impl MappedFiles {
         epoch: Epoch,
     ) -> Option<Self> {
         let views = views(tree, mappings);
+        // Close the descriptors that the tracer still retains for mappings that have ended. The
+        // range is empty because no `munmap` is in progress.
         for pid in mappings.keys() {
             tree.events.mapped.release_unmapped(*pid, 0..0);
         }
+
         let files = views.iter().map(|it| &it.file);
         let survey = tree.files.begin_survey(files, epoch == Epoch::New);
         for view in views.iter().filter(|it| survey.covers(&it.file)) {
@@ -92,25 +104,36 @@ impl MappedFiles {
         self.survey.run();
     }
 
-    /// Returns the survey without the pages that the paused job has modified meanwhile.
+    /// Ends the *survey*, which has compared large mapped files with their backups while the job
+    /// ran. The job must be paused. Returns the survey without the pages that the job has written
+    /// since it began, because their comparison is out of date.
+    ///
+    /// Returns `None` if writes may have been missed, so that the survey is useless.
     pub(super) fn end(
         mut self,
         tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
         mappings: &Mappings,
     ) -> Option<Survey> {
+        // A writable mapping that was added, removed or inherited has escaped write tracking.
         if self.views != views(tree, mappings) {
             return None;
         }
-        // The undo log ignores the files that fail this check.
+
+        // Check that no outside process can have written the files. The result is not needed here,
+        // because the undo log itself ignores the files that fail the check.
         self.validate(tree);
         self.views.retain(|it| self.survey.covers(&it.file));
+
         for view in self.views {
             let is_tracked = |it: &&Space| it.pid == view.pid && it.can_precopy;
             let space = spaces.values().find(is_tracked)?;
-            let offset = |address| address - view.addresses.start + view.offset;
+            let file_offset = |address| address - view.addresses.start + view.offset;
+            // `begin` has write-protected all pages, so an unprotected page has been written.
             let pages = space.find_unprotected(&view.addresses).ok()?;
-            let pages = pages.iter().map(|it| offset(it.start)..offset(it.end));
+            let pages = pages
+                .iter()
+                .map(|it| file_offset(it.start)..file_offset(it.end));
             self.survey.exclude(&view.file, &pages.collect());
         }
         Some(self.survey)

@@ -91,8 +91,13 @@ pub(crate) struct StoredSpace {
 }
 
 impl PageIndex {
-    /// Asserts invariants 1 to 3 of [this module](self).
+    /// Asserts that this index of a checkpoint's pages is well formed. The numbers in the messages
+    /// refer to the invariants of [this module](self).
+    ///
+    /// A checkpoint puts all pages into one 64-bit address space. Each process has a range in it,
+    /// and so has each *pool*, which stores the pages that forked processes still share.
     pub(crate) fn assert_consistent(&self) {
+        // Only whole pages are stored.
         for range in self.pages.iter() {
             assert!(
                 range.start.is_multiple_of(PAGE_BYTES) && range.end.is_multiple_of(PAGE_BYTES),
@@ -100,6 +105,7 @@ impl PageIndex {
             );
         }
 
+        // Each process and each pool has its own aligned range, in the region for its kind.
         let spaces = self
             .spaces
             .values()
@@ -117,6 +123,7 @@ impl PageIndex {
             );
         }
 
+        // A page that a process leaves to its pool is not also stored in its own range.
         for (pid, space) in &self.spaces {
             for range in space.pooled.iter() {
                 assert!(
@@ -127,13 +134,19 @@ impl PageIndex {
         }
     }
 
-    /// Asserts that the index has all pages of process `pid` of `family`. This is invariant 4 of
-    /// [this module](self), and a part of invariant 7 of the [image](crate::image).
+    /// Asserts that this index of a checkpoint's pages can restore process `pid`: the process has
+    /// an address range, and the pages that it shares with its `family` (the processes forked from
+    /// one `execve`) are all in that family's *pool*, which stores them once.
+    ///
+    /// This is invariant 4 of [this module](self), and a part of invariant 7 of the
+    /// [image](crate::image).
     pub(crate) fn assert_covers(&self, pid: Pid, family: u64) {
-        let (Some(space), Some(&pool)) = (self.spaces.get(&pid), self.pools.get(&family)) else {
+        let (Some(space), Some(&pool_base)) = (self.spaces.get(&pid), self.pools.get(&family))
+        else {
             panic!("image invariant 7: process {pid} has no address space or no pool");
         };
-        for range in space.pooled.iter().map(|range| shift(range, pool)) {
+        for range in space.pooled.iter().map(|range| shift(range, pool_base)) {
+            // The stored pages must cover the range without a gap.
             assert!(
                 self.pages.within(range.clone()).next() == Some(range),
                 "memory invariant 4: the pool lacks a page of process {pid}"
@@ -165,8 +178,11 @@ pub(crate) fn relative_to(pages: &RangeSet, base: u64) -> impl Iterator<Item = R
     (pages.within(base..base + SPACE_BYTES)).map(move |it| it.start - base..it.end - base)
 }
 
-/// Fills `buffer` with the bytes from `address` on, by calling `read` until it is full. A page for
-/// which `read` returns no bytes is filled with zeros, and added to `unreadable`.
+/// Fills `buffer` with the memory from `address` on, and tolerates unreadable pages.
+///
+/// `read` copies some bytes from an address, and returns their number. If it returns zero, the rest
+/// of that page is filled with zeros, the page is added to `unreadable`, and reading continues at
+/// the next page.
 fn read_pages<E>(
     mut address: u64,
     mut buffer: &mut [u8],
@@ -227,10 +243,10 @@ impl PageSource for Shifted<'_> {
 }
 
 impl Events {
-    /// Creates a userfaultfd for a stopped process. Returns `None` if the system forbids that, or
-    /// lacks `features`.
+    /// Creates a userfaultfd for the memory of the stopped process `pid`, with `features` enabled.
+    /// Returns `None` if the system forbids userfaultfd, or lacks the features.
     pub(crate) fn userfault(&mut self, pid: Pid, features: u32) -> Result<Option<Userfault>> {
-        // Only the process itself can create the descriptor. The companion then takes it over.
+        // A userfaultfd controls the memory of its creator, so inject the call into the process.
         let main = Tracee::main(pid);
         let mut batch = Batch::default();
         let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
@@ -238,6 +254,9 @@ impl Events {
         let Ok(number) = batch.result(call) else {
             return Ok(None);
         };
+
+        // Take a duplicate, and close the original so that the program never sees it. A failure to
+        // duplicate is reported only afterwards, so that the original is closed in any case.
         let file = main.descriptor(number as i32);
         let mut batch = Batch::default();
         batch.try_call(libc::SYS_close, &[number]);

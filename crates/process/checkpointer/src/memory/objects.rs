@@ -37,10 +37,13 @@ impl ObjectId {
         }
     }
 
-    /// Returns the id of the in-memory `file` that replaces this object after a restore.
+    /// Returns the id of the in-memory `file` that a restore has created to replace this mapped
+    /// object, so that later checkpoints recognize the copy in `/proc/PID/maps`.
     pub(crate) fn of_copy(&self, file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         let path = fs::read_link(procfs::path_of(file))?;
+        // The id of a code file includes its path, but that of shared memory has an empty name. The
+        // copy's id must be of the same kind.
         let is_code = !self.name.is_empty();
         Ok(Self {
             device: metadata.dev(),
@@ -72,16 +75,18 @@ impl CodeFiles {
         self.0.contains_key(id)
     }
 
-    /// Opens a file, unless it has been replaced or descriptors are scarce. Returns whether it has.
+    /// Opens the mapped code file `id` and keeps it open, so that checkpoints can read its pages.
+    /// Returns `false` if its path no longer leads to the mapped inode, or too many files are open.
     pub(crate) fn try_open(&mut self, id: &ObjectId) -> bool {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
+        // Use at most a quarter of this process's descriptors for code files.
+        let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
         let Ok(file) = File::open(&id.name) else {
             return false;
         };
         let is_same = file
             .metadata()
             .is_ok_and(|it| it.is_file() && it.ino() == id.inode);
-        if !is_same || self.0.len() as u64 >= limit {
+        if !is_same || self.0.len() as u64 >= open_files_max {
             return false;
         }
         self.0.insert(id.clone(), file.into());
@@ -127,8 +132,13 @@ struct Source {
 }
 
 impl Objects {
-    /// Starts with the addresses of the `restored` objects.
+    /// Creates the table that assigns addresses in the checkpoint to mapped objects (code files and
+    /// shared memory).
+    ///
+    /// The `restored` objects keep the addresses that they had in the checkpoint from which the job
+    /// was restored, so that their unchanged pages need not be stored again.
     pub(super) fn new(restored: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
+        // A code file's modification time later reveals whether the file has changed.
         let modified = |id| code.0.get(id)?.metadata().ok()?.modified().ok();
         let mut places = BTreeMap::new();
         let mut end = FIRST_OBJECT;
@@ -142,24 +152,32 @@ impl Objects {
         }
         Self {
             places,
+            // New objects get addresses after all restored ones.
             allocated: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
             ..Self::default()
         }
     }
 
-    /// Replaces the objects with those of `mappings`, each of which comes with the
-    /// `/proc/PID/mem` of its process. Closes the `code` that is no longer mapped.
+    /// Rebuilds the table of mapped objects (code files and shared memory) from the job's current
+    /// `mappings`. A checkpoint stores each object once, however many processes map it, so each
+    /// gets a range of addresses in the checkpoint and a source from which its pages are read.
+    ///
+    /// Each mapping comes with the `/proc/PID/mem` of its process. `code` has the open code files,
+    /// of which those that are no longer mapped are closed.
     pub(super) fn update<'a>(
         &mut self,
         code: &mut CodeFiles,
         mappings: impl Iterator<Item = (&'a Mapping, &'a Arc<File>)>,
     ) -> io::Result<()> {
+        // Group the mappings by their object.
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for (mapping, memory) in mappings {
             if let Some(id) = mapping.object() {
                 users.entry(id).or_default().push((mapping, memory));
             }
         }
+
+        // Objects that are still mapped keep their addresses. Everything else is recomputed.
         code.0.retain(|id, _| users.contains_key(id));
         self.places.retain(|id, _| users.contains_key(id));
         self.sources.clear();
@@ -169,7 +187,7 @@ impl Objects {
 
         for (id, users) in users {
             let mapped = RangeSet::from_iter(users.iter().map(|(mapping, _)| mapping.offsets()));
-            // Code is read from its file.
+            // Code is read from its file, as far as it is mapped and within the file's size.
             if let Some(file) = code.0.get(id) {
                 let metadata = file.metadata()?;
                 let base = self.place(id, metadata.len(), metadata.modified().ok());
@@ -178,7 +196,8 @@ impl Objects {
                 }
                 continue;
             }
-            // Shared memory is read through the processes that map it.
+            // Shared memory is read through the processes that map it. Its size is taken to be the
+            // highest mapped offset.
             let size = mapped.iter().last().map_or(0, |offsets| offsets.end);
             let base = self.place(id, size, None);
             extend_shifted(&mut self.shared, &mapped, base);
@@ -189,11 +208,16 @@ impl Objects {
         Ok(())
     }
 
-    /// Returns the first address of an object with `size` bytes. A new or changed object gets
-    /// addresses that have never been used, so that none of its pages counts as stored.
+    /// Returns the address in the checkpoint at which the mapped object `id` (a code file or shared
+    /// memory) starts, and allocates a range of `size` bytes for it if necessary.
+    ///
+    /// An object that is new, or whose size or modification time has changed, gets addresses that
+    /// have never been used, so that none of its pages is mistaken for one that is already stored.
     fn place(&mut self, id: &ObjectId, size: u64, modified: Option<SystemTime>) -> u64 {
+        // A new entry has an empty range, and therefore counts as resized.
         let place = self.places.entry(id.clone()).or_default();
-        if place.addresses.end - place.addresses.start != size || place.modified != modified {
+        let is_resized = place.addresses.end - place.addresses.start != size;
+        if is_resized || place.modified != modified {
             let addresses = shift(0..size, FIRST_OBJECT + self.allocated);
             *place = Place {
                 addresses,
@@ -215,13 +239,19 @@ impl Objects {
         self.files.push(Arc::clone(file));
     }
 
-    /// Reads some bytes from `address` on. Returns zero at the end of an object.
+    /// Reads from the mapped object (a code file or shared memory) that has `address` in the
+    /// checkpoint. Returns the number of bytes, which may be less than `buffer` holds, and is zero
+    /// beyond the end of the object.
     pub(super) fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        // A source is a range of addresses that is read from one file: a code file, or the
+        // `/proc/PID/mem` of a process that maps the shared memory.
         let source = self.sources.get_key_value(&address);
         let (range, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let count = buffer.len().min((range.end - address) as usize);
-        match self.files[source.file].read_at(&mut buffer[..count], address - source.distance) {
-            // A mapping of shared memory can extend beyond the end of its object.
+        let file_offset = address - source.distance;
+        match self.files[source.file].read_at(&mut buffer[..count], file_offset) {
+            // A mapping of shared memory can extend beyond the end of its object. Reading fails
+            // there, which is reported as the end instead of as an error.
             Err(_) if self.shared.within(address..address + 1).next().is_some() => Ok(0),
             result => result,
         }

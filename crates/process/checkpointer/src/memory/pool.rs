@@ -35,8 +35,12 @@ impl Pool {
         }
     }
 
-    /// Moves the shared pages of `members` to the pool. Returns the addresses that the pool now
-    /// has, and those whose contents have changed.
+    /// Updates this pool, which stores the pages that forked processes still share copy-on-write,
+    /// so that a checkpoint has them only once. Finds the newly shared pages of the processes
+    /// `members`, and adds them to each member's `pooled` set.
+    ///
+    /// Returns the addresses of all pages that members have in the pool, and those among them whose
+    /// contents have changed and must be stored again.
     pub(super) fn update(
         &mut self,
         members: &mut [&mut Space],
@@ -46,6 +50,8 @@ impl Pool {
         let mut used = RangeSet::default();
         for member in members.iter_mut() {
             used = used.union(&member.pooled);
+            // This permits reading with `process_vm_readv`, which is faster, but would give the
+            // process its own copy of each page that it shares.
             member.is_exclusive = !has_relatives && job == JobState::Paused;
         }
 
@@ -53,7 +59,7 @@ impl Pool {
         if has_relatives {
             for member in members {
                 let candidates = match member.find_shared(&self.searched_mappings(member, job)) {
-                    // The process has exited.
+                    // A running process may have exited since it was listed, so skip it.
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
@@ -67,10 +73,13 @@ impl Pool {
         Ok((used, changed))
     }
 
-    /// Returns the mappings of `member` in which pages may have become shared since the last scan.
+    /// Returns the mappings of the process `member` that must be searched for pages that it has
+    /// newly come to share copy-on-write with its forked relatives.
+    ///
+    /// Only a `fork` makes pages shared, so mappings with write tracking are searched only if the
+    /// pool has new members. The `untracked` mappings cannot be read while the job runs, and are
+    /// searched in every pause.
     fn searched_mappings(&self, member: &Space, job: JobState) -> RangeSet {
-        // A tracked page stays exclusive until the family has new members. Untracked pages are
-        // examined in every pause, and only then.
         match job {
             JobState::Running if self.has_new_members => {
                 member.poolable.difference(&member.untracked)
@@ -81,8 +90,14 @@ impl Pool {
         }
     }
 
-    /// Returns the `pages` of `member` that the pool has now, and those among them that are new.
-    /// The `used` pages of the pool are not replaced.
+    /// Tries to add `pages` of the process `member` to this pool, which stores the pages that
+    /// forked processes share, at most one for each address. Pages are compared by their digests
+    /// (hashes).
+    ///
+    /// `used` are the addresses at which a member already relies on the pool's page. There, a page
+    /// is accepted only if it is equal. At any other address, it replaces the pool's page.
+    ///
+    /// Returns the accepted pages, and those among them that have changed the pool's contents.
     fn add(&mut self, member: &Space, pages: &RangeSet, used: &RangeSet) -> (RangeSet, RangeSet) {
         let mut added = RangeSet::default();
         let mut replaced = RangeSet::default();
@@ -95,6 +110,7 @@ impl Pool {
                 let page = address..address + PAGE_BYTES;
                 let is_free = used.within(page.clone()).next().is_none();
                 if is_free {
+                    // `update` records the digest, and returns whether it differs from the old one.
                     if self.digests.update(address, bytes) {
                         replaced.insert(page.clone());
                     }
@@ -107,8 +123,12 @@ impl Pool {
         (added, replaced)
     }
 
-    /// Reads some pages from `address` on from a member among `spaces`. Returns the number of
-    /// bytes, unless all members have changed the first page.
+    /// Copies consecutive pages of this pool (the pages that forked processes share) from `address`
+    /// on to `buffer`. The pool keeps only their digests, so the bytes are read from any process
+    /// among `spaces` that belongs to the pool and still has them.
+    ///
+    /// Returns the number of valid bytes, or `None` if no such process has the first page
+    /// unchanged.
     pub(super) fn read<'a>(
         &self,
         spaces: impl Iterator<Item = &'a Space>,
@@ -117,13 +137,16 @@ impl Pool {
     ) -> Option<usize> {
         let wanted = address..address + buffer.len() as u64;
         for member in spaces.filter(|space| space.family == self.family) {
+            // The member is of use only if its pooled pages include the first wanted one.
             let pooled = member.pooled.within(wanted.clone()).next();
             let Some(range) = pooled.filter(|range| range.start == address) else {
                 continue;
             };
             let buffer = &mut buffer[..(range.end - address) as usize];
             member.read(std::slice::from_ref(&range), buffer);
-            // A running member may have modified its copy since the scan.
+
+            // A running member may have modified its copy since the last scan, so accept only the
+            // leading pages that still match the pool's digests.
             let unchanged = range
                 .step_by(PAGE_BYTES as usize)
                 .zip(buffer.chunks(PAGE_BYTES as usize))

@@ -45,7 +45,12 @@ struct Fork {
 }
 
 impl Snapshot {
-    /// Adds `pages` of the paused address `space` at `base`, unless it cannot be forked.
+    /// Adds `pages` of the paused process `space` to this copy-on-write snapshot, by making a
+    /// stopped fork of the process from which they can be read later. `base` is the address of the
+    /// process's memory in the checkpoint.
+    ///
+    /// Does nothing if forking is unsafe or fails. The pages are then missing from `self.pages`, so
+    /// the caller copies them during the pause instead.
     pub(super) fn add(
         &mut self,
         tree: &mut ProcessTree,
@@ -53,15 +58,19 @@ impl Snapshot {
         space: &Space,
         pages: &RangeSet,
     ) {
-        let is_top = procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
-        // A subreaper would adopt the fork. Without overcommit, the program's allocations could
-        // fail because of it.
-        if (!is_top && may_have_subreaper(tree)) || is_overcommit_disabled() {
+        let is_our_child =
+            procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
+        // The fork is orphaned so that we adopt it, but a subreaper among the process's ancestors
+        // would adopt it first. And without overcommit, the fork's memory counts against a fixed
+        // limit, so that the program's allocations could fail.
+        if (!is_our_child && may_have_subreaper(tree)) || is_overcommit_disabled() {
             return;
         }
-        // A helper that is a child of the companion cannot leave the fork to a subreaper.
-        let helper_flags = if is_top { CLONE_PARENT } else { 0 };
-        // The usual cause of a failure is a limit on processes. The caller then copies the pages.
+
+        // A short-lived helper makes the fork. With `CLONE_PARENT` the helper is our own child, so
+        // the orphan comes to us even if the process itself is a subreaper.
+        let helper_flags = if is_our_child { CLONE_PARENT } else { 0 };
+        // The usual cause of a failure is a limit on the number of processes.
         let Ok(pid) = tree.events.fork_detached(space.pid, helper_flags) else {
             return;
         };
@@ -92,19 +101,24 @@ impl Snapshot {
         }
     }
 
-    /// Frees the pages at `addresses`, so that the program can modify them without a copy.
+    /// Frees the snapshot's pages at the checkpoint `addresses` after they have been read, by
+    /// unmapping them from the forked processes that hold them. The program can then modify those
+    /// pages without a copy-on-write fault copying them.
+    ///
+    /// Success also proves that the forks were still alive, and thus that the bytes read were
+    /// valid.
     ///
     /// # Errors
     /// [`crate::Error::Unsupported`] if the snapshot has been killed.
     pub fn release(&self, tree: &mut ProcessTree, addresses: Range<u64>) -> Result<()> {
         for fork in &self.forks {
+            // Converts an address in the checkpoint to one in this fork, clamped to its range.
             let in_fork = |address: u64| address.saturating_sub(fork.base).min(SPACE_BYTES);
             let ranges = fork
                 .mapped
                 .within(in_fork(addresses.start)..in_fork(addresses.end));
-            if !tree.snapshot_forks.0.contains(&fork.pid)
-                || unmap(&mut tree.events, fork.pid, ranges).is_err()
-            {
+            let is_alive = tree.snapshot_forks.0.contains(&fork.pid);
+            if !is_alive || unmap(&mut tree.events, fork.pid, ranges).is_err() {
                 return unsupported("has lost its snapshot to a signal or to a lack of memory");
             }
         }
@@ -156,7 +170,11 @@ impl SnapshotForks {
         }
     }
 
-    /// Ends the snapshot if it keeps the executable at `path` busy, which the job wants to change.
+    /// Kills the forked processes that hold the current memory snapshot, if one of them has the
+    /// file at `path` as its executable. The job is about to change that file, and would get
+    /// `ETXTBSY` because of a process that it does not know.
+    ///
+    /// `path` is a closure so that it is evaluated only while a snapshot exists.
     pub(crate) fn release_executable(
         &mut self,
         events: &mut Events,
@@ -165,22 +183,22 @@ impl SnapshotForks {
         let id_of = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
         let executable_of = |pid| id_of(format!("/proc/{pid}/exe").as_ref());
         let target = || id_of(&path()?);
-        if self
-            .0
-            .iter()
-            .filter_map(executable_of)
-            .any(|busy| Some(busy) == target())
-        {
+        let forks = self.0.iter();
+        let mut executables = forks.filter_map(executable_of);
+        if executables.any(|executable| Some(executable) == target()) {
             self.end(events);
         }
     }
 }
 
 impl Fork {
-    /// Reduces the new fork `pid` of `space` to its anonymous memory, and opens that for reading.
+    /// Prepares the stopped process `pid`, a new fork of `space`, to serve as a copy-on-write
+    /// snapshot, and opens its memory for reading. `base` is the address of that memory in the
+    /// checkpoint.
     fn new(events: &mut Events, pid: Pid, base: u64, space: &Space) -> Result<Self> {
+        // Keep only anonymous memory. A mapping of a file would keep the program's locks held.
         unmap(events, pid, space.unforkable())?;
-        // If the kernel must kill a process, it should not be the program.
+        // If memory runs out, the kernel should kill this fork rather than the program.
         fs::write(format!("/proc/{pid}/oom_score_adj"), "1000").context(ACTION)?;
         Ok(Self {
             pid,
@@ -201,15 +219,20 @@ fn unmap(events: &mut Events, pid: Pid, ranges: impl Iterator<Item = Range<u64>>
 }
 
 impl Events {
-    /// Creates a stopped copy of process `pid` that is not its child, so that the program never
-    /// sees it. A short-lived helper, which is cloned with the additional `helper_flags`, forks it.
+    /// Creates a stopped copy-on-write fork of the stopped process `pid`, and returns its id.
+    ///
+    /// This is a double fork, so that the program never sees a new child: the process clones a
+    /// helper, with the additional `helper_flags`, and the helper forks and is killed. All steps
+    /// are system calls that the tracer injects.
     fn fork_detached(&mut self, pid: Pid, helper_flags: c_int) -> Result<Pid> {
-        // `CLONE_VM` also ends the registration for restartable sequences, through which the kernel
-        // would write to the copy.
+        // The helper shares the process's memory. `CLONE_VM` also drops the registration for
+        // restartable sequences (rseq), through which the kernel would otherwise write to the
+        // fork's memory.
         let flags = CLONE_VM | CLONE_FILES | helper_flags;
         let helper = self.spawn_stopped(pid, flags)?;
-        let mut batch = Batch::default();
+
         // The helper drops what the fork must not inherit: descriptors, session and directory.
+        let mut batch = Batch::default();
         let name = batch.put(b"plurix-snapshot\0");
         let root = batch.put(b"/\0");
         let all_descriptors = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
@@ -218,13 +241,16 @@ impl Events {
         batch.call(ACTION, SYS_chdir, &[root]);
         batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
         let detached = self.run(Tracee::main(helper), &mut batch);
+        // Without any flags, the clone is a plain fork. An error is returned after the cleanup.
         let fork = detached.and_then(|()| self.spawn_stopped(helper, 0));
 
-        // The fork becomes an orphan, which the companion adopts. The process reaps the helper.
+        // Killing the helper orphans the fork, which the tracer adopts. Process `pid` must then
+        // reap the helper, so that no zombie remains.
         self.kill_and_wait(helper);
         let mut batch = Batch::default();
         batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
-        // `ProcessTree::check_paused` reports a process that has been killed meanwhile.
+        // This fails if the process was killed meanwhile, which `ProcessTree::check_paused`
+        // reports.
         let _ = self.run(Tracee::main(pid), &mut batch);
         fork
     }

@@ -75,7 +75,8 @@ fn unused_base<T>(
 }
 
 impl Tracker {
-    /// Creates a tracker that has no processes yet, and for which no page is clean.
+    /// Creates the tracker that finds the pages of a job that each checkpoint must store. It has no
+    /// processes until `update` adds them, and no page is *clean* (equal to its stored copy) yet.
     pub(crate) fn new(tree: &ProcessTree) -> Self {
         Self {
             spaces: BTreeMap::new(),
@@ -90,13 +91,17 @@ impl Tracker {
         }
     }
 
-    /// Tracks the `mappings` of all processes of a paused job.
+    /// Brings the tracker up to date with the processes of a paused job and their `mappings`, so
+    /// that the next scan can find the modified pages. Each process and each mapped object (code or
+    /// shared memory) gets a range of addresses in the checkpoint, and new mappings get write
+    /// tracking.
     pub(crate) fn update(&mut self, tree: &mut ProcessTree, mappings: &Mappings) -> Result<()> {
         const ACTION: &str = "track the program's memory";
         self.forget_ended(tree);
 
-        // Pages that have not changed since a restore must keep their addresses, so the restored
-        // processes choose first.
+        // After a restore, each process should get the range that it had in the restored
+        // checkpoint, so that its unchanged pages need not be stored again. Add those processes
+        // first (`false` sorts first), before a new one can take their range.
         let restored = std::mem::take(&mut tree.restored);
         let mut pids = Vec::from_iter(mappings.keys().copied());
         pids.sort_by_key(|pid| !restored.spaces.contains_key(pid));
@@ -105,13 +110,16 @@ impl Tracker {
         }
 
         for space in self.spaces.values_mut() {
-            // A device may still write to a page after it has been protected.
+            // With `O_DIRECT`, a device may write to a page unnoticed after it has been
+            // write-protected. Pages must therefore not be copied while the program runs.
             if tree.file_calls.uses_direct_io {
                 space.can_precopy = false;
             }
             space.register(&mappings[&space.pid]).context(ACTION)?;
             space.set_remote(&tree.remote_pages(space.pid));
         }
+
+        // Update the list of the files that the job uses, and then that of its mapped objects.
         files::update_inventory(&mut tree.files, mappings);
         let with_memory = self.spaces.values().flat_map(|space| {
             mappings[&space.pid]
@@ -125,8 +133,9 @@ impl Tracker {
         Ok(())
     }
 
-    /// Asserts that each process and each object in `mappings` has addresses. This is invariant 7
-    /// of the [image](crate::image).
+    /// Asserts that the tracker has exactly the processes in `mappings`, and that each object that
+    /// they map (code or shared memory) has addresses in the checkpoint. Otherwise the checkpoint
+    /// would lack their pages. This is invariant 7 of the [image](crate::image).
     fn assert_covers(&self, mappings: &Mappings) {
         let mut tracked = Vec::from_iter(self.spaces.values().map(|space| space.pid));
         tracked.sort_unstable();
@@ -142,10 +151,11 @@ impl Tracker {
         }
     }
 
-    /// Forgets the address spaces that have ended with an exit or an `execve`, and the pools that
-    /// have no members left.
+    /// Stops tracking the address spaces that have ended, and drops each pool of shared pages whose
+    /// *family* (the processes forked from one `execve`) has no process left.
     fn forget_ended(&mut self, tree: &ProcessTree) {
         let processes = &tree.processes.by_id;
+        // After an `execve` the process still exists, but its address space has a new id.
         self.spaces.retain(|_, space| {
             processes
                 .get(&space.pid)
@@ -158,8 +168,12 @@ impl Tracker {
         });
     }
 
-    /// Assigns addresses to process `pid` and to the pool of its family, unless they have some.
-    /// Prefers those that they had in the `restored` checkpoint.
+    /// Starts to track the memory of process `pid`, unless it is already tracked.
+    ///
+    /// The process gets a range of addresses in the checkpoint. So does the *pool* that stores the
+    /// pages shared within its *family*, the processes forked from one `execve`. Both prefer the
+    /// range that they had in the `restored` checkpoint, so that unchanged pages keep their
+    /// addresses.
     fn add_process(
         &mut self,
         tree: &mut ProcessTree,
@@ -172,9 +186,11 @@ impl Tracker {
             let base = unused_base(&self.pools, FIRST_POOL..FIRST_OBJECT, former)?;
             self.pools.insert(base, Pool::new(family));
         }
+
         if !self.spaces.values().any(|space| space.pid == pid) {
             let former = restored.spaces.get(&pid).map(|space| space.base);
             let base = unused_base(&self.spaces, 0..FIRST_POOL, former)?;
+            // The process may share pages with its parent, so the pool must search for them again.
             if let Some(pool) = self.pools.values_mut().find(|pool| pool.family == family) {
                 pool.has_new_members = true;
             }
@@ -183,19 +199,25 @@ impl Tracker {
         Ok(())
     }
 
-    /// Replaces the unnamed files. Each comes with the byte ranges that have changed.
+    /// Sets the unnamed files, such as deleted files and memfds, whose contents the next checkpoint
+    /// stores as pages. Each comes with its index, which determines its addresses in the
+    /// checkpoint, and with the byte ranges that were written since the last checkpoint.
     pub(crate) fn set_files(&mut self, files: Vec<(usize, File, RangeSet)>) -> io::Result<()> {
         let mut changed = RangeSet::default();
         self.files.clear();
         self.file_pages = RangeSet::default();
         for (index, file, written) in files {
             let size = file.metadata()?.len();
+            // Converts byte offsets in the file to whole pages in the checkpoint.
             let pages = |range| whole_pages(shift(range, file_address(index)));
+            // Holes are not stored.
             self.file_pages
                 .extend(data_pages(&file, 0..size).iter().map(pages));
             changed.extend(written.within(0..size).map(pages));
             self.files.insert(index, file);
         }
+
+        // The written pages no longer equal their stored copies.
         self.clean = self.clean.difference(&changed);
         Ok(())
     }
@@ -231,11 +253,13 @@ impl Tracker {
         self.mapped_files.take()?.end(tree, &self.spaces, mappings)
     }
 
-    /// Scans the paused job. Returns the pages that a checkpoint needs, and those among them that
-    /// are not clean.
+    /// Scans the memory of the paused job for a checkpoint. Returns the index of all pages that the
+    /// checkpoint consists of, and the dirty ones among them: those that must be copied because
+    /// they have no up-to-date stored copy.
     pub fn scan(&mut self) -> Result<(PageIndex, RangeSet)> {
         self.job = JobState::Paused;
         let index = self.refresh()?;
+        // An inconsistent index would only be noticed at a restore, so check it now.
         index.assert_consistent();
         for space in self.spaces.values() {
             index.assert_covers(space.pid, space.family);
@@ -252,8 +276,12 @@ impl Tracker {
         Ok(dirty.difference(&self.untracked()))
     }
 
-    /// Removes the changed and the obsolete pages from the clean ones. Returns the pages that a
-    /// checkpoint needs.
+    /// Collects the job's changes since the last scan, and returns the index of all pages that a
+    /// checkpoint now needs. Pages that have changed or are no longer needed are removed from
+    /// `self.clean`, the pages that equal their stored copies.
+    ///
+    /// All sets here use the addresses of the checkpoint, in which each process and pool starts at
+    /// its `base`.
     fn refresh(&mut self) -> Result<PageIndex> {
         let mut index = PageIndex::default();
         let mut changed = RangeSet::default();
@@ -264,6 +292,7 @@ impl Tracker {
 
         // The pools take over the pages that processes share.
         let mut pool_pages = RangeSet::default();
+        // Pages that the forked processes of a family still share are stored once, in its pool.
         for (&base, pool) in &mut self.pools {
             let members = self
                 .spaces
@@ -275,6 +304,8 @@ impl Tracker {
             extend_shifted(&mut changed, &replaced, base);
             index.pools.insert(pool.family, base);
         }
+
+        // Each process stores only the pages that it has not left to its pool.
         for (&base, space) in &self.spaces {
             extend_shifted(
                 &mut index.pages,
@@ -285,6 +316,8 @@ impl Tracker {
             index.spaces.insert(space.pid, StoredSpace { base, pooled });
         }
 
+        // Add the pages outside the processes: pools, code and shared memory (`objects`), unnamed
+        // files, and the named files whose contents the checkpoint includes.
         let (named_pages, changed_named_pages) = self.inventory.lock().take_pages();
         for pages in [
             &pool_pages,
@@ -303,27 +336,33 @@ impl Tracker {
         Ok(index)
     }
 
-    /// Returns the addresses whose contents can only be copied during a pause.
+    /// Returns the addresses in the checkpoint whose pages must be copied while the job is paused.
+    /// A write to them would not be noticed, so a copy taken while the job runs could be stale.
     fn untracked(&self) -> RangeSet {
         let mut untracked = RangeSet::default();
         for (&base, space) in &self.spaces {
             if space.can_precopy {
                 extend_shifted(&mut untracked, &space.untracked, base);
             } else {
+                // The process has no reliable write tracking at all, so this is its whole range.
                 untracked.insert(base..base + SPACE_BYTES);
             }
         }
+        // Shared memory and unnamed files are never copied early either.
         untracked.extend(self.objects.shared.iter());
         untracked.extend(self.file_pages.iter());
         untracked
     }
 
-    /// Returns those of `pages` that are on other hosts, as their process addresses them, and the
-    /// first address of that process. They must be read from a
-    /// [remote snapshot](ProcessTree::begin_remote_snapshot).
+    /// Selects those of the checkpoint's `pages` that are on other hosts, because a process's
+    /// threads are distributed. They must be read from a [remote
+    /// snapshot](ProcessTree::begin_remote_snapshot).
+    ///
+    /// Returns their addresses within that process, and the base to add to get addresses in the
+    /// checkpoint. If no process is distributed, the set is empty and the base is meaningless.
     #[must_use]
     pub fn remote(&self, pages: &RangeSet) -> (RangeSet, u64) {
-        // Only one process of a job can be distributed.
+        // Only one process of a job can be distributed, so the first match is the only one.
         let found = self
             .spaces
             .iter()
@@ -335,32 +374,40 @@ impl Tracker {
         (pages.intersection(&space.remote), base)
     }
 
-    /// Removes from `pages` those that the running job has written since the last scan. They would
-    /// have to be copied again.
+    /// Returns `pages` without those that the running job has written since the last scan. Copying
+    /// those ahead of the pause would be wasted, because they must be copied again anyway.
     #[must_use]
     pub fn without_written(&self, pages: &RangeSet) -> RangeSet {
         let mut written = RangeSet::default();
         for (&base, space) in &self.spaces {
-            if let Some(span) = relative_to(pages, base).reduce(|first, last| first.start..last.end)
-            {
+            // Query each process once, from the first to the last of its pages in the set.
+            let span = relative_to(pages, base).reduce(|first, last| first.start..last.end);
+            if let Some(span) = span {
                 space.find_written(span, |it| written.insert(shift(it, base)));
             }
         }
         pages.difference(&written)
     }
 
-    /// Copies `pages` to `buffer`, which has their size. Returns the pages that cannot be read,
-    /// because they were unmapped or lie beyond the end of a file. Their bytes are zero.
+    /// Copies the job's `pages`, given by their addresses in the checkpoint, to `buffer` in
+    /// ascending order. `buffer` must have exactly their size.
+    ///
+    /// Returns the pages that cannot be read, because they were unmapped or lie beyond the end of a
+    /// file. Their bytes in `buffer` are zero.
     pub fn read(&self, pages: &RangeSet, mut buffer: &mut [u8]) -> Result<RangeSet> {
         let mut unreadable = RangeSet::default();
-        let mut take = |size: u64| buffer.split_off_mut(..size as usize).unwrap_or_default();
+        let mut next_part = |size: u64| buffer.split_off_mut(..size as usize).unwrap_or_default();
+
+        // The memory of the processes has the lowest addresses, and therefore comes first.
         for (&base, space) in &self.spaces {
             let ranges = Vec::from_iter(relative_to(pages, base));
-            let part = take(ranges.iter().map(|it| it.end - it.start).sum());
+            let part = next_part(ranges.iter().map(|it| it.end - it.start).sum());
             extend_shifted(&mut unreadable, &space.read(&ranges, part), base);
         }
+
+        // Everything from `FIRST_POOL` on is shared between processes or belongs to a file.
         for range in pages.within(FIRST_POOL..u64::MAX) {
-            let part = take(range.end - range.start);
+            let part = next_part(range.end - range.start);
             let read = |address, bytes: &mut _| self.read_some(address, bytes);
             read_pages(range.start, part, &mut unreadable, read)
                 .context("read a file of the program")?;
@@ -368,17 +415,23 @@ impl Tracker {
         Ok(unreadable)
     }
 
-    /// Reads some bytes of a pool, an object or a file. Returns their number, which is zero for an
-    /// unreadable page.
+    /// Reads from an `address` in the checkpoint that is not in one process's own memory. It
+    /// belongs to a pool (pages that forked processes share), a mapped object (code or shared
+    /// memory), or a file. Returns the number of bytes, which is zero for an unreadable page.
     fn read_some(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        // Each pool has an aligned range of `SPACE_BYTES`, and is keyed by its first address.
         let offset = address % SPACE_BYTES;
         if let Some(pool) = self.pools.get(&(address - offset)) {
             return match pool.read(self.spaces.values(), offset, buffer) {
                 Some(count) => Ok(count),
+                // All processes have modified the page since the scan. That is normal while they
+                // run, but impossible while they are paused.
                 None if self.job == JobState::Running => Ok(0),
                 None => Err(io::Error::other("a shared page has changed in the pause")),
             };
         }
+
+        // From the highest addresses down: named files, unnamed files, and mapped objects.
         match file_position(address) {
             _ if address >= NAMED_FILES => self.inventory.lock().read(address, buffer),
             Some((index, offset)) => self.files[&index].read_at(buffer, offset),

@@ -32,9 +32,11 @@ const RANGES_PER_READ: usize = 1024;
 const DENSE_BYTES_MIN: u64 = 4 << 20;
 /// Number of pages whose entries are read from `/proc/PID/pagemap` at a time.
 const PAGEMAP_BATCH: u64 = 1 << 14;
-
-/// Size of an entry in that file.
+/// Size of an entry in `/proc/PID/pagemap`.
 const ENTRY_BYTES: u64 = 8;
+/// The empty set of page categories: only pages that were really written are reported as written.
+const NO_SUSPECTS: u32 = 0;
+
 /// The write tracking of one address space. Addresses are those of the process.
 #[derive(Debug)]
 pub(super) struct Space {
@@ -128,7 +130,8 @@ pub(super) fn read_slowly(memory: &File, address: u64, buffer: &mut [u8]) -> Ran
 }
 
 impl Space {
-    /// Starts to track a paused process.
+    /// Starts to track which pages a paused process writes. Uses a userfaultfd if the kernel
+    /// supports that, and soft-dirty bits otherwise. The mappings are added later, by `register`.
     pub(super) fn new(process: &mut Target<'_>) -> Result<Self> {
         let open = |name| File::open(format!("/proc/{}/{name}", process.pid)).context("open /proc");
         let userfault = process.events.write_tracking(process.pid)?;
@@ -139,6 +142,8 @@ impl Space {
             pagemap: open("pagemap")?,
             memory: open("mem")?.into(),
             is_exclusive: false,
+            // Only a userfaultfd permits copying pages while the process runs, because soft-dirty
+            // bits cannot be read and cleared atomically.
             can_precopy: userfault.is_some(),
             uses_soft_dirty: userfault.is_none(),
             userfault,
@@ -146,6 +151,7 @@ impl Space {
             mappings: Vec::new(),
             of_files: RangeSet::default(),
             private: RangeSet::default(),
+            // Treat every mapping as new, so that the first scan reports all addresses as changed.
             replaced: (0..SPACE_BYTES).into(),
             poolable: RangeSet::default(),
             needed: RangeSet::default(),
@@ -156,15 +162,21 @@ impl Space {
         })
     }
 
-    /// Replaces the remote pages. Call this after [`register`](Self::register).
+    /// Records which pages of this process are on other hosts, where some of its threads run, and
+    /// which of them the next scan must report as changed. Call this after
+    /// [`register`](Self::register), which updates the mappings.
     pub(super) fn set_remote(&mut self, pages: &RemotePages) {
-        let private: RangeSet = self
+        // Only the mappings whose contents a checkpoint stores for this process matter.
+        let stored_mappings: RangeSet = self
             .mappings
             .iter()
             .filter(|region| region.contents != Contents::None)
             .map(|region| region.range.clone())
             .collect();
-        let remote = pages.all.intersection(&private);
+        let remote = pages.all.intersection(&stored_mappings);
+
+        // Local write tracking does not see what happens elsewhere, so a page counts as changed if
+        // it was modified on another host, or has moved in either direction.
         let returned = self.remote.difference(&remote);
         let departed = remote.difference(&self.remote);
         let moved = returned.union(&departed);
@@ -172,26 +184,34 @@ impl Space {
         self.remote = remote;
     }
 
-    /// Registers the mappings that are new or were moved. The program must be paused, because a
-    /// mapping that grows meanwhile would be split, and `mremap` would then fail.
+    /// Records the current `mappings` of the process, classifies them for the next scan, and
+    /// enables write tracking for those that are new or were moved.
+    ///
+    /// The process must be paused. If a mapping grew meanwhile, registering its old range with the
+    /// userfaultfd would split it, and the program's next `mremap` of it would fail.
     pub(super) fn register(&mut self, mappings: &[Mapping]) -> io::Result<()> {
         self.mappings.clear();
         self.of_files = RangeSet::default();
         self.poolable = RangeSet::default();
         self.untracked = RangeSet::default();
+        // The mappings that can be read from a forked copy-on-write snapshot.
         let forkable = mappings.iter().filter(|it| it.is_forkable());
         self.forkable = forkable.map(|it| it.range.clone()).collect();
 
         for mapping in mappings {
             let range = mapping.range.clone();
             let contents = mapping.contents();
+            // A mapping of which a checkpoint stores nothing needs no tracking.
             let is_tracked = contents != Contents::None && self.track(&range)?;
+            // The pages come from a file until they are written.
             if contents == Contents::All || mapping.is_restored_from_file() {
                 self.of_files.insert(range.clone());
             }
+            // The pages may be shared with forked relatives, and then be stored once, in a pool.
             if mapping.is_private_memory() {
                 self.poolable.insert(range.clone());
             }
+            // The pages can only be copied during a pause.
             if !is_tracked || !self.can_precopy {
                 self.untracked.insert(range.clone());
             }
@@ -201,16 +221,20 @@ impl Space {
                 is_tracked,
             });
         }
+
+        // What the last scan found is no longer true for mappings that have been replaced.
         self.private = self.private.difference(&self.replaced);
         Ok(())
     }
 
-    /// Registers the mapping at `range` with the userfaultfd if necessary. Returns whether its
-    /// writes are tracked from now on.
+    /// Enables write tracking for the mapping at `range`, by registering it with the userfaultfd
+    /// unless it already is. Returns whether its writes are tracked from now on, which is `false`
+    /// without a userfaultfd or if the kernel refuses the mapping.
     fn track(&mut self, range: &Range<u64>) -> io::Result<bool> {
         let Some(userfault) = &self.userfault else {
             return Ok(false);
         };
+        // Search for a single page that is not registered for write protection.
         let unregistered = Query {
             none_of: PAGE_IS_WPALLOWED,
             pages_max: 1,
@@ -223,28 +247,37 @@ impl Space {
         if is_registered {
             return Ok(true);
         }
-        // A mapping loses its registration when it is replaced or moved.
+
+        // A mapping is unregistered if it is new, or was replaced or moved. Its writes so far are
+        // unknown, so the next scan must report all of it as changed.
         self.replaced.insert(range.clone());
         Ok(userfault.register(range, UFFDIO_REGISTER_MODE_WP).is_ok())
     }
 
-    /// Write-protects all pages of a shared mapping. The program must be paused.
+    /// Write-protects all pages of the shared file mapping at `range`, so that `find_unprotected`
+    /// can later tell which ones the process has written. The process must be paused.
     pub(super) fn protect_shared(&self, range: &Range<u64>) -> io::Result<()> {
         let userfault = self.userfault.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         userfault.register(range, UFFDIO_REGISTER_MODE_WP)?;
+
+        // The scans serve only to protect the pages that they select, so their results are ignored.
         let query = Query {
             all_of: PAGE_IS_WRITTEN,
             protects: true,
             ..Query::default()
         };
         pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {})?;
-        // That query skips the addresses without a page table.
+
+        // A query for written pages skips the addresses that have no page table yet. A second one
+        // without any condition protects those too.
         let query = Query { all_of: 0, ..query };
         pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {})
     }
 
-    /// Returns the pages in `range` that are not write-protected.
+    /// Returns the pages in `range` that are not write-protected by the userfaultfd. After
+    /// `protect_shared`, these are the pages that the process may have written since.
     pub(super) fn find_unprotected(&self, range: &Range<u64>) -> io::Result<RangeSet> {
+        // The bit of a `/proc/PID/pagemap` entry that marks a write-protected page.
         const PM_UFFD_WP: u64 = 1 << 57;
         let mut pages = RangeSet::default();
         self.read_pagemap(range, |page, flags| {
@@ -261,22 +294,27 @@ impl Space {
         ranges.filter(|range| self.forkable.within(range.clone()).next().is_none())
     }
 
-    /// Updates the needed pages, and returns the addresses that may have changed.
+    /// Returns the addresses of this process whose contents may have changed since the last scan,
+    /// and restarts write tracking. Also updates `self.needed`, the pages that a checkpoint must
+    /// have.
     pub(super) fn scan(&mut self, job: JobState) -> io::Result<RangeSet> {
+        // Soft-dirty bits cannot be read and cleared atomically, so without a userfaultfd the
+        // changes are left for the scan in the next pause.
         if job == JobState::Running && self.userfault.is_none() {
             return Ok(RangeSet::default());
         }
+        // Give up soft-dirty bits for good if they are unreliable, as when the program clears them.
         self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
 
-        // These are the mappings that are stored completely, the pages that do not come from a
-        // file, and the pages that may have been written.
-        let mut complete = RangeSet::default();
+        let mut fully_stored = RangeSet::default();
+        // The existing pages that belong to the process rather than to a file.
         let mut private = RangeSet::default();
         let mut written = RangeSet::default();
         for region in &self.mappings {
             if region.contents == Contents::All {
-                complete.insert(region.range.clone());
+                fully_stored.insert(region.range.clone());
             }
+            // Without any tracking, the whole mapping must be assumed to be written.
             if !region.is_tracked && !self.uses_soft_dirty {
                 written.insert(region.range.clone());
             }
@@ -287,7 +325,7 @@ impl Space {
                 }
             });
             match scanned {
-                // The process may have exited.
+                // A running process may have exited. Assume the worst instead of failing.
                 Err(_) if job == JobState::Running => written.insert(region.range.clone()),
                 result => result?,
             }
@@ -296,15 +334,19 @@ impl Space {
             self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
         }
 
+        // A page has also changed if it was discarded or its mapping was replaced. For pages that
+        // are on other hosts, only the changes that those hosts have reported count.
         let discarded = self.private.difference(&private);
         let changed = written
             .union(&discarded)
             .union(&std::mem::take(&mut self.replaced))
             .difference(&self.remote)
             .union(&std::mem::take(&mut self.changed_remotely));
-        self.needed = private.union(&complete).union(&self.remote);
+        self.needed = private.union(&fully_stored).union(&self.remote);
         self.private = private;
-        // A page leaves the pool when it changes, or when its mapping does.
+
+        // `pooled` are the pages that are stored once for this process and its forked relatives. A
+        // page drops out when it changes, when its mapping no longer qualifies, or when it is gone.
         self.pooled = self
             .pooled
             .difference(&changed)
@@ -313,8 +355,9 @@ impl Space {
         Ok(changed)
     }
 
-    /// Visits the private pages of one mapping, each with whether it may have been written. Uses
-    /// the fastest method that is correct for the mapping.
+    /// Calls `visit` for the private pages of the mapping `region` (those that exist and do not
+    /// belong to a file), each with whether it may have been written since the last scan. Uses the
+    /// fastest method that is correct for the mapping.
     fn scan_region(
         &self,
         region: &Region,
@@ -323,23 +366,30 @@ impl Space {
     ) -> io::Result<()> {
         let range = &region.range;
         if region.is_tracked {
-            return if self.of_files.within(range.clone()).next().is_some() {
-                // A discarded page of a file leaves a marker that looks like a swapped page.
+            let is_file_backed = self.of_files.within(range.clone()).next().is_some();
+            return if is_file_backed {
+                // A discarded page reverts to the file's contents, but leaves a marker that looks
+                // like a swapped page. So count all swapped pages as written.
                 self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
             } else if job == JobState::Running {
-                self.scan_private(range.clone(), 0, visit)
+                self.scan_private(range.clone(), NO_SUSPECTS, visit)
             } else {
                 self.scan_quickly(range, visit)
             };
         }
+
+        // No userfaultfd tracks this mapping, so read its flags from `/proc/PID/pagemap`.
+        // `contents` selects whether a checkpoint stores its modified pages, all of them, or none.
         match region.contents {
             Contents::Modified if job == JobState::Paused => self.scan_pagemap(range, visit),
-            // All pages of a new mapping are soft-dirty, even if they are not present.
+            // All pages of a new mapping are soft-dirty, even if they are not present. Visit those
+            // too, so that the whole mapping is stored.
             Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
                 if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
                     visit(page, may_be_written(flags));
                 }
             }),
+            // The mapping is not stored, counts as entirely written, or is scanned in the pause.
             _ => Ok(()),
         }
     }
@@ -350,13 +400,15 @@ impl Space {
         Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
     }
 
-    /// Returns the pages in `mappings` that are not in the pool, and that another process may have
-    /// too.
+    /// Returns the pages in `mappings` that a checkpoint needs and that another process may have
+    /// too. They are candidates for the *pool*, which stores the common pages of forked processes
+    /// once. Pages that are already in the pool, or are on another host, are skipped.
     pub(super) fn find_shared(&self, mappings: &RangeSet) -> io::Result<RangeSet> {
         let mut shared = RangeSet::default();
         let needed = mappings.intersection(&self.needed);
         for range in needed.difference(&self.pooled.union(&self.remote)).iter() {
             self.read_pagemap(&range, |page, flags| {
+                // The page belongs to a file, or is mapped more than once, as after a `fork`.
                 if flags.contains(Page::FILE) || !flags.contains(Page::MMAP_EXCLUSIVE) {
                     shared.insert(page);
                 }
@@ -365,8 +417,11 @@ impl Space {
         Ok(shared)
     }
 
-    /// Visits and protects the private pages in `range`. Those in the category `suspect` count as
-    /// written.
+    /// Calls `visit` for the private pages in `range`, each with whether it was written since the
+    /// last scan, and write-protects them again. A page is private if it is present or swapped, and
+    /// is neither a file's page nor the shared zero page.
+    ///
+    /// Pages in the `PAGE_IS_*` categories `suspect` are reported as written even if they are not.
     fn scan_private(
         &self,
         range: Range<u64>,
@@ -383,26 +438,34 @@ impl Space {
         pagemap::scan(&self.pagemap, range, query, visit)
     }
 
-    /// Like [`scan_private`](Self::scan_private), but asks only for the written pages where the
-    /// previous scan has found no holes, for which the kernel has a faster path. A page that has
-    /// been discarded since then counts as written.
+    /// Calls `visit` for the private (anonymous, existing) pages in `range`, each with whether it
+    /// was written since the last scan, and write-protects them again.
+    ///
+    /// This is a faster `scan_private`. In a *dense* range, a large one that had no holes at the
+    /// last scan, it asks only for the written pages, for which the kernel has a fast path. A page
+    /// may be visited twice, and counts as written if either visit reports that. A discarded page
+    /// does too.
     fn scan_quickly(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
-        let query = Query {
+        let written_pages = Query {
             all_of: PAGE_IS_WRITTEN,
             protects: true,
             ..Query::default()
         };
-        let mut next = range.start;
+        let mut scanned_to = range.start;
         let private = self.private.within(range.clone());
         for dense in private.filter(|it| it.end - it.start >= DENSE_BYTES_MIN) {
-            self.scan_private(next..dense.start, 0, &mut visit)?;
+            // The gap before the dense range needs the ordinary scan.
+            self.scan_private(scanned_to..dense.start, NO_SUSPECTS, &mut visit)?;
+            // Report the whole range as unwritten first. The visits below add the written parts.
             visit(dense.clone(), false);
-            next = dense.end;
-            // The query skips addresses without a page table, such as a discarded huge page.
+            scanned_to = dense.end;
+
+            // The query skips addresses without a page table, such as a discarded huge page. Probe
+            // one page in each table's span, and report the span as written if that page is gone.
             for table in dense.start / TABLE_BYTES..dense.end.div_ceil(TABLE_BYTES) {
                 let start = dense.start.max(table * TABLE_BYTES);
                 let mut exists = false;
@@ -411,9 +474,9 @@ impl Space {
                     visit(start..dense.end.min((table + 1) * TABLE_BYTES), true);
                 }
             }
-            pagemap::scan(&self.pagemap, dense, query, &mut visit)?;
+            pagemap::scan(&self.pagemap, dense, written_pages, &mut visit)?;
         }
-        self.scan_private(next..range.end, 0, visit)
+        self.scan_private(scanned_to..range.end, NO_SUSPECTS, visit)
     }
 
     /// Visits the private pages in `range` without `PAGEMAP_SCAN`.
@@ -429,7 +492,9 @@ impl Space {
         })
     }
 
-    /// Visits each page in `range` with its flags in `/proc/PID/pagemap`.
+    /// Calls `visit` for each page in the page-aligned address `range`, with its flags from
+    /// `/proc/PID/pagemap`. That file has one 64-bit entry for each page number, and is read in
+    /// batches.
     fn read_pagemap(
         &self,
         range: &Range<u64>,
@@ -449,35 +514,44 @@ impl Space {
         Ok(())
     }
 
-    /// Visits the pages in `span` that the running process has written since the last scan.
+    /// Calls `visit` for the pages in `span` that the running process has written since the last
+    /// scan. Unlike a scan, this does not write-protect them again, so the next scan still finds
+    /// them.
     pub(super) fn find_written(&self, span: Range<u64>, mut visit: impl FnMut(Range<u64>)) {
         let query = Query {
             none_of: PAGE_IS_FILE,
             any_of: PAGE_IS_WRITTEN,
             ..Query::default()
         };
-        // Pages of a file mapping that were never accessed are reported as written, but are not.
         for region in &self.mappings {
             let range = region.range.start.max(span.start)..region.range.end.min(span.end);
+            // Skip the mappings that are stored completely or not at all. In a mapping of a file,
+            // the kernel would report pages as written that were never even accessed.
             if region.contents != Contents::Modified || range.is_empty() {
                 continue;
             }
-            if pagemap::scan(&self.pagemap, range.clone(), query, |pages, _| visit(pages)).is_err()
-            {
+            let found = pagemap::scan(&self.pagemap, range.clone(), query, |pages, _| visit(pages));
+            if found.is_err() {
+                // Nothing is known, so assume that the whole range has been written.
                 visit(range);
             }
         }
     }
 
-    /// Copies `ranges` to `buffer`, which has their size. Returns the unreadable pages.
+    /// Copies the `ranges` of this process's memory to `buffer`, which has their total size.
+    /// Returns the unreadable pages, whose bytes are zero.
     pub(super) fn read(&self, ranges: &[Range<u64>], mut buffer: &mut [u8]) -> RangeSet {
         let mut unreadable = RangeSet::default();
         for batch in ranges.chunks(RANGES_PER_READ) {
-            // The fast call stops at the first page that the process itself cannot read.
+            // Try the fast `process_vm_readv` first, but only for a paused process without forked
+            // relatives, because it unshares copy-on-write pages. It stops at the first page that
+            // the process itself cannot read.
             let mut copied = 0;
             if self.is_exclusive {
                 copied = sys::read_memory(self.pid, batch, buffer).unwrap_or(0);
             }
+
+            // Skip the `copied` bytes, and read whatever remains through `/proc/PID/mem`.
             for range in batch {
                 let (part, rest) = buffer.split_at_mut((range.end - range.start) as usize);
                 buffer = rest;

@@ -93,7 +93,11 @@ pub fn duplicate(number: c_int) -> io::Result<std::fs::File> {
     unsafe { adopt(copy) }.map(Into::into)
 }
 
-/// Calls `open` with the id of a child that ends with the wait `status`, and then reaps the child.
+/// Forks a child that immediately ends with the wait `status`, calls `open` with its id, and then
+/// reaps the child. Returns the result of `open`.
+///
+/// A restore uses this to re-create a descriptor that refers to a process that is gone, such as a
+/// pidfd or a file in `/proc/PID`. The id stays valid until the child is reaped.
 pub(crate) fn with_dying_child<T>(
     status: c_int,
     open: impl FnOnce(Pid) -> io::Result<T>,
@@ -101,7 +105,8 @@ pub(crate) fn with_dying_child<T>(
     // SAFETY: the child only makes system calls.
     let pid = check(unsafe { libc::fork() })? as Pid;
     if pid == 0 {
-        // Die of the signal in `status` without a core dump. If there is none, exit with its code.
+        // Die of the signal in `status`, without a core dump. For a normal exit that signal is 0,
+        // so the `kill` does nothing, and `_exit` supplies the code. Errors cannot be reported.
         let _ =
             rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
         let _ = super::namespaces::set_signal_mask(0);
@@ -111,6 +116,7 @@ pub(crate) fn with_dying_child<T>(
         // SAFETY: the child must not run the parent's exit handlers.
         unsafe { libc::_exit(libc::WEXITSTATUS(status)) }
     }
+
     let opened = open(pid);
     // SAFETY: the status may be null.
     check(unsafe { libc::waitpid(pid, std::ptr::null_mut(), 0) }).and(opened)

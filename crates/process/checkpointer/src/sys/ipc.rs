@@ -15,16 +15,19 @@ pub(crate) enum Class {
 }
 
 impl Class {
-    /// Creates an object with `size` semaphores or bytes, and returns its id.
+    /// Creates a System V IPC object of this class under `key`, with the permissions `mode`, and
+    /// returns its id. `size` is the number of semaphores or the bytes of a segment; a queue has
+    /// none.
     pub(crate) fn create(self, key: c_int, size: u64, mode: c_int) -> io::Result<c_int> {
         let flags = (libc::IPC_CREAT | libc::IPC_EXCL | mode) as u64;
-        let (call, second) = match self {
+        let (call, second_argument) = match self {
             Self::Semaphores => (libc::SYS_semget, size),
+            // `msgget` takes no size, so its flags come second, and it ignores the third argument.
             Self::Queue => (libc::SYS_msgget, flags),
             Self::Segment => (libc::SYS_shmget, size),
         };
         // SAFETY: the calls take no pointers.
-        check(unsafe { libc::syscall(call, key, second, flags) }).map(|it| it as c_int)
+        check(unsafe { libc::syscall(call, key, second_argument, flags) }).map(|it| it as c_int)
     }
 
     pub(crate) fn remove(self, id: c_int) -> io::Result<()> {
@@ -55,7 +58,8 @@ pub(crate) fn touch(id: c_int) -> io::Result<()> {
     check(unsafe { libc::semop(id, [0_i16; 3].as_mut_ptr().cast(), 1) }).map(drop)
 }
 
-/// Returns the capacity of a message queue in bytes, and optionally replaces it.
+/// Returns the capacity in bytes of the System V message queue `id`. If `new` is given, sets the
+/// capacity to that value first.
 pub(crate) fn capacity(id: c_int, new: Option<u64>) -> io::Result<u64> {
     // SAFETY: the structure consists of integers.
     let mut status: libc::msqid_ds = unsafe { std::mem::zeroed() };
@@ -92,6 +96,8 @@ pub(crate) struct Attachment {
 }
 
 impl Attachment {
+    /// Maps the System V shared memory segment `id` into this process, so that its contents can be
+    /// saved or restored. Dropping the result detaches the segment.
     pub(crate) fn new(id: c_int) -> io::Result<Self> {
         // SAFETY: the structure consists of integers.
         let mut status: libc::shmid_ds = unsafe { std::mem::zeroed() };
@@ -101,6 +107,7 @@ impl Attachment {
         let address = check(unsafe { libc::shmat(id, std::ptr::null(), 0) } as i64)? as u64;
         Ok(Self {
             address,
+            // The kernel maps whole pages, so the program can also use the rest of the last one.
             size: (status.shm_segsz as u64).next_multiple_of(crate::PAGE_BYTES),
         })
     }

@@ -72,14 +72,16 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
     Ok(old)
 }
 
-/// Returns the soft `RLIMIT_FSIZE` of `pid` in bytes.
+/// Returns the soft `RLIMIT_FSIZE` of process `pid` in bytes, or `u64::MAX` if it is unlimited.
 pub(crate) fn file_size_limit(pid: Pid) -> io::Result<u64> {
     let error = match prlimit(pid, libc::RLIMIT_FSIZE, None) {
         Ok(limit) => return Ok(limit.soft),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => error,
         Err(error) => return Err(error),
     };
+
     // For another user's process, `prlimit` needs a capability that root lacks in most containers.
+    // Fall back to `/proc`, where the soft limit is the first column after the limit's name.
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let columns = limits
         .lines()
@@ -97,13 +99,16 @@ pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
     Ok(rustix::io::retry_on_intr(open)?.into())
 }
 
-/// Opens a pseudoterminal. Returns its master and its slave side.
+/// Opens a pseudoterminal, without making it the controlling terminal. Returns its master and its
+/// slave side.
 pub fn open_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     let mut options = File::options();
     options.read(true).write(true).custom_flags(libc::O_NOCTTY);
     let master = options.open("/dev/ptmx")?;
     // SAFETY: the call takes no pointers.
     check(unsafe { libc::unlockpt(master.as_raw_fd()) })?;
+
+    // `TIOCGPTPEER` opens the slave side through the master, without a lookup in `/dev/pts`.
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: the request takes an integer.
     let slave = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) };
@@ -117,9 +122,11 @@ pub(crate) static HAS_PROCESS_VM: LazyLock<bool> = LazyLock::new(|| {
     unsafe { libc::process_vm_readv(0, std::ptr::null(), 0, std::ptr::null(), 0, 0) == 0 }
 });
 
-/// Copies `ranges` of another process's memory to `buffer`. Returns the number of bytes that were
-/// copied before the first inaccessible page. At most 1024 ranges are allowed.
+/// Copies `ranges` of the memory of process `pid` to `buffer`, one after the other. Returns the
+/// number of bytes that were copied before the first inaccessible page. The kernel accepts at most
+/// 1024 ranges.
 pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
+    // Some containers forbid `process_vm_readv`, which leaves the slower `/proc/PID/mem`.
     if !*HAS_PROCESS_VM {
         return read_memory_file(pid, ranges, buffer);
     }
@@ -132,12 +139,15 @@ pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) ->
     check(copied as c_long).map(|it| it as usize)
 }
 
-/// Like [`read_memory`], through `/proc`. This also reads pages that the process has protected.
+/// Copies `ranges` of the memory of process `pid` to `buffer` through `/proc/PID/mem`, as a
+/// fallback for `process_vm_readv`. Returns the number of bytes that were copied before the first
+/// unmapped page. Unlike that call, this also reads pages without read permission.
 fn read_memory_file(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
     let (file, mut copied) = (File::open(format!("/proc/{pid}/mem"))?, 0);
     for range in ranges {
         let length = ((range.end - range.start) as usize).min(buffer.len() - copied);
         let part = file.read_at(&mut buffer[copied..][..length], range.start);
+        // An error means that the range starts at an unmapped page, and counts as a short read.
         let part = part.unwrap_or(0);
         copied += part;
         if part < length {
@@ -171,16 +181,20 @@ fn iovec(address: u64, length: u64) -> libc::iovec {
     }
 }
 
-/// Allocates a buffer for copying pages. It is resident, and uses huge pages if possible, so that
-/// filling it causes neither page faults nor many TLB misses.
+/// Allocates a buffer with unspecified contents for copying pages. It is resident, and uses huge
+/// pages if possible, so that filling it causes neither page faults nor many TLB misses.
 #[must_use]
 pub fn resident_buffer(bytes: usize) -> Vec<u8> {
     let mut buffer = vec![0_u8; bytes];
+
+    // `madvise` needs a page-aligned address. If it fails, the buffer has ordinary pages.
     let offset = buffer.as_ptr().align_offset(crate::PAGE_BYTES as usize);
     let offset = offset.min(bytes);
     let (start, length) = (buffer.as_mut_ptr().wrapping_add(offset), bytes - offset);
     // SAFETY: the advice does not change the contents of any memory.
     unsafe { libc::madvise(start.cast(), length, libc::MADV_HUGEPAGE) };
+
+    // Write to every page, so that the kernel allocates it now.
     for page in buffer.chunks_mut(crate::PAGE_BYTES as usize) {
         page[0] = 1;
     }
@@ -194,15 +208,19 @@ pub(crate) fn kcmp(threads: [Pid; 2], kind: c_int, [one, other]: [u64; 2]) -> io
     check(order).map(|order| order == 0)
 }
 
-/// Asks the scheduler to run this thread promptly when an event or a timer wakes it, even if other
-/// threads keep all cores busy. Kernels before 6.12 ignore the request for a short time slice.
+/// Asks the scheduler to run this thread, which serves the program's page faults, promptly when it
+/// wakes, even if other threads keep all cores busy. Raises its priority, shortens its time slice
+/// (from Linux 6.12 on), and minimizes its timer slack. Each step may fail, which only costs speed.
 ///
-/// Returns the nice value for the program's threads. At equal priority, the scheduler would give a
-/// spinning thread half of the CPU, and page faults would wait for the timer tick.
+/// Returns the nice value to give the program's threads, so that they rank well below this one. At
+/// equal priority, a spinning thread would get half of the CPU, and page faults would wait for the
+/// timer tick.
 pub(crate) fn prefer_low_latency() -> i32 {
     const NICE_DISTANCE: i32 = 20;
     const SLICE_NANOSECONDS: u64 = 100_000;
-    // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`.
+    const NICE_MAX: i32 = 19;
+
+    // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`, so read back the value that is in effect.
     let _ = rustix::process::nice(-NICE_DISTANCE);
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
     let attributes = libc::sched_attr {
@@ -218,7 +236,7 @@ pub(crate) fn prefer_low_latency() -> i32 {
     // SAFETY: the kernel only reads `attributes`. A failure only costs speed.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
-    (nice + NICE_DISTANCE).min(19)
+    (nice + NICE_DISTANCE).min(NICE_MAX)
 }
 
 /// Returns whether a process may turn address space randomization off, which Docker forbids.

@@ -54,28 +54,34 @@ impl Namespaces {
         PollFd::new(&self.child_events, PollFlags::IN)
     }
 
-    /// Resets that descriptor, and passes on the stop signals that the companion has received from
-    /// outside. Call this before collecting the events.
+    /// Drains the signalfd that announces events of traced threads (SIGCHLD), so that `poll` blocks
+    /// on it again. Call this before collecting the events with `waitpid`, so that none is missed.
+    ///
+    /// The signalfd also receives SIGTERM, SIGINT and SIGHUP. If one comes from outside the job, it
+    /// is passed on to the process that started this one.
     pub(crate) fn reset_children(&self) {
-        // One `struct signalfd_siginfo` for each signal. The read fails if none is pending.
+        // Room for one 128-byte `struct signalfd_siginfo` for each of the four signals. Unused
+        // records stay zero, and so do all if the read fails because nothing is pending.
         let mut signals = [[0_i32; 32]; 4];
         let _ = (&self.child_events).read(signals.as_mut_bytes());
         for [signal, _, _, sender, ..] in signals {
-            if ![0, libc::SIGCHLD].contains(&signal) && stop_signals::is_outside(sender) {
+            let is_stop_signal = ![0, libc::SIGCHLD].contains(&signal);
+            if is_stop_signal && stop_signals::is_outside(sender) {
                 stop_signals::pass_on(signal);
             }
         }
     }
 }
 
-/// Makes a copy of this process the first process of new PID and mount namespaces. Without
-/// privileges, a user namespace that maps only the current user and group is created as well. If
-/// the system forbids that, the copy stays in the present namespaces.
+/// Forks this process, and makes the copy the first process of new PID and mount namespaces, in
+/// which a restored program can get its old ids back. Without privileges, a user namespace that
+/// maps only the current user and group is created as well. If the system forbids that, the copy
+/// stays in the present namespaces.
 ///
-/// Returns only in the copy. The original process waits for it, and exits with the same status.
-/// If either is killed, or `parent`, the process that started the original, has exited, all
-/// processes in the namespace die. A SIGTERM, SIGINT or SIGHUP that any of them receives from
-/// outside is redirected to the process group of the original.
+/// Returns only in the copy. The original process waits for it, and exits with the same status. If
+/// either is killed, or `parent`, the process that started the original, has exited, all processes
+/// in the namespace die. A SIGTERM, SIGINT or SIGHUP that any of them receives from outside is
+/// redirected to the process group of the original.
 ///
 /// # Errors
 /// [`Error::Gone`] if `parent` has already exited.
@@ -85,40 +91,52 @@ impl Namespaces {
 pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     let threads = fs::read_dir("/proc/self/task").context("read /proc")?;
     assert_eq!(threads.count(), 1, "the process must be single-threaded");
-    // The result is cached. A container may provide its own `/proc/cpuinfo`, which is hidden below.
+    // Cache the CPU features now. A container may provide its own `/proc/cpuinfo`, which mounting a
+    // new `/proc` will hide.
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
-    // A failed attempt could leave this process in a user namespace without any rights.
+
+    // Try all steps in throwaway children first, because a failure halfway could leave this process
+    // in a user namespace without any rights. Only a further child is inside the PID namespace.
     let is_isolated = succeeds_in_child(|| {
         isolate().is_ok()
             && succeeds_in_child(|| mount_proc().and(unshare(libc::CLONE_NEWTIME)).is_ok())
     });
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
+    // Now create the namespaces for real. `isolate` returns whether it needed a user namespace.
     let is_unprivileged = is_isolated && isolate().context("create namespaces")?;
+
+    // The death signal does not fire for a parent that has already exited, so check that too.
     let die_with_parent = || process::set_parent_process_death_signal(Some(Signal::KILL));
     die_with_parent().context("watch the parent process")?;
     if process::Pid::as_raw(process::getppid()) != parent {
         return Err(Error::Gone);
     }
-    // The copy has no parent in its namespace. The pipe reveals whether the original has exited
-    // before the copy could ask to die with it.
-    let (outer, alive) = io::pipe().context("watch the parent process")?;
+
+    // The copy cannot make the same check, because `getppid` returns 0 in its namespace. Instead,
+    // the original keeps the write end of a pipe open, whose closing reveals its exit.
+    let (read_end, write_end) = io::pipe().context("watch the parent process")?;
     // SAFETY: the process has one thread.
     let child = check(unsafe { libc::fork() }).context("create a process")?;
     if child != 0 {
         exit_like_child();
     }
-    drop(alive);
+
+    // Only the copy gets here.
+    drop(write_end);
     die_with_parent().context("watch the parent process")?;
-    let has_exited = &mut [PollFd::new(&outer, PollFlags::IN)];
-    if poll(has_exited, Some(&Timespec::default())) != Ok(0) {
+    let original_exit = &mut [PollFd::new(&read_end, PollFlags::IN)];
+    if poll(original_exit, Some(&Timespec::default())) != Ok(0) {
         std::process::exit(1);
     }
+
     if is_isolated {
         mount_proc().context("mount /proc")?;
     } else {
+        // Adopt the job's orphans, as the first process of a namespace would.
         process::set_child_subreaper(Some(process::getpid())).context("adopt orphans")?;
     }
+    // The program can open our descriptors in `/proc` only through a thread without capabilities.
     let thread = start_unprivileged_thread().context("start a thread")?;
     crate::procfs::UNPRIVILEGED_THREAD.get_or_init(|| thread);
     Ok(Namespaces {
@@ -128,19 +146,22 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     })
 }
 
-/// Returns the result of `attempt` in a copy of this process, which must have one thread.
+/// Runs `attempt` in a forked child and returns its result, so that its side effects do not affect
+/// this process. Returns `false` if the fork fails. This process must have only one thread.
 fn succeeds_in_child(attempt: impl FnOnce() -> bool) -> bool {
     // SAFETY: the process has one thread.
     let child = unsafe { libc::fork() };
     if child == 0 {
+        // Exit code 0 stands for success.
         // SAFETY: the child must not run the parent's exit handlers.
         unsafe { libc::_exit((!attempt()).into()) }
     }
     let wait = |pid| {
         rustix::io::retry_on_intr(|| process::waitpid(Some(pid), WaitOptions::empty())).ok()?
     };
+    // A failed fork returned -1. That becomes 0, for which `from_raw` returns `None`.
     let status = process::Pid::from_raw(child.max(0)).and_then(wait);
-    status.is_some_and(|it| it.1.exit_status() == Some(0))
+    status.is_some_and(|(_, status)| status.exit_status() == Some(0))
 }
 
 /// Creates the namespaces for the next child. Returns whether that has needed a user namespace.
@@ -156,13 +177,15 @@ fn mount_proc() -> io::Result<()> {
     mount(c"/proc", libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC)
 }
 
-/// Makes the kernel assign the ids after `id` next, if the companion has a PID namespace.
+/// Makes the kernel continue with `id + 1` when it assigns the next process or thread id, so that a
+/// restored program gets the ids that it expects. Does nothing without a private PID namespace.
 pub(crate) fn set_last_pid(id: Pid) -> io::Result<()> {
     if !is_isolated() {
         return Ok(());
     }
     match fs::write("/proc/sys/kernel/ns_last_pid", id.to_string()) {
-        // The id comes from a host with a higher `kernel.pid_max`.
+        // The id exceeds this host's `kernel.pid_max`, because it comes from another host. The
+        // kernel then simply continues with its own numbering.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         result => result,
     }
@@ -188,10 +211,14 @@ fn mount(target: &CStr, flags: u64) -> io::Result<()> {
     check(unsafe { libc::mount(kind, target.as_ptr(), kind, flags, null()) }).map(drop)
 }
 
-/// Makes `directory` appear at `path`, whose parent the user cannot write. In this mount namespace,
-/// the parent is covered with a file system on which its other entries are mounted again.
+/// Makes `directory` appear at `path`, although the user cannot create entries in the parent of
+/// `path`. A restore uses this to re-create a missing directory.
+///
+/// The parent is covered with a writable tmpfs, on which its former entries and `directory` are
+/// bind-mounted. This is visible only in this process's mount namespace.
 pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
-    let attach = |source: &Path, target: &Path, flags| {
+    // Calls `mount(2)`. For a bind mount, the kernel ignores the type and the options.
+    let mount_at = |source: &Path, target: &Path, flags| {
         let source = CString::new(source.as_os_str().as_encoded_bytes())?;
         let target = CString::new(target.as_os_str().as_encoded_bytes())?;
         let (kind, options) = (c"tmpfs".as_ptr(), c"mode=755".as_ptr().cast());
@@ -199,21 +226,26 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
         check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind, flags, options) })
             .map(drop)
     };
+    // Creates a mount point of the right kind, and bind-mounts `source` on it.
     let bind = |source: &Path, target: &Path| {
         if source.is_dir() {
             fs::create_dir(target)?;
         } else {
             fs::write(target, "")?;
         }
-        attach(source, target, libc::MS_BIND | libc::MS_REC)
+        mount_at(source, target, libc::MS_BIND | libc::MS_REC)
     };
+
+    // The root directory cannot be covered in this way.
     let parent = path.parent().filter(|it| it.parent().is_some());
     let parent = parent.ok_or(io::ErrorKind::Unsupported)?;
+    // Open both first, so that they stay reachable through `/proc` once the tmpfs hides them.
     let (covered, directory) = (File::open(parent)?, File::open(directory)?);
-    attach("tmpfs".as_ref(), parent, 0)?;
+    mount_at("tmpfs".as_ref(), parent, 0)?;
     for entry in fs::read_dir(crate::procfs::path_of(&covered))?.flatten() {
         let target = parent.join(entry.file_name());
-        // The directory of another job may disappear meanwhile.
+        // Copy a symbolic link, and bind anything else. Errors are ignored because an entry, such
+        // as the directory of another job, may disappear meanwhile.
         let _ = match fs::read_link(entry.path()) {
             Ok(link) => std::os::unix::fs::symlink(link, target),
             Err(_) => bind(&entry.path(), &target),
@@ -229,7 +261,11 @@ pub(crate) fn mount_terminals() -> io::Result<()> {
     check(unsafe { libc::mount(kind, c"/dev/pts".as_ptr(), kind, 0, options) }).map(drop)
 }
 
-/// Waits for the companion, and ends this process with its exit code, or else with SIGKILL.
+/// Waits for this process's only child, the first process of a PID namespace, and ends in the same
+/// way, so that our parent sees the child's fate.
+///
+/// An exit code is passed on. If the child was killed, this process dies of SIGKILL. It also does
+/// for the code `EXIT_KILLED`, which the child uses because it cannot send SIGKILL to itself.
 fn exit_like_child() -> ! {
     if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
         && let Some(code) = status.exit_status()
@@ -238,6 +274,7 @@ fn exit_like_child() -> ! {
         std::process::exit(code);
     }
     let _ = process::kill_process(process::getpid(), Signal::KILL);
+    // Not reached, unless the signal could not be sent.
     std::process::abort()
 }
 
@@ -255,10 +292,14 @@ pub(super) fn set_signal_mask(mask: u64) -> io::Result<()> {
     check(unsafe { libc::syscall(call, how, &raw const mask, 0_usize, 8_usize) }).map(drop)
 }
 
-/// Starts a thread that has no capabilities and only sleeps. Returns its id.
+/// Starts a thread that has no capabilities and sleeps forever, and returns its id.
+///
+/// The traced program opens this process's descriptors through that thread's `/proc/TID/fd`. The
+/// kernel denies such access to a thread that has more capabilities than the program.
 fn start_unprivileged_thread() -> io::Result<Pid> {
     let (sender, started) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || {
+        // Block all signals, so that they stay pending for the main thread's signalfd.
         let dropped = set_signal_mask(!0).and(retain_capabilities(CapabilitySet::empty()));
         let _ = sender.send(dropped.map(|()| thread::gettid().as_raw_nonzero().get()));
         loop {

@@ -28,8 +28,11 @@ pub(crate) struct Query {
     pub(crate) pages_max: u64,
 }
 
-/// Calls `visit` for each selected range of pages, with whether it has been written since it was
-/// last protected. `pagemap` is the process's `/proc/PID/pagemap`.
+/// Finds the pages in the address `range` that match `query`, with the `PAGEMAP_SCAN` ioctl on a
+/// process's `/proc/PID/pagemap`, and write-protects them if `query.protects` is set.
+///
+/// Calls `visit` for each run of matching pages, with whether it was written since it was last
+/// protected. Pages in the categories `query.suspect` also count as written.
 pub(crate) fn scan(
     pagemap: &File,
     mut range: Range<u64>,
@@ -44,6 +47,7 @@ pub(crate) fn scan(
     loop {
         let mut argument = pm_scan_arg {
             size: size_of::<pm_scan_arg>() as u64,
+            // The value 1 is `PM_SCAN_WP_MATCHING`.
             flags: query.protects.into(),
             start: range.start,
             end: range.end,
@@ -51,9 +55,11 @@ pub(crate) fn scan(
             vec: found.as_mut_ptr() as u64,
             vec_len: found.len() as u64,
             max_pages: query.pages_max,
+            // The kernel flips the inverted categories, and then requires all in the mask.
             category_inverted: query.none_of.into(),
             category_mask: (query.none_of | query.all_of).into(),
             category_anyof_mask: query.any_of.into(),
+            // Only these categories are reported, so any reported one means "written".
             return_mask: (PAGE_IS_WRITTEN | query.suspect).into(),
         };
         // SAFETY: the kernel writes only to `argument` and to at most `found.len()` regions.
@@ -62,6 +68,8 @@ pub(crate) fn scan(
         for region in &found[..count] {
             visit(region.start..region.end, region.categories != 0);
         }
+
+        // If the output array is full, the kernel may have stopped early, so continue from there.
         if count < found.len() {
             return Ok(());
         }

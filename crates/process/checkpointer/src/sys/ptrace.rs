@@ -93,20 +93,25 @@ pub(crate) enum Stop {
 }
 
 impl Stop {
-    /// Returns the stop that has the given [`signal_info`].
+    /// Determines why a traced thread is stopped from its `PTRACE_GETSIGINFO` result, for callers
+    /// that do not have the status from `waitpid`.
     pub(crate) fn of(info: &SignalInfo) -> Self {
-        // The code of a ptrace stop is the signal, with an event above it or with bit 7 set.
+        // For a stop that ptrace itself causes, `code` has the signal in its low 7 bits, and also
+        // either a ptrace event above the low byte or, at a system call, bit 7. Any other code
+        // describes a real signal.
         let SignalInfo { code, signal, .. } = *info;
         let is_ptrace_stop =
             code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP);
         if is_ptrace_stop {
+            // Such a code is what `waitpid` would have reported, so convert it to a wait status.
             Self::decode(libc::W_STOPCODE(code))
         } else {
             Self::Signal(signal)
         }
     }
 
-    /// Decodes a status of `waitpid(2)`, whose bits from 16 on are the ptrace event.
+    /// Decodes a status that `waitpid(2)` has reported for a traced thread. Its bits from 16 on are
+    /// the `PTRACE_EVENT_*`, or zero for a stop at a signal or a system call.
     fn decode(status: libc::c_int) -> Self {
         match (status >> 16, libc::WSTOPSIG(status)) {
             _ if libc::WIFEXITED(status) => Self::Exited(libc::WEXITSTATUS(status)),
@@ -115,8 +120,10 @@ impl Stop {
             (0, signal) => Self::Signal(signal),
             (libc::PTRACE_EVENT_SECCOMP, _) => Self::Seccomp,
             (libc::PTRACE_EVENT_EXEC, _) => Self::Executed,
+            // `PTRACE_INTERRUPT` and a new thread report SIGTRAP, and a group stop its signal.
             (libc::PTRACE_EVENT_STOP, libc::SIGTRAP) => Self::Interrupted,
             (libc::PTRACE_EVENT_STOP, _) => Self::Suspended,
+            // The only other events that are enabled are those of `clone`, `fork` and `vfork`.
             _ => Self::Spawned,
         }
     }
@@ -140,24 +147,32 @@ pub(crate) fn wait(wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
     wait_for(-1, wait)
 }
 
-/// Like [`wait`], but reports an exit to `before_exit` before the thread's parent can learn of it.
+/// Returns the next event of any traced thread, or `None` if there is none and `wait` forbids
+/// blocking. If the event is an exit, calls `before_exit` with the thread's id first.
+///
+/// The thread's real parent learns of an exit only after the tracer has collected it, so the
+/// callback can clean up before the parent reacts.
 pub(crate) fn wait_with(
     wait: Wait,
     before_exit: impl FnOnce(Pid),
 ) -> io::Result<Option<(Pid, Stop)>> {
+    // `WNOWAIT` peeks at the event without collecting it.
     let flags = wait_flags(wait) | libc::WEXITED | libc::WNOWAIT;
     let mut info = SignalInfo::new_zeroed();
     // SAFETY: `info` has the size of `siginfo_t`.
     check(unsafe { libc::waitid(libc::P_ALL, 0, (&raw mut info).cast(), flags) })?;
     match (info.sender, info.code) {
+        // `sender` is the `si_pid` field, which stays zero if there is no event.
         (0, _) => return Ok(None),
         (tid, libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED) => before_exit(tid),
         _ => {}
     }
+    // Now collect the same event.
     wait_for(info.sender, Wait::Never)
 }
 
-/// Returns whether thread `tid` has a stop that [`wait_for`] would report.
+/// Returns whether the traced thread `tid` has a pending stop, without blocking. The stop is not
+/// collected, so a later [`wait_for`] still reports it.
 ///
 /// # Errors
 /// `ESRCH` if it has exited or executed a program instead. That event remains.
@@ -166,11 +181,14 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
     let mut info = SignalInfo::new_zeroed();
     // SAFETY: `info` has the size of `siginfo_t`.
     let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
+
+    // `rest` starts with `si_uid` and `si_status`, which has the ptrace event above its low byte.
     let [_user, status, ..] = info.rest;
-    let is_trapped =
+    let is_ordinary_stop =
         info.code == libc::CLD_TRAPPED && status as i32 >> 8 != libc::PTRACE_EVENT_EXEC;
+    // `sender` is the `si_pid` field, which stays zero if there is no event.
     let has_event = info.sender != 0;
-    if result != 0 || (has_event && !is_trapped) {
+    if result != 0 || (has_event && !is_ordinary_stop) {
         return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
     Ok(has_event)
@@ -184,20 +202,28 @@ fn wait_flags(wait: Wait) -> libc::c_int {
     }
 }
 
-/// Like [`wait`], for the thread `wanted`.
+/// Collects the next event of the traced thread `wanted`, or of any thread for -1. Returns the
+/// thread and its event, or `None` if there is none and `wait` forbids blocking.
 pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
     let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(wait)) };
     let tid = check(tid)? as Pid;
     let stop = Stop::decode(status);
+
+    // A kernel without `PTRACE_GET_SYSCALL_INFO` does not say whether a stop is the entry or the
+    // exit of a system call. Only on such a kernel does this map exist, to record the threads that
+    // are at an entry. A `tid` of zero means that there was no event.
     IS_IN_CALL.with_borrow_mut(|threads| {
         if let Some(threads) = threads.as_mut().filter(|_| tid != 0) {
             let was_in_call = threads.remove(&tid) == Some(true);
-            // The kernel presets the result to `ENOSYS` when a call starts.
+            // The kernel presets the result register to `-ENOSYS` when a call starts, so any other
+            // value rules out an entry.
             let has_no_result =
                 || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
-            if stop == Stop::Seccomp || stop == Stop::Syscall && !was_in_call && has_no_result() {
+            let is_entry =
+                stop == Stop::Seccomp || (stop == Stop::Syscall && !was_in_call && has_no_result());
+            if is_entry {
                 threads.insert(tid, true);
             }
         }
@@ -271,21 +297,28 @@ static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| {
     std::fs::read_to_string("/proc/self/status").is_ok_and(|it| it.contains("\nSeccomp:\t2"))
 });
 
-/// If a thread is at the entry of a call that is to be skipped, advances it to the exit and returns
-/// `true`. That stop is left for the next wait.
+/// Works around an inherited seccomp filter, such as a container's, for a system call that the
+/// tracer has decided to skip by setting its number to -1.
 ///
-/// Seccomp filters run after the stop at the entry. An allow list would reject the number -1, and
-/// overwrite the result. The thread therefore makes a harmless call instead.
+/// The filter runs after the ptrace stop at the call's entry. An allow list would reject -1, and
+/// overwrite the result that the tracer has set. So the thread makes a harmless call instead, and
+/// gets the intended registers back at that call's exit.
+///
+/// Returns `true` in that case, and leaves the stop at the exit for the next wait. Returns `false`
+/// without any effect if thread `tid` is not at the entry of a skipped call.
 fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
     let intended = registers(tid)?;
     let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
-    if intended.syscall_number() != -1 || !is_syscall_stop() || syscall(tid)?.has_returned() {
+    let is_skipped = intended.syscall_number() == -1;
+    if !is_skipped || !is_syscall_stop() || syscall(tid)?.has_returned() {
         return Ok(false);
     }
+
     let mut harmless = intended;
     harmless.set_syscall_number(libc::SYS_sched_yield);
     set_registers(tid, harmless)?;
     control(libc::PTRACE_SYSCALL, tid, 0, 0)?;
+    // Poll instead of waiting, because a wait would consume the stop.
     while !has_stopped(tid)? {
         std::thread::yield_now();
     }
@@ -330,16 +363,20 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
     get::<u64>(libc::PTRACE_GETEVENTMSG, tid).map(|it| it as Pid)
 }
 
-/// Describes the system call at whose entry or exit a thread has stopped.
+/// Describes the system call at whose entry or exit the traced thread `tid` has stopped.
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
+    // The map exists only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`. It then has the threads
+    // whose latest stop was the entry of a call.
     let is_in_call = IS_IN_CALL.with_borrow(|threads| Some(threads.as_ref()?.contains_key(&tid)));
     let Some(is_in_call) = is_in_call else {
         return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
     };
 
-    // An older kernel cannot describe the call, so it is read from the registers.
+    // Such an old kernel cannot describe the call, so build the description from the registers.
     let registers = registers(tid)?;
     let next = registers.instruction_pointer();
+    // The instruction that made the call distinguishes `syscall` from the 32-bit `int 0x80`. If it
+    // is unreadable, the bytes stay zero.
     let mut instruction = [0; SYSCALL_BYTES as usize];
     let range = next.saturating_sub(SYSCALL_BYTES)..next;
     let _ = super::read_memory(tid, &[range], &mut instruction);
@@ -347,10 +384,12 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
     call.instruction = next;
     call.stack = registers.stack_pointer();
     if !registers.is_64_bit_syscall(instruction) {
+        // Any value but the native one marks the call as 32-bit.
         call.architecture = 0;
     }
     if !is_in_call {
         call.operation = AT_EXIT;
+        // At an exit, the kernel's structure has the result instead of the number.
         call.number = registers.result();
     }
     Ok(call)
@@ -398,11 +437,13 @@ pub(crate) enum Queue {
     Process,
 }
 
-/// Returns the signals in a `queue` of the stopped thread `tid`.
+/// Returns the signals that are pending for the stopped thread `tid` or for its whole process, as
+/// `queue` selects, without removing them.
 pub(crate) fn pending_signals(tid: Pid, queue: Queue) -> io::Result<Vec<SignalInfo>> {
     let mut signals = Vec::new();
     loop {
         let query = libc::ptrace_peeksiginfo_args {
+            // Ask for one signal at a time, at the first position that has not been read.
             off: signals.len() as u64,
             flags: match queue {
                 Queue::Thread => 0,
@@ -411,10 +452,11 @@ pub(crate) fn pending_signals(tid: Pid, queue: Queue) -> io::Result<Vec<SignalIn
             nr: 1,
         };
         let (query, mut info) = (&raw const query as u64, SignalInfo::default());
-        match transfer(libc::PTRACE_PEEKSIGINFO, tid, query, &mut info)? {
-            0 => return Ok(signals),
-            _ => signals.push(info),
+        let copied_signals = transfer(libc::PTRACE_PEEKSIGINFO, tid, query, &mut info)?;
+        if copied_signals == 0 {
+            return Ok(signals);
         }
+        signals.push(info);
     }
 }
 

@@ -11,16 +11,20 @@ use super::{adopt, check};
 /// The level and the name of a socket option.
 pub(crate) type OptionId = (c_int, c_int);
 
-/// Reads an option of at most `length` bytes, or instructions in the case of a filter.
+/// Reads the socket option `id`, a level and a name, as raw bytes. `length` is its maximum size.
 pub(crate) fn option(socket: impl AsFd, id: OptionId, mut length: u32) -> io::Result<Vec<u8>> {
-    let unit = match id {
+    // `SO_GET_FILTER` counts its length in BPF instructions, and every other option in bytes.
+    let unit_bytes = match id {
         (SOL_SOCKET, SO_GET_FILTER) => size_of::<sock_filter>(),
         _ => 1,
     };
-    let (socket, mut value) = (socket.as_fd().as_raw_fd(), vec![0; length as usize * unit]);
+    let (socket, mut value) = (
+        socket.as_fd().as_raw_fd(),
+        vec![0; length as usize * unit_bytes],
+    );
     // SAFETY: `value` has room for `length` units.
     check(unsafe { getsockopt(socket, id.0, id.1, value.as_mut_ptr().cast(), &mut length) })?;
-    value.truncate(length as usize * unit);
+    value.truncate(length as usize * unit_bytes);
     Ok(value)
 }
 
@@ -71,7 +75,11 @@ pub(crate) struct Peeked {
     pub(crate) files: Vec<OwnedFd>,
 }
 
-/// Copies a message of a Unix or UDP socket. `rustix` cannot represent a sender with the id 0.
+/// Copies the next message of a Unix or UDP socket to `buffer` without consuming it, so that a
+/// checkpoint can save queued data. Also returns its sender and the descriptors attached to it.
+///
+/// This calls `recvmsg` directly, because `rustix` cannot represent credentials with the process id
+/// 0, which the kernel reports for a sender outside our PID namespace.
 pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
     let (mut sender, mut control) = ([0_u8; size_of::<sockaddr_storage>()], [0_u64; 512]);
     let address = buffer.as_mut_ptr() as u64;
@@ -80,6 +88,7 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
     (header.msg_name, header.msg_namelen) = (sender.as_mut_ptr().cast(), sender.len() as u32);
     header.msg_control = control.as_mut_ptr().cast();
     header.msg_controllen = size_of_val(&control) as _;
+    // With `MSG_TRUNC`, the result is a datagram's whole length even if `buffer` is smaller.
     let flags = MSG_PEEK | MSG_DONTWAIT | MSG_TRUNC | MSG_CMSG_CLOEXEC;
     // SAFETY: `header` describes buffers that outlive the call.
     let length = check(unsafe { recvmsg(socket.as_raw_fd(), &mut header, flags) } as c_long)?;
@@ -88,7 +97,9 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         sender: sender[..header.msg_namelen as usize].to_vec(),
         ..Peeked::default()
     };
-    // Each control message starts with a 64-bit length, a level and a type.
+
+    // Parse the control messages. Each starts with a 16-byte header: a 64-bit length, read here as
+    // two halves, a level and a type. The unused part of the buffer is zero, which ends the loop.
     let mut rest = control.as_bytes();
     while let Ok(([length @ (16..), _, level, kind], _)) = <[i32; 4]>::read_from_prefix(rest) {
         let values = rest[size_of::<cmsghdr>()..length as usize].as_chunks().0;
@@ -103,15 +114,21 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         }
         rest = &rest[(length as usize).next_multiple_of(8)..];
     }
-    // The kernel truncates the control data if it cannot create a descriptor.
+
+    // The kernel truncates the control data if it cannot create a descriptor for us, so report that
+    // as a lack of descriptors.
     if header.msg_flags & MSG_CTRUNC != 0 {
         return Err(io::Error::from_raw_os_error(EMFILE));
     }
     Ok(peeked)
 }
 
-/// Returns where the last message in the next `length` bytes of a Unix stream starts. The buffer's
-/// last byte is inaccessible, so the kernel counts only the messages before that one.
+/// Returns the offset at which the last message starts within the next `length` queued bytes of a
+/// Unix stream socket, without consuming them. A stream hides the boundaries between its messages,
+/// but a checkpoint needs this one to attach passed descriptors to the right bytes.
+///
+/// The trick is to peek into a buffer whose last byte is at the null address. Copying the last
+/// message faults, so the kernel returns only the size of the messages before it.
 pub(crate) fn last_message_start(socket: &OwnedFd, length: usize) -> io::Result<usize> {
     let mut buffer = vec![0_u8; length - 1];
     let mut data = [
@@ -122,6 +139,7 @@ pub(crate) fn last_message_start(socket: &OwnedFd, length: usize) -> io::Result<
     // SAFETY: the kernel can write only to `buffer`.
     let count = unsafe { recvmsg(socket.as_raw_fd(), &mut header, MSG_PEEK | MSG_DONTWAIT) };
     match check(count as c_long) {
+        // Nothing was copied before the fault, so all bytes belong to one message.
         Err(error) if error.raw_os_error() == Some(EFAULT) => Ok(0),
         count => Ok(count? as usize),
     }
@@ -134,12 +152,15 @@ fn message_header(data: &mut [iovec]) -> msghdr {
     header
 }
 
-/// Runs `work` in a thread whose root and working directory are `directory`.
+/// Runs `work` in a temporary thread whose root and working directory are `directory`, and returns
+/// its result. A restore uses this to bind a Unix socket to its original path without touching the
+/// real file at that path.
 pub(crate) fn in_root(
     directory: &std::path::Path,
     work: impl FnOnce() -> io::Result<()> + Send,
 ) -> io::Result<()> {
     let run = || {
+        // Give this thread its own root and working directory, so that the others keep theirs.
         // SAFETY: the descriptor table remains shared.
         check(unsafe { unshare(CLONE_FS) })?;
         std::env::set_current_dir(directory)?;

@@ -34,8 +34,10 @@ pub(crate) struct Spawn<'a> {
 }
 
 impl Spawn<'_> {
-    /// Creates the process, and returns its id. It executes the program once the returned pipe is
-    /// closed, and exits with the error number if that fails.
+    /// Forks the process that will run the program. Returns its id and the write end of a pipe.
+    ///
+    /// The child waits until the caller closes that pipe, so that the caller can attach with ptrace
+    /// first. It then executes the program, or exits with the error number if that fails.
     pub(crate) fn start(&self) -> io::Result<(Pid, io::PipeWriter)> {
         // The child must not allocate, so everything that it needs is prepared here.
         let pointers = |texts: &[CString]| -> Vec<_> {
@@ -43,7 +45,7 @@ impl Spawn<'_> {
         };
         let arguments = pointers(&self.arguments);
         let environment = pointers(&self.environment);
-        let (gate, opener) = io::pipe()?;
+        let (read_end, write_end) = io::pipe()?;
         let inherited: Vec<c_int> = crate::procfs::descriptors(std::process::id() as Pid)
             .filter_map(|link| link.file_name().to_str()?.parse().ok())
             .collect();
@@ -51,16 +53,22 @@ impl Spawn<'_> {
         // SAFETY: the child only makes system calls.
         let pid = unsafe { fork_with_id(self.pid) }?;
         if pid != 0 {
-            return Ok((pid, opener));
+            return Ok((pid, write_end));
         }
-        drop(opener);
-        let _ = rustix::io::read(&gate, &mut [0]);
+
+        // Only the child gets here. Its read returns when the last write end is closed.
+        drop(write_end);
+        let _ = rustix::io::read(&read_end, &mut [0]);
         let Err(error) = self.execute(&arguments, &environment, &inherited);
         // SAFETY: the child must not run the parent's exit handlers.
         unsafe { libc::_exit(error.raw_os_error().unwrap_or(libc::EINVAL)) }
     }
 
-    /// Runs in the child of a multi-threaded process, and therefore must not allocate.
+    /// Sets up the newly forked child and executes the program. Returns only on failure.
+    ///
+    /// `arguments` and `environment` are the null-terminated arrays for `execve`, and `inherited`
+    /// lists the parent's descriptors. The parent has prepared them, because the child of a
+    /// multi-threaded process must not allocate.
     fn execute(
         &self,
         arguments: &[*const c_char],
@@ -72,6 +80,9 @@ impl Spawn<'_> {
         }
         process::fchdir(self.directory)?;
         process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
+
+        // The program gets only `self.descriptors`: all others close at `execve`, and `dup2` clears
+        // that flag for its target.
         for number in inherited {
             // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
             unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
@@ -80,11 +91,14 @@ impl Spawn<'_> {
             // SAFETY: the child does not use the descriptor that this replaces.
             check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
         }
+
+        // Ignored and blocked signals would survive `execve`, so reset both.
         for signal in 1..libc::SIGRTMIN() {
             // SAFETY: the default action needs no handler.
             unsafe { libc::signal(signal, libc::SIG_DFL) };
         }
         set_signal_mask(0)?;
+
         let personality = if self.has_fixed_layout {
             libc::ADDR_NO_RANDOMIZE as u64
         } else {
@@ -92,6 +106,9 @@ impl Spawn<'_> {
         };
         // SAFETY: the call takes no pointers.
         check(unsafe { libc::personality(personality) })?;
+
+        // This capability lets a restored program create threads with their old ids. It survives
+        // `execve` only in the ambient set, which requires it to be inheritable.
         if self.grants_capability {
             let mut sets = thread::capabilities(None)?;
             sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
@@ -104,11 +121,13 @@ impl Spawn<'_> {
     }
 }
 
-/// Like `fork(2)`, but the child gets the id `wanted` if this host permits that.
+/// Like `fork(2)`, but the child gets the id `wanted` if this host permits that, and any other id
+/// otherwise. Returns the child's id in the parent, and 0 in the child.
 ///
 /// # Safety
 /// The child of a process with several threads must only make system calls.
 unsafe fn fork_with_id(wanted: Pid) -> io::Result<Pid> {
+    // In a private PID namespace, `clone3` can request the id directly.
     if is_isolated() {
         let options = CloneArguments {
             exit_signal: libc::SIGCHLD as u64,
@@ -123,8 +142,11 @@ unsafe fn fork_with_id(wanted: Pid) -> io::Result<Pid> {
             return Ok(pid as Pid);
         }
     }
+
+    // Otherwise, make `wanted` the next id that the kernel assigns, if possible, and fork. A
+    // `clone` with only an exit signal is a plain fork.
     set_last_pid(wanted - 1)?;
-    // SAFETY: as above.
+    // SAFETY: the child gets a copy of the address space.
     let pid = unsafe {
         libc::syscall(
             libc::SYS_clone,

@@ -63,8 +63,12 @@ pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
         .map(drop)
 }
 
-/// Redirects to this process each SIGTERM and SIGHUP that `child` receives with `sigwait`. Blocks
-/// until the waiting thread exits. The calling thread must have no children.
+/// Redirects to this process each SIGTERM and SIGHUP that `child` receives with `sigwait`, by
+/// tracing the waiting thread. Blocks until that thread exits.
+///
+/// This is meant for Slurm's `srun`, which would kill the job on such a signal before a final
+/// checkpoint can be taken. The calling thread must have no children, because it collects the
+/// events of all of them.
 ///
 /// # Errors
 /// If `child` cannot be traced, or none of its threads is in `sigwait`.
@@ -73,9 +77,11 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
     while let Some((tid, stop)) = ptrace::wait(ptrace::Wait::ForEvent)? {
         match stop {
             Stop::Exited(_) | Stop::Killed(_) => break,
+            // Job control and other signals take effect as they would without tracing.
             Stop::Suspended => ptrace::listen(tid)?,
             Stop::Signal(signal) => ptrace::resume_to_syscall(tid, signal)?,
             _ => {
+                // At the exit of `sigwait`, the result register has the signal that was received.
                 let registers = ptrace::registers(tid)?;
                 if registers.syscall_number() == libc::SYS_rt_sigtimedwait
                     && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32

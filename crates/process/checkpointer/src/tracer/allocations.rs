@@ -57,27 +57,39 @@ impl Allocations {
         self.ranges.get(&address)
     }
 
-    /// Records a call of `mmap`, `mremap` or `brk`, which has returned `result`.
+    /// Records the origin of the memory that a successful `mmap`, `mremap` or `brk` has allocated,
+    /// so that a profile can attribute an address to a thread's stack or to the allocating call
+    /// stack. `result` is the call's return value.
     pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let [_, length, third, flags, ..] = call.arguments;
+        let [_, length, length_or_protection, flags, ..] = call.arguments;
         let range = match call.number {
-            SYS_brk => self.program_break.replace(result).unwrap_or(result)..result,
-            SYS_mremap => result..result + third,
+            // The first `brk` only reveals the end of the heap, so its range is empty.
+            SYS_brk => {
+                let previous_break = self.program_break.replace(result).unwrap_or(result);
+                previous_break..result
+            }
+            SYS_mremap => result..result + length_or_protection,
             _ => result..result + length,
         };
         if range.is_empty() {
             return;
         }
+
+        // An earlier allocation at these addresses is obsolete, even if no new one is recorded.
         self.ranges.remove(range.clone());
         let (end, origin) = match call.number {
-            SYS_brk => (range.end.saturating_sub(TOP_PAD), block(tracee)),
+            // glibc extends the heap by `TOP_PAD` extra bytes, which belong to later allocations.
+            SYS_brk => (
+                range.end.saturating_sub(TOP_PAD),
+                capture_call_stack(tracee),
+            ),
             SYS_mmap if flags as c_int & MAP_STACK != 0 => {
                 self.stacks += 1;
                 (range.end, Some(Origin::Stack(self.stacks)))
             }
-            // Allocators reserve their arenas like this.
-            SYS_mmap if third as c_int == PROT_NONE => return,
-            _ => (range.end, block(tracee)),
+            // An inaccessible mapping only reserves an allocator's arena, and is not a block.
+            SYS_mmap if length_or_protection as c_int == PROT_NONE => return,
+            _ => (range.end, capture_call_stack(tracee)),
         };
         if let Some(origin) = origin
             && end > range.start
@@ -87,18 +99,30 @@ impl Allocations {
         }
     }
 
-    /// Corrects the instruction pointer of a call that a deputy has made for a thread with the
-    /// given registers.
+    /// Attributes the allocation that has returned `result` to the thread with the registers
+    /// `caller`.
+    ///
+    /// A thread that runs on another host has its system calls executed by a local *deputy* thread.
+    /// The recorded instruction pointer is then in the tracer's reserved memory, from which the
+    /// program's stack cannot be unwound.
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
         let address = match caller.syscall_number() {
             SYS_brk => result.saturating_sub(1),
             _ => result,
         };
+        // Take the nearest range at or below the address, because the range of a `brk` ends before
+        // the new break.
         let below = 0..address.saturating_add(1);
         let found = self.ranges.overlapping(below).next_back();
-        if let Some((range, Origin::Block { registers, stack })) = found
-            && RESERVED.contains(&registers[0])
+        if let Some((
+            range,
+            Origin::Block {
+                registers: [instruction_pointer, ..],
+                stack,
+            },
+        )) = found
+            && RESERVED.contains(instruction_pointer)
         {
             let origin = Origin::Block {
                 registers: unwind_registers(&caller),
@@ -110,7 +134,7 @@ impl Allocations {
 }
 
 /// Records the call stack of a thread that has just allocated memory.
-fn block(tracee: Tracee) -> Option<Origin> {
+fn capture_call_stack(tracee: Tracee) -> Option<Origin> {
     let registers = ptrace::registers(tracee.tid).ok()?;
     let mut stack = vec![0; STACK_BYTES as usize];
     let ranges = [Allocations::stack_range(registers.stack_pointer())];

@@ -35,8 +35,9 @@ enum Caller {
     Unprepared,
 }
 
-/// Returns the treatment of `call`. That is the table's, unless it depends on the arguments or on
-/// the caller.
+/// Decides how the tracer treats `call`: it lets the call pass, observes it, logs its change to a
+/// file, or translates it to hide a restore. The table of system calls has the default, which the
+/// arguments or the `caller` can override.
 fn classify(call: &Syscall, caller: Caller) -> Treatment {
     if !call.is_64_bit() {
         return Treatment::Observed(Observed::ForeignAbi);
@@ -46,9 +47,12 @@ fn classify(call: &Syscall, caller: Caller) -> Treatment {
         return Treatment::Translated(Translated::Library);
     }
     match policy.treatment {
+        // A private mapping cannot change its file, so it matters only as an allocation.
         Treatment::Logged(Logged::Map) if call.arguments[3] as c_int & MAP_SHARED == 0 => {
             Treatment::Observed(Observed::Allocation)
         }
+        // These treatments need the setup that the tracer does after `execve`, which an unprepared
+        // process lacks.
         Treatment::Translated(Translated::ExecutableLink)
         | Treatment::Observed(Observed::ThreadExit)
             if caller == Caller::Unprepared =>
@@ -60,48 +64,62 @@ fn classify(call: &Syscall, caller: Caller) -> Treatment {
 }
 
 impl ProcessTree {
-    /// Handles a system call before it takes effect.
+    /// Handles a system call at which the seccomp filter has stopped `tracee`, before the call
+    /// takes effect. Afterwards the thread's registers make it execute, skip or repeat the call.
+    /// The caller resumes the thread.
     pub(super) fn on_selected_syscall(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        // The handler is code that the tracer has injected to make frequent calls without a stop.
+        // If it stops nevertheless, move the thread back to the program's own call site.
         if (HANDLER..DATA).contains(&call.instruction) {
-            // The fast path needs help. The thread repeats the call at its original site.
             self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
             return Ok(());
         }
-        if self.patch_if_hot(tracee, &call)? {
+        let will_repeat_call = self.patch_if_hot(tracee, &call)?;
+        if will_repeat_call {
             return Ok(());
         }
+
+        // A restored job may use other process ids and clocks than the kernel.
         let call = match self.translate(tracee, call)? {
             Translation::Execute(call) => call,
-            Translation::Return(result) => return apply(tracee, &call, Outcome::Return(result)),
+            Translation::Return(result) => {
+                return apply_outcome(tracee, &call, Outcome::Return(result));
+            }
         };
         if needs_only_translation(tracee)? {
             return Ok(());
         }
 
-        let checked = files::check_paths(&self.files, tracee, &call)?;
+        // After a restore, a path may lead to another file than before, which can fail the call.
+        let path_verdict = files::check_paths(&self.files, tracee, &call)?;
+        // An opened `/proc/PID/stat` would reveal a restore, so its reads must be followed.
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
+        // The treatment sets this again if it executes the call itself.
         self.events.completed = None;
-        let outcome = match checked {
+        let outcome = match path_verdict {
             Outcome::Proceed => self.treat(host, tracee, call)?,
             refusal => refusal,
         };
 
-        // If the treatment has executed the call, no further stop reports its return.
+        // If the treatment has executed the call, no further stop reports its return, so the
+        // translation must be completed here.
         if let Some(result) = self.events.completed
             && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
         {
             translated.restore_arguments()?;
             translated.finish(result)?;
         }
-        apply(tracee, &call, outcome)
+        apply_outcome(tracee, &call, outcome)
     }
 
+    /// Returns which kind of code has made `call`: the dynamic loader, the rest of the program, or
+    /// a process that the tracer could not prepare for checkpoints (it has an `obstacle`).
     fn caller_of(&mut self, tracee: Tracee, call: &Syscall) -> Caller {
         let process = self.processes.get(tracee.pid);
         if process.obstacle.is_some() {
@@ -113,19 +131,22 @@ impl ProcessTree {
         }
     }
 
-    /// Applies the treatment of a call that is about to start.
+    /// Classifies a system call that is about to start, and passes it to the handler for its class.
+    /// Returns whether the thread executes the call, skips it with a result, or retries it.
     fn treat(&mut self, host: &mut dyn Host, tracee: Tracee, call: Syscall) -> Result<Outcome> {
+        // Flags such as `MAP_LOCKED` matter to checkpoints whatever the class of the `mmap` is.
         self.processes
             .get(tracee.pid)
             .observed
             .note_map_flags(&call);
         match classify(&call, self.caller_of(tracee, &call)) {
+            // Refusing a call is the task of the seccomp filter, so nothing is left to do here.
             Treatment::Passes | Treatment::Refused => Ok(Outcome::Proceed),
             Treatment::Observed(reason) => {
                 self.observe(host, tracee, call, reason)?;
                 Ok(Outcome::Proceed)
             }
-            Treatment::Logged(change) => self.log(host, tracee, call, change),
+            Treatment::Logged(change) => self.log_change(host, tracee, call, change),
             Treatment::Translated(part) => self.hide_restore(host, tracee, call, part),
         }
     }
@@ -135,7 +156,9 @@ impl ProcessTree {
         self.tasks.get(tracee.tid).pending = Some(call);
     }
 
-    /// Takes note of a call that is about to start.
+    /// Updates the tracer's records for a system call that is about to start, and that it watches
+    /// for `reason`. If the effect depends on the result, `await_result` makes the thread stop
+    /// again when the call returns, and `observe_result` continues.
     fn observe(
         &mut self,
         host: &mut dyn Host,
@@ -155,8 +178,11 @@ impl ProcessTree {
                 self.await_result(tracee, call);
             }
             Observed::SendSignal { argument } => {
+                // Termination signals from outside the job are hidden from the program, so remember
+                // that this sender is inside.
                 add_sender(tracee.pid);
-                // `sigqueue` reports the id that the sender knows.
+                // `sigqueue` reports the id under which the sender knows itself, which may differ
+                // after a restore.
                 add_sender(translation::visible(tracee.pid));
                 let signal = call.arguments[argument] as c_int;
                 if signal == SIGKILL {
@@ -173,7 +199,8 @@ impl ProcessTree {
                 self.await_result(tracee, call);
             }
             Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
-            // The kernel takes the word of such a futex for the real id of its owner.
+            // The kernel reads the owner's thread id from such a futex. A thread whose id is
+            // translated would store the wrong id there.
             Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
                 let text = "the restored program uses a priority-inheritance mutex, which requires \
                             user namespaces; resume the job on a host that permits them";
@@ -182,11 +209,14 @@ impl ProcessTree {
             Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
             Observed::FileLock => self.await_result(tracee, call),
             Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
+            // The call unmaps a file, or creates a way to pass descriptors to other processes.
             Observed::SharedDescription => {
-                if self.events.mapped.on_entry(tracee, &call) {
+                let needs_result = self.events.mapped.on_entry(tracee, &call);
+                if needs_result {
                     self.await_result(tracee, call);
                 }
             }
+            // Only the allocations of the job's first process are profiled.
             Observed::Allocation if tracee.pid == self.pid => self.await_result(tracee, call),
             Observed::Allocation => {}
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
@@ -195,7 +225,9 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Takes note of a call that may create [kernel state](kernel_state).
+    /// Takes note of a call that is about to create [kernel state](kernel_state) which `/proc` does
+    /// not show, such as a sandbox or a System V object. Checkpoints must either save that state or
+    /// be refused while it exists.
     fn observe_kernel_state(
         &mut self,
         host: &mut dyn Host,
@@ -208,11 +240,16 @@ impl ProcessTree {
             self.note_changed_rights(tracee);
         }
         let process = self.processes.get(tracee.pid);
-        if adds_filter && process.obstacle.is_none() {
+        let has_injected_code = process.obstacle.is_none();
+        if adds_filter && has_injected_code {
+            // The program's own filter could forbid the calls that the injected fast path makes.
             fast_path::disable(tracee)?;
         }
+
+        // The job may have its own IPC namespace, which hides the host's System V objects.
         image::system_v::warn_if_hidden(host, &call);
-        if process.observed.on_entry(&call) {
+        let needs_result = process.observed.on_entry(&call);
+        if needs_result {
             self.await_result(tracee, call);
         }
         Ok(())
@@ -227,8 +264,9 @@ impl ProcessTree {
         self.tasks.get(tracee.tid).same_rights = Default::default();
     }
 
-    /// Passes a call that may change a file to the undo log.
-    fn log(
+    /// Passes a system call that may change a file to the handler for its kind of `change`. The
+    /// handler saves the old state in the undo log first, so that a rollback can revert the change.
+    fn log_change(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
@@ -240,6 +278,9 @@ impl ProcessTree {
             Logged::Splice => self.splice(host, tracee, &call),
             Logged::Change => self.change_file(tracee, call),
             Logged::Bind => {
+                // Note that the job may now pass descriptors to outside processes through a Unix
+                // socket. The socket's path is a new directory entry, which is logged like any
+                // other.
                 self.events.mapped.on_entry(tracee, &call);
                 self.change_file(tracee, call)
             }
@@ -248,7 +289,9 @@ impl ProcessTree {
         }
     }
 
-    /// Handles a call whose result could differ after a restore.
+    /// Handles a system call whose result could differ after a restore, so that the program sees
+    /// what it would have seen without one. `part` names what must be corrected. Corrections that
+    /// need the kernel's result are deferred with `await_result`.
     fn hide_restore(
         &mut self,
         host: &mut dyn Host,
@@ -260,10 +303,12 @@ impl ProcessTree {
             Translated::Library => return self.find_library(host, tracee, call),
             Translated::ExecutableLink => return Ok(self.processes.read_link(tracee, &call)),
             Translated::Listing(layout) => return self.list_directory(tracee, call, layout),
-            // This has been translated already.
+            // Only ids, deadlines or paths differ, and `translate` has converted those already.
             Translated::Identity => {}
+            // No file has been re-created with another inode number, so the result is correct.
             Translated::InodeNumber if self.files.numbers.is_empty() => {}
             Translated::InodeNumber | Translated::CpuTime => self.await_result(tracee, call),
+            // The frame may have been written on a CPU with another layout of its registers.
             Translated::SignalFrame => {
                 let layouts = &self.processes.get(tracee.pid).executable.register_layouts;
                 arch::return_from_handler(&mut self.events, tracee, layouts)?;
@@ -272,7 +317,8 @@ impl ProcessTree {
         Ok(Outcome::Proceed)
     }
 
-    /// Lets the [`Host`] decide what the dynamic loader finds at a path.
+    /// Handles a call with which the dynamic loader looks up a path. The [`Host`] decides what the
+    /// loader finds there, so that a job can use its stored libraries instead of this host's.
     fn find_library(
         &mut self,
         host: &mut dyn Host,
@@ -283,14 +329,17 @@ impl ProcessTree {
         let path = tracee.read_path(call.arguments[path_index]);
         let library = host.library(&path.unwrap_or_default())?;
         let target = match &library {
-            // With some C libraries, the loader is also the library through which files are opened.
+            // The call runs unchanged, but may need logging: with some C libraries, the loader also
+            // contains the code through which the program opens files for writing.
             Library::OnHost => return self.change_file(tracee, call),
             Library::Absent => return Ok(Outcome::Return(-i64::from(ENOENT))),
+            // The loader only needs to find some directory, and the root always exists.
             Library::Directory => "/".into(),
             Library::Stored(file) => procfs::path_of(file),
         };
 
-        // Execute the call with the other path, and then give the thread its own registers back.
+        // Execute the call with the substitute path, which is put in the tracer's scratch memory at
+        // `DATA`. Then give the thread its own registers back, with the call's result.
         let target = [target.as_os_str().as_bytes(), &[0]].concat();
         tracee.write(DATA, &target[..]).context(ACTION)?;
         let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
@@ -299,23 +348,31 @@ impl ProcessTree {
         ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
         original.set_result(self.events.complete_syscall(tracee.tid)?);
         ptrace::set_registers(tracee.tid, original).context(ACTION)?;
+        // The call has returned already, so the thread merely continues after it.
         Ok(Outcome::Proceed)
     }
 
-    /// Completes the treatment of a call whose `result` was [awaited](Self::await_result).
+    /// Completes the treatment of a system call that has returned `result`, if the tracer has
+    /// [asked for that](Self::await_result) when the call started. Failed calls have no effect to
+    /// record or to correct.
     pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
         let Some(call) = self.tasks.get(tracee.tid).pending.take() else {
             return Ok(());
         };
         if call.number == SYS_rt_sigtimedwait {
-            // The thread needs its own arguments back even if the call has failed.
+            // The tracer may have replaced an argument, which must be restored even after a
+            // failure.
             return after_sigtimedwait(tracee, &call, result);
         }
         if result < 0 {
             return Ok(());
         }
+
+        // No treatment that awaits a result depends on the caller, so `Program` stands for any.
         match classify(&call, Caller::Program) {
             Treatment::Observed(reason) => self.observe_result(tracee, &call, reason, result)?,
+            // Retain the open file of a large shared mapping. Checkpoints need it to prove that
+            // no other process can store to the file, and the program may close its descriptor.
             Treatment::Logged(Logged::Map) => {
                 let [_, length, _, _, descriptor, _] = call.arguments;
                 if let Ok(file) = tracee.descriptor(descriptor as i32) {
@@ -334,7 +391,8 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Takes note of an observed call that has succeeded.
+    /// Records the effect of a system call that the tracer watches for `reason`, now that the call
+    /// has succeeded with `result`.
     fn observe_result(
         &mut self,
         tracee: Tracee,
@@ -350,6 +408,7 @@ impl ProcessTree {
             Observed::InspectSignals if call.number == SYS_rt_sigpending => {
                 after_sigpending(tracee, call)?;
             }
+            // The remaining call of this kind is `signalfd`, whose result is a descriptor.
             Observed::InspectSignals => {
                 self.stop_signals
                     .after_signalfd(tracee, call, result as i32)?
@@ -358,6 +417,7 @@ impl ProcessTree {
                 let descriptor = call.arguments[0] as i32;
                 self.file_calls.lock_files.on_locked(tracee, descriptor);
             }
+            // The job has connected to a Unix socket, through which it could pass descriptors.
             Observed::SharedDescription => self.events.mapped.may_be_shared = true,
             Observed::Allocation => self.allocations.record(tracee, call, result as u64),
             _ => unreachable!("{reason:?} does not await a result"),
@@ -375,12 +435,14 @@ fn needs_only_translation(tracee: Tracee) -> Result<bool> {
     Ok(ptrace::rule_data(tracee.tid).context(ACTION)? == seccomp::ONLY_TRANSLATED)
 }
 
-/// Prepares a thread that is about to start `call` for `outcome`.
-fn apply(tracee: Tracee, call: &Syscall, outcome: Outcome) -> Result<()> {
+/// Sets up a thread that is stopped at the start of `call` so that, once resumed, it executes the
+/// call, skips it with a given result, or repeats it.
+fn apply_outcome(tracee: Tracee, call: &Syscall, outcome: Outcome) -> Result<()> {
     match outcome {
         Outcome::Proceed => Ok(()),
         Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
-        // Retry instead of blocking, so that checkpoints and other threads can continue.
+        // The call cannot be served yet, as when the output is congested. The thread repeats it
+        // instead of blocking the tracer, so that checkpoints and other threads can continue.
         Outcome::Retry => {
             std::thread::sleep(RETRY_PAUSE);
             tracee.repeat_syscall(call.number)

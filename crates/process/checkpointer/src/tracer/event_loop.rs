@@ -22,19 +22,27 @@ pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 const EVENTS_PER_POLL: u32 = 32;
 
 impl ProcessTree {
-    /// Handles the program's events. Returns when the program and its descendants have ended, or
-    /// with `None` when `wake` is readable.
+    /// Runs the tracer's event loop, which handles the ptrace stops of all threads of the job.
+    ///
+    /// Returns the exit status when the program and its descendants have ended, or `None` as soon
+    /// as the caller's descriptor `wake` is readable. While events are frequent, the loop polls
+    /// instead of sleeping, because waking a core takes longer than most system calls.
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
         let mut handled = 0;
         let mut last_event = Instant::now();
         while !self.has_ended() {
-            if self.home.as_ref().is_some_and(|it| it.is_due(self)) {
-                match self.with_home(|home, process| home.run(process, host, wake)) {
+            // The *home* exists if the job's threads may run on other hosts. While they do, its own
+            // event loop replaces this one.
+            if self.home.as_ref().is_some_and(|home| home.is_due(self)) {
+                let is_woken = self.with_home(|home, process| home.run(process, host, wake));
+                match is_woken {
                     Ok(true) => break,
                     result => ignore_gone(result.map(drop))?,
                 }
                 continue;
             }
+
+            // Do the work that no ptrace event announces.
             self.report_orphans(host);
             self.tasks.release_held()?;
             if self.handle_replies(host)? {
@@ -50,28 +58,33 @@ impl ProcessTree {
                 last_event = Instant::now();
             } else if self.events.is_polling && last_event.elapsed() < SPIN {
                 std::thread::yield_now();
+                // A slow yield means that another thread needs this core, so suspend polling.
                 if last_event.elapsed() > TIME_SLICE {
                     self.spin_after = Instant::now() + SPIN_PAUSE;
                 }
                 continue;
             }
 
+            // Output that the program has buffered in shared memory causes no event either.
             if self.events.output_delay() == Some(Duration::ZERO) {
                 self.events.drain_output(host, &self.tasks)?;
             }
             let timeout = match event {
                 None => self.time_until_due(),
+                // Check `wake` now and then, so that a stream of events cannot starve the caller.
                 Some(_) if handled % EVENTS_PER_POLL == 0 => Some(Duration::ZERO),
                 Some(_) => continue,
             };
-            if self.wait(wake, timeout)? {
+            let is_woken = self.wait(wake, timeout)?;
+            if is_woken {
                 break;
             }
         }
         Ok(self.exit.filter(|_| self.has_ended()))
     }
 
-    /// Warns once if descendants have outlived the program by [`ORPHAN_GRACE`].
+    /// Warns once if descendants are still running [`ORPHAN_GRACE`] after the program's exit, so
+    /// that the user knows why the job has not ended. The warning names one of them.
     fn report_orphans(&mut self, host: &mut dyn Host) {
         let due = self.report_orphans_at.take_if(|at| Instant::now() >= *at);
         if due.is_some()
@@ -93,8 +106,8 @@ impl ProcessTree {
         delays.into_iter().flatten().min()
     }
 
-    /// Waits up to `timeout` for an event, for a reply of an I/O thread, or for `wake`. Returns
-    /// whether `wake` is readable.
+    /// Sleeps until a traced thread has an event, an I/O thread has replied, `wake` is readable, or
+    /// `timeout` has passed. `None` means no timeout. Returns whether `wake` is readable.
     fn wait(&self, wake: BorrowedFd<'_>, timeout: Option<Duration>) -> Result<bool> {
         let mut sources = [
             PollFd::new(&wake, PollFlags::IN),
@@ -104,6 +117,9 @@ impl ProcessTree {
         let timeout = timeout.and_then(|it| Timespec::try_from(it).ok());
         rustix::io::retry_on_intr(|| poll(&mut sources, timeout.as_ref())).context("poll")?;
         let [is_woken, _, has_reply] = sources.map(|source| !source.revents().is_empty());
+
+        // Consume the notifications, so that the next poll sleeps again. The caller fetches the
+        // events and replies themselves.
         self.namespaces.reset_children();
         if has_reply {
             self.io_threads.reset();

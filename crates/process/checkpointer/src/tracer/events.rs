@@ -39,14 +39,19 @@ impl Events {
         }
     }
 
-    /// Waits for a stop of thread `tid`. A blocking wait could deadlock if it is a main thread that
-    /// has been killed.
+    /// Waits for a ptrace stop of thread `tid` alone, and fails with `ESRCH` if the thread has
+    /// died.
+    ///
+    /// This polls, because a blocking wait could deadlock: the kernel reports the death of a main
+    /// thread only after the other threads have been reaped, which this function does not do.
     fn poll_thread(tid: Pid) -> io::Result<Option<(Pid, Stop)>> {
         let start = Instant::now();
         while !ptrace::has_stopped(tid)? {
+            let is_alive = || procfs::stat(tid).is_ok_and(|stat| stat.state != 'Z');
+            // Most stops come quickly, so yield at first and sleep only later.
             if start.elapsed() < 4 * SPIN {
                 std::thread::yield_now();
-            } else if procfs::stat(tid).is_ok_and(|it| it.state != 'Z') {
+            } else if is_alive() {
                 std::thread::sleep(SPIN);
             } else {
                 return Err(io::Error::from_raw_os_error(libc::ESRCH));
@@ -55,16 +60,23 @@ impl Events {
         ptrace::wait_for(tid, Wait::Never)
     }
 
-    /// Takes the next event from the kernel, and moves its thread out of the fast path.
+    /// Takes the next ptrace event from the kernel. Returns `None` if there is none and `wait`
+    /// forbids blocking.
+    ///
+    /// A thread that has stopped inside the fast path's handler, which is code that the tracer has
+    /// injected, is moved back to the program's own code, so that callers never see the handler.
     fn receive(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
         const ACTION: &str = "wait for the program";
+        // This source is restricted to one thread, and leaves all other events in the kernel.
         if let Some(tid) = self.only {
             return Self::poll_thread(tid).context(ACTION);
         }
+
+        // `mapped` keeps the files open that processes have mapped, and with them their `flock`
+        // locks. Close those of an exiting process before its parent learns of the exit.
         let event = if self.mapped.is_empty() {
             ptrace::wait(wait)
         } else {
-            // A retained description must be closed before the parent learns of an exit.
             ptrace::wait_with(wait, |pid| self.mapped.release_all(pid))
         };
         let Some((tid, stop)) = event.context(ACTION)? else {
@@ -74,7 +86,8 @@ impl Events {
             self.mapped.release_all(tid);
         }
         let stop = match stop {
-            // These are left to the code that reads the call, which saves reading the registers.
+            // The code for these two stops reads the call's address anyway and leaves the
+            // handler itself, which saves reading the registers here.
             Stop::Seccomp => stop,
             Stop::Syscall if self.emulated.contains(&tid) => stop,
             _ => self.leave_handler(tid, stop),
@@ -122,19 +135,23 @@ impl Events {
         self.deferred.pop_front()
     }
 
-    /// Waits until thread `tid` stops. Events of other threads, and its exit, remain queued.
+    /// Waits until thread `tid` stops, and returns that stop. Events of other threads that arrive
+    /// meanwhile are queued in `deferred`, for the event loop.
+    ///
+    /// Fails with `Error::Gone` if the thread has ended or has executed another program. That event
+    /// also stays queued, so that the event loop still handles it.
     pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
-        let mut checked = 0;
+        let mut position = 0;
         loop {
-            match self.deferred.get(checked) {
+            match self.deferred.get(position) {
                 Some((id, Stop::Exited(_) | Stop::Killed(_) | Stop::Executed)) if *id == tid => {
                     return Err(Error::Gone);
                 }
                 Some(&(id, stop)) if id == tid => {
-                    self.deferred.remove(checked);
+                    self.deferred.remove(position);
                     return Ok(stop);
                 }
-                Some(_) => checked += 1,
+                Some(_) => position += 1,
                 // Waiting only for `tid` could deadlock, because the exit of a main thread is
                 // reported after all other threads have been reaped.
                 None => {
@@ -154,17 +171,24 @@ impl Events {
         Ok(())
     }
 
-    /// Lets a thread execute the system call at which it has stopped, and returns the result. The
-    /// call must not wait for another thread.
+    /// Lets thread `tid` execute the system call at whose entry it has stopped, and returns the
+    /// result. The thread is stopped at the call's exit afterwards.
+    ///
+    /// The call must not wait for another traced thread, because no other event is handled
+    /// meanwhile.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
         ptrace::resume_to_syscall(tid, 0).context("resume the program")?;
-        // Most calls return sooner than a sleeping core would wake up.
+
+        // Poll briefly before blocking, because most calls return sooner than a sleeping core would
+        // wake up.
         let start = Instant::now();
         while self.is_polling && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
             std::thread::yield_now();
         }
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
-        Ok(*self.completed.insert(result))
+        // No further stop will report this return, so leave the result for the dispatcher.
+        self.completed = Some(result);
+        Ok(result)
     }
 }

@@ -21,7 +21,11 @@ fn error_code(error: std::io::Error) -> i64 {
 }
 
 impl ProcessTree {
-    /// Passes a thread that has stopped at `call` to `record`, on an I/O thread.
+    /// Runs `record` on an I/O thread, so that the tracer does not wait for a disk while the undo
+    /// log saves what `call` is about to change. `tracee` stays stopped until then.
+    ///
+    /// `record` gets a description of the calling thread, through which the undo log can let the
+    /// thread execute its call.
     fn record(
         &mut self,
         tracee: Tracee,
@@ -29,9 +33,12 @@ impl ProcessTree {
         record: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
     ) -> Result<Outcome> {
         let recorder = Arc::clone(&self.files.recorder);
+        // Calls that write have their descriptor first. For other calls, this value is unused or
+        // replaced.
         let descriptor = call.arguments[0] as c_int;
         let is_alone = self.tasks.by_id.len() == 1;
-        // `/proc` does not show which thread is in a sandbox.
+        // The undo log acts in a thread's place only if both have the same rights. `/proc` does not
+        // show which threads are in a sandbox, so assume that all are once any is.
         let same_rights = if self.file_calls.has_sandboxes {
             Arc::new(OnceLock::from(false))
         } else {
@@ -50,22 +57,28 @@ impl ProcessTree {
         self.serve(tracee, call.number, work)
     }
 
-    /// Handles a call that may change a file other than by writing to it.
+    /// Handles a system call that may change a file other than by writing to it, such as `rename`,
+    /// `chmod`, or `open` with `O_CREAT`. The undo log records the old state first.
     pub(super) fn change_file(&mut self, tracee: Tracee, call: Syscall) -> Result<Outcome> {
         let Some(request) = files::Request::decode(tracee, &call) else {
             return Ok(Outcome::Proceed);
         };
         if let Some(argument) = request.destination() {
             let path = || files::translate(tracee, argument.directory, argument.address);
+            // Note where a socket is bound now, because the working directory may change later.
             if call.number == SYS_bind
                 && let Some(path) = path()
             {
                 self.file_calls.sockets.on_bind(&path);
             }
+            // A checkpoint may still be reading from a fork of the program. If the destination is
+            // that fork's executable, end the fork, or the call could fail with `ETXTBSY`.
             self.snapshot_forks
                 .release_executable(&mut self.events, path);
         }
-        // The mailbox's server neither checks nor translates paths.
+
+        // If such calls are frequent, the mailbox in shared memory takes them over without stops.
+        // Its server neither checks nor translates paths, and trusts every process of the job.
         if let Some(shared) = &mut self.events.fast_path
             && syscall_table::policy(call.number).has_fast_path
             && !self.file_calls.has_changed_rights
@@ -74,6 +87,9 @@ impl ProcessTree {
         {
             shared.mailbox.on_stop(tracee.tid);
         }
+
+        // In the job's user namespace, a `chown` to a supplementary group fails. If the file has
+        // that owner already, the call succeeds without being executed, as it would natively.
         let has_unmapped_groups = self.namespaces.is_unprivileged;
         self.record(tracee, &call, move |recorder, thread| {
             let Some(operation) = request.resolve(tracee, None)? else {
@@ -91,8 +107,9 @@ impl ProcessTree {
         })
     }
 
-    /// Handles a call of the `write` family. A change to a regular file is logged, and output on a
-    /// standard stream is relayed.
+    /// Handles a call of `write` or one of its variants. A write to a regular file is recorded in
+    /// the undo log. Output on the job's standard streams is passed to `host` instead of being
+    /// written. The kernel executes any other write unchanged.
     pub(super) fn write(
         &mut self,
         host: &mut dyn Host,
@@ -101,10 +118,12 @@ impl ProcessTree {
     ) -> Result<Outcome> {
         let write = match files::decode_write(tracee, call) {
             Ok(Some(write)) => write,
+            // The tracer cannot examine the write, so a rollback will not revert it.
             Err(Error::Unsupported(reason)) => {
                 self.file_calls.warn_unlogged(host, &reason);
                 return Ok(Outcome::Proceed);
             }
+            // The kernel will reject the arguments, so there is nothing to record.
             Ok(None) => return Ok(Outcome::Proceed),
             Err(error) => return Err(error),
         };
@@ -117,25 +136,31 @@ impl ProcessTree {
             });
         }
         match self.stream_of(stat.id) {
-            // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
+            // A write at an offset is left to the kernel, which rejects it for a pipe or a
+            // terminal.
             Some(stream) if write.offset.is_none() => self.relay(host, write, stream),
             _ => Ok(Outcome::Proceed),
         }
     }
 
-    /// Passes the bytes of `write` to the companion, as output on `stream`.
+    /// Emulates a `write` to standard output (`stream` 0) or standard error (1) by passing its
+    /// bytes to `host`. The thread skips its call and gets the number of bytes, or retries while
+    /// the host is congested.
     fn relay(&mut self, host: &mut dyn Host, write: Write, stream: usize) -> Result<Outcome> {
         if host.is_congested() {
             return Ok(Outcome::Retry);
         }
+        // More output is likely to follow, so let the program buffer it without further stops.
         if let Some(shared) = &mut self.events.fast_path {
             shared.output.open();
         }
         let is_alone = self.tasks.by_id.len() == 1;
-        Ok(Outcome::Return(write.emulate(|bytes| {
+        let result = write.emulate(|bytes| {
             host.write_output(stream, bytes, is_alone)?;
+            // The outer result is the tracer's, and the inner one is the program's.
             Ok(Ok(bytes.len()))
-        })?))
+        })?;
+        Ok(Outcome::Return(result))
     }
 
     /// Returns 0 if file `id` is the relayed standard output, and 1 if it is standard error.
@@ -143,20 +168,25 @@ impl ProcessTree {
         self.streams[1..].iter().position(|it| *it == Some(id))
     }
 
-    /// Handles `mmap` with `MAP_SHARED`. A file is saved before the program can store to it.
+    /// Handles `mmap` with `MAP_SHARED`. Stores to such a mapping change the file without any
+    /// system call, so the undo log saves the file before it becomes writable in memory.
     pub(super) fn map_shared(&mut self, tracee: Tracee, call: Syscall) -> Result<Outcome> {
         let [_, length, protection, flags, descriptor, _] = call.arguments;
         if flags as c_int & MAP_ANONYMOUS != 0 {
             return Ok(Outcome::Proceed);
         }
+        // A mapping through a read-only descriptor can never become writable.
         let (file, stat) = match files::open_if_writable(tracee, descriptor as c_int) {
             Some((file, stat)) if stat.is_file() => (file, stat),
             _ => return Ok(Outcome::Proceed),
         };
         self.files.on_mapped_for_writing(stat.id.inode);
+        // After a large mapping has succeeded, the tracer retains its open file, with which
+        // checkpoints prove that no other process can store to the file.
         if length > MappedDescriptions::BYTES_MIN {
             self.await_result(tracee, call);
         }
+        // A read-only mapping needs no backup yet. `unprotect` makes one if that changes.
         if protection as c_int & PROT_WRITE == 0 {
             self.files.on_protected_mapping(stat.id);
             return Ok(Outcome::Proceed);
@@ -166,7 +196,8 @@ impl ProcessTree {
         })
     }
 
-    /// Saves the files whose mappings an `mprotect` call makes writable.
+    /// Handles an `mprotect` call that may make shared mappings of files writable. The undo log
+    /// saves those files first, because later stores change them without any system call.
     pub(super) fn unprotect(&mut self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let [start, length, ..] = call.arguments;
         let mappings = files::protected_mappings(
@@ -178,10 +209,10 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         }
         self.record(tracee, call, move |recorder, thread| {
-            for file in mappings
+            let mapped_files = mappings
                 .iter()
-                .filter_map(|it| files::open_mapped(recorder, tracee, it))
-            {
+                .filter_map(|mapping| files::open_mapped(recorder, tracee, mapping));
+            for file in mapped_files {
                 if recorder.perform(thread, &Operation::Map(file))? == Outcome::Retry {
                     return Ok(Outcome::Retry);
                 }
@@ -190,19 +221,23 @@ impl ProcessTree {
         })
     }
 
-    /// Answers a call of the `getdents` family from a listing that survives a restore.
+    /// Emulates a `getdents` call, on an I/O thread. The entries come from a *listing*: a copy of
+    /// the directory's entries that checkpoints contain, because the kernel's position in a
+    /// directory would be meaningless after a restore.
     pub(super) fn list_directory(
         &mut self,
         tracee: Tracee,
         call: Syscall,
         layout: DirentLayout,
     ) -> Result<Outcome> {
-        // The call fails, or the descriptor is out of reach, which prevents checkpoints.
+        // Leave the call to the kernel if the descriptor is invalid, or is out of the tracer's
+        // reach. The latter prevents checkpoints anyway.
         let Ok(directory) = tracee.descriptor(call.arguments[0] as i32) else {
             return Ok(Outcome::Proceed);
         };
         let listings = Arc::clone(&self.file_calls.listings);
         let recorder = Arc::clone(&self.files.recorder);
+        // Now and then, discard the listings that none of the job's processes still uses.
         let listed_at = Instant::now();
         let processes = listings.is_due_for_pruning().then(|| self.processes.ids());
         let work: Work = Box::new(move |_| {
@@ -215,19 +250,20 @@ impl ProcessTree {
         self.serve(tracee, call.number, work)
     }
 
-    /// Handles a call that copies between two descriptors, if its target is a regular file or a
-    /// relayed stream.
+    /// Handles `sendfile`, `splice` or `copy_file_range`, which copy between two descriptors. A
+    /// copy to a regular file is recorded in the undo log, and one to the job's standard output or
+    /// error is passed to `host`. The kernel executes any other copy unchanged.
     pub(super) fn splice(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<Outcome> {
-        let descriptor = match call.number {
+        let target_descriptor = match call.number {
             SYS_sendfile => call.arguments[0] as c_int,
             _ => call.arguments[2] as c_int,
         };
-        let Some((_, target)) = files::open_if_writable(tracee, descriptor) else {
+        let Some((_, target)) = files::open_if_writable(tracee, target_descriptor) else {
             return Ok(Outcome::Proceed);
         };
         let stream = self.stream_of(target.id);
@@ -235,22 +271,29 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         }
         if stream.is_some() && self.tasks.get(tracee.tid).obstacle.is_some() {
-            // The source could be on a FUSE server of the job. The program will read it itself.
+            // A thread with an obstacle to checkpoints may have its own mounts. If the source is on
+            // a FUSE server of the job, the tracer would deadlock reading it. `EINVAL` makes the
+            // program fall back to `read` and `write`.
             return Ok(Outcome::Return(-i64::from(EINVAL)));
         }
         match (Splice::decode(tracee, call), stream) {
             (Some(splice), Some(stream)) => self.splice_to_stream(host, splice, stream),
             (Some(splice), None) => self.record(tracee, call, move |recorder, thread| {
-                thread.descriptor = descriptor;
+                thread.descriptor = target_descriptor;
                 splice_to_file(recorder, thread, splice)
             }),
+            // The tracer can reach every descriptor, so the call is invalid and the kernel fails
+            // it.
             (None, _) if *super::HAS_PIDFD_GETFD => Ok(Outcome::Proceed),
-            // The descriptors may be out of reach, so the program must use `read` and `write`.
+            // The descriptors may be valid but out of reach. The copy must not go unrecorded, so
+            // make the program fall back to `read` and `write`.
             (None, _) => Ok(Outcome::Return(-i64::from(ENOSYS))),
         }
     }
 
-    /// Reads the source of `splice`, and passes its bytes to the companion as output on `stream`.
+    /// Emulates a call such as `sendfile` whose target is the job's standard output (`stream` 0) or
+    /// standard error (1): reads the source, and passes the bytes to `host`. Instead of blocking
+    /// the tracer, the thread retries while the source is empty or the host is congested.
     fn splice_to_stream(
         &mut self,
         host: &mut dyn Host,
@@ -261,6 +304,7 @@ impl ProcessTree {
             Ok(Readiness::Ready) if host.is_congested() => return Ok(Outcome::Retry),
             Ok(Readiness::Ready) => {}
             Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
+            // The call is empty or invalid, so the kernel can answer it.
             Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
             Err(error) => return Ok(Outcome::Return(error_code(error))),
         }
@@ -271,6 +315,7 @@ impl ProcessTree {
                     host.write_output(stream, &bytes, self.tasks.by_id.len() == 1)?;
                     done += bytes.len();
                 }
+                // Like the kernel, report an error only if nothing has been copied.
                 Err(error) if done == 0 => return Ok(Outcome::Return(error_code(error))),
                 _ => return Ok(Outcome::Return(done as i64)),
             }
@@ -278,12 +323,15 @@ impl ProcessTree {
     }
 }
 
-/// Logs the change that `splice` makes to a regular file, and makes the call for `thread`.
+/// Records in the undo log the bytes of a regular file that a call such as `sendfile` overwrites,
+/// and performs that copy in the place of `thread`. The thread retries while the source is an empty
+/// pipe.
 fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) -> Result<Outcome> {
     let write = match splice.prepare_for_file() {
         Ok(Readiness::Ready) if splice.is_empty() => return Ok(Outcome::Return(0)),
         Ok(Readiness::Ready) => splice.as_write(),
         Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
+        // The call is empty or invalid, so the kernel can answer it.
         Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
         Err(error) => Err(error),
     };
@@ -291,6 +339,8 @@ fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) 
         Ok(write) => write,
         Err(error) => return Ok(Outcome::Return(error_code(error))),
     };
+
+    // Describe the same thread, but with an `execute` that makes the copy in the companion.
     let mut caller = Thread {
         tid: thread.tid,
         descriptor: thread.descriptor,

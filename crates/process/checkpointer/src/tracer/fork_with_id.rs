@@ -8,31 +8,38 @@ use crate::sys::{Pid, namespaces};
 const ACTION: &str = "create a process or thread within 'ulimit -u' and kernel.pid_max";
 
 impl Events {
-    /// Makes the stopped process `creator` call `clone(2)` with `flags`, and returns the id of the
-    /// stopped child. That is `wanted` if this host permits it.
+    /// Creates a thread or process for a restore, by making the stopped process `creator` call
+    /// `clone(2)` with `flags`. Returns the id of the stopped child, which is `wanted` if this host
+    /// permits choosing it.
     pub(crate) fn create(&mut self, creator: Pid, flags: i32, wanted: Pid) -> Result<Pid> {
         let creator = Tracee::main(creator);
+        // In the job's own PID namespace, `clone3` can request the id directly.
         let mut batch = clone_with_id(flags, wanted);
         let has_succeeded = namespaces::is_isolated() && self.run(creator, &mut batch).is_ok();
         if !has_succeeded {
-            // Choose the id that the kernel assigns next instead.
+            // Fall back to a plain `clone`, and steer the id through `ns_last_pid`.
             batch = Batch::default();
             batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
             namespaces::set_last_pid(wanted - 1).context(ACTION)?;
             self.run(creator, &mut batch)?;
-            // The companion's own threads must not take the ids that are still needed.
+            // Rewind the counter, so that new threads of the companion get low ids, and not the
+            // following ones that the restore may still need.
             namespaces::set_last_pid(1).context(ACTION)?;
         }
+
+        // Either batch has only one call, whose result is the child's id.
         let child = batch.result(0).context(ACTION)? as Pid;
         self.wait_for(child)?;
         Ok(child)
     }
 }
 
-/// Returns a batch whose only call is `clone3(2)` with `set_tid`.
+/// Returns a batch of system calls for a traced process. Its only call is a `clone3(2)` that
+/// creates a child with the given `id` (`set_tid`), and with the `flags` of `clone(2)`.
 fn clone_with_id(flags: i32, id: Pid) -> Batch {
     let mut batch = Batch::default();
     let options = CloneArguments {
+        // `clone` has the exit signal in the low byte of its flags, and `clone3` in its own field.
         flags: (flags & !libc::CSIGNAL) as u64,
         exit_signal: (flags & libc::CSIGNAL) as u64,
         ids: batch.put(&id),

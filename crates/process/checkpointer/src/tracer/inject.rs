@@ -99,21 +99,27 @@ impl Batch {
 }
 
 impl Events {
-    /// Maps the stub into a process that has just executed a program.
+    /// Installs the tracer's code in a process that has just executed a program: the *stub*, which
+    /// executes batches of system calls for the tracer, and the handler of the fast path.
+    ///
+    /// Only the process itself can map the memory for that code. A temporary copy of the stub
+    /// therefore runs first, in the page of the program's entry point.
     pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "map the stub into the program";
         let mut batch = Batch::default();
         batch.map(ACTION, RESERVED.start..DATA, libc::PROT_EXEC);
         batch.map(ACTION, DATA..OVERFLOW.start, libc::PROT_WRITE);
-        // Borrow the page of the entry point for the code, and unused stack for the table.
+
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         if !registers.is_64_bit() {
             return unsupported("runs 32-bit code");
         }
-        // `execve` returns into the stub, which saves a stop. The program gets its result
-        // afterwards.
+        // The thread is still inside `execve`, and will return from it straight into the stub. The
+        // registers that it gets back afterwards must therefore contain the result already.
         registers.set_result(0);
         ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+
+        // Borrow the page of the entry point for the code, and unused stack for the list of calls.
         let code = registers.instruction_pointer() & !(PAGE_BYTES - 1);
         let table = registers.stack_pointer() - PAGE_BYTES;
         let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
@@ -121,17 +127,23 @@ impl Events {
         let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(ACTION);
         write(code, &stub::CODE)?;
         let mapped = self.run_at(tracee, &mut batch, code, table);
+        // Restore the program's code even if the mapping has failed.
         mapped.and(write(code, &original))?;
         write(HANDLER, &handler::CODE)?;
         write(RESERVED.start, &stub::CODE)
     }
 
-    /// Runs `batch` in a stopped thread, whose registers and signal mask are preserved.
+    /// Makes a stopped thread execute the system calls of `batch`, and stores their results there.
+    /// The thread's registers and signal mask are preserved.
+    ///
+    /// The batch is copied to the address `DATA` in the process. Only a small area is always mapped
+    /// there, so a large batch temporarily extends it into `OVERFLOW`.
     pub(crate) fn run(&mut self, tracee: Tracee, batch: &mut Batch) -> Result<()> {
         const ACTION: &str = "map memory for system calls in the program";
         let end = DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64;
         let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
-        if end == DATA {
+        let is_empty = end == DATA;
+        if is_empty {
             return Ok(());
         }
         if end <= OVERFLOW.start {
@@ -152,11 +164,17 @@ impl Events {
         );
         run(&mut map)?;
         let result = run(batch);
+        // Unmap the extension even if the batch has failed.
         result.and(run(&mut unmap))
     }
 
-    /// Copies `batch` to the address `data`, runs it in the stub at `code`, and copies it back.
+    /// Makes a stopped thread execute the system calls of `batch`, with the injected stub whose
+    /// code is at the address `code`. Fails if a call has failed that must succeed.
+    ///
+    /// The batch is copied to the address `data` in the process, and back afterwards with the
+    /// results and with whatever the calls have written.
     fn run_at(&mut self, tracee: Tracee, batch: &mut Batch, code: u64, data: u64) -> Result<()> {
+        // The memory that the arguments point to comes first, and the table of calls follows it.
         let mut memory = [&batch.data[..], batch.calls.as_bytes()].concat();
         let table = data + batch.data.len() as u64;
         tracee
@@ -170,6 +188,7 @@ impl Events {
         batch.data = memory;
         batch.calls.as_mut_bytes().copy_from_slice(&results);
 
+        // Only the calls that must succeed have an action, which describes them in the error.
         for (index, action) in batch.actions.iter().enumerate() {
             if let (Some(action), Err(source)) = (action, batch.result(index)) {
                 let action = (*action).to_owned();
@@ -179,29 +198,36 @@ impl Events {
         Ok(())
     }
 
-    /// Runs the stub at `code` for the `count` calls in `table`, with all signals blocked.
+    /// Makes a stopped thread run the injected stub at the address `code`, which executes the
+    /// `count` system calls that are listed at the address `table`. Signals are blocked meanwhile,
+    /// and the thread's registers and signal mask are restored afterwards.
     fn run_stub(&mut self, tracee: Tracee, code: u64, table: u64, count: u64) -> Result<()> {
         let tid = tracee.tid;
         let saved = ptrace::registers(tid).context(RUN)?;
         let mask = ptrace::signal_mask(tid).context(RUN)?;
         let mut registers = saved;
         stub::enter(&mut registers, code, table, count);
-        ptrace::set_signal_mask(tid, !0).context(RUN)?;
+        ptrace::set_signal_mask(tid, u64::MAX).context(RUN)?;
         ptrace::set_registers(tid, registers).context(RUN)?;
 
         let was_suspended = self.run_until_stub_ends(tid, code + stub::END)?;
 
-        // The thread is in signal delivery, after which the kernel restarts an interrupted call.
+        // The stub ends in a signal-delivery stop. When the thread leaves such a stop, the kernel
+        // restarts any call that the saved registers show as interrupted, so none is lost.
         ptrace::set_registers(tid, saved).context(RUN)?;
         ptrace::set_signal_mask(tid, mask).context(RUN)?;
+        // A SIGSTOP for the program was discarded while the stub ran, so send it again.
         if was_suspended {
             sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
         }
         Ok(())
     }
 
-    /// Resumes thread `tid` until it stops for the stub's own SIGSTOP at `end`. Returns whether
-    /// another SIGSTOP was discarded meanwhile, since that signal cannot be blocked.
+    /// Resumes thread `tid` until the injected stub has finished, which it announces by sending
+    /// itself a SIGSTOP that arrives at the address `end`.
+    ///
+    /// Returns whether another SIGSTOP has arrived meanwhile. That signal cannot be blocked, so it
+    /// is discarded here, and the caller must send it again.
     fn run_until_stub_ends(&mut self, tid: Pid, end: u64) -> Result<bool> {
         let is_at_end = || -> Result<bool> {
             Ok(ptrace::registers(tid).context(RUN)?.instruction_pointer() == end)
@@ -212,7 +238,8 @@ impl Events {
             match self.wait_for(tid)? {
                 Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(was_suspended),
                 Stop::Signal(libc::SIGSTOP) => was_suspended = true,
-                // A SIGCONT causes this stop, and may have discarded the stub's SIGSTOP.
+                // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
+                // gone, waiting for it would never end.
                 Stop::Interrupted if is_at_end()? => {
                     let pending =
                         ptrace::pending_signals(tid, ptrace::Queue::Thread).context(RUN)?;
@@ -220,6 +247,7 @@ impl Events {
                         return Ok(was_suspended);
                     }
                 }
+                // All other signals are blocked, so the stub has faulted.
                 Stop::Signal(signal) => {
                     return Err(io::Error::other(format!("signal {signal}"))).context(RUN);
                 }

@@ -21,12 +21,14 @@ impl Task {
         }
     }
 
-    /// Replaces a current or imminent `restart_syscall` in `registers` with the call that it
-    /// continues, because another kernel would not know that call.
+    /// Rewrites the `registers` of a thread for a checkpoint, so that they show the interrupted
+    /// system call instead of the `restart_syscall` that continues it. `restart_syscall` relies on
+    /// state in the kernel, which a restored thread does not have.
     ///
-    /// The call is unknown if the kernel has restarted it without a stop, as the cgroup freezer
-    /// does. It then fails with `EINTR`, as in CRIU.
+    /// The original call is unknown if the kernel has restarted it without a ptrace stop, as the
+    /// cgroup freezer does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
+        // The thread is either about to enter `restart_syscall`, or was interrupted inside it.
         let is_imminent = registers.next_syscall_number() == SYS_restart_syscall;
         let is_current =
             registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
@@ -38,6 +40,7 @@ impl Task {
             return;
         };
 
+        // The recorded call may be an older one, so it must match in address and arguments.
         let original = self.interrupted_call.filter(|call| {
             call.instruction_pointer() == return_address
                 && call.arguments() == registers.arguments()
@@ -47,19 +50,26 @@ impl Task {
             registers.set_result(original.result());
             registers.set_instruction_pointer(return_address);
         } else if !is_imminent {
+            // The original is unknown, so fail the call. An imminent `restart_syscall` needs no
+            // change, because the kernel fails it with `EINTR` when it has nothing to restart.
             registers.finish_syscall(-i64::from(EINTR));
         }
     }
 
-    /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
+    /// Makes the thread continue a blocking system call that a ptrace stop has ended with `EINTR`,
+    /// so that the program does not notice the stop. If a signal handler runs next, the call still
+    /// fails with `EINTR`, as it would natively.
     pub(super) fn restart_syscall(&mut self) -> Result<()> {
         const ACTION: &str = "restart a system call";
         let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
+        // If the kernel will continue the call as `restart_syscall`, a checkpoint needs the
+        // original.
         self.note_interruption(registers);
         if registers.result() != -i64::from(EINTR) {
             return Ok(());
         }
         let call = Syscall::new(registers.syscall_number(), registers.arguments());
+        // Only the calls that have a `TimeLimit` fail merely because of a stop.
         let Some(limit) = TimeLimit::of(self.id, &call) else {
             return Ok(());
         };
@@ -69,9 +79,11 @@ impl Task {
             since: Instant::now(),
         });
         if wait.since.elapsed() < limit.timeout {
+            // This result makes the kernel restart the call, unless a signal handler runs.
             registers.set_result(-ERESTARTNOHAND);
         } else {
-            // A restart begins the timeout again, so frequent checkpoints would prevent it forever.
+            // Each restart begins the timeout again, so with frequent checkpoints it would never
+            // expire. Report the expiry here instead.
             registers.set_result(limit.result);
             self.timed_wait = None;
         }
@@ -109,7 +121,10 @@ struct TimeLimit {
 }
 
 impl TimeLimit {
-    /// Returns the limit of `call`, if it is one that fails with `EINTR` after a stop. See
+    /// Returns the timeout of a blocking `call`, and its result when that timeout expires.
+    /// `Duration::MAX` means that it waits forever.
+    ///
+    /// Returns `None` unless the call is one that fails with `EINTR` after a ptrace stop. See
     /// "Interruption of system calls and library functions by stop signals" in `signal(7)`.
     fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
         let Syscall {
@@ -117,8 +132,10 @@ impl TimeLimit {
         } = arch::to_portable(call);
         let in_timespec = |index: usize| match tracee.read::<Time>(arguments[index]) {
             Ok(time) => Duration::new(time.seconds as u64, time.fraction as u32),
+            // A null pointer, which cannot be read, means no timeout.
             Err(_) => Duration::MAX,
         };
+        // This is `None` unless the descriptor is a socket with a timeout.
         let of_socket = |direction| {
             let socket = tracee.descriptor(arguments[0] as c_int).ok()?;
             socket_timeout(socket, direction).ok()?
@@ -128,6 +145,7 @@ impl TimeLimit {
                 of_socket(Timeout::Recv)?
             }
             SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => of_socket(Timeout::Send)?,
+            // A negative number of milliseconds means no timeout.
             SYS_epoll_pwait => match u64::try_from(arguments[3] as c_int) {
                 Ok(milliseconds) => Duration::from_millis(milliseconds),
                 Err(_) => Duration::MAX,

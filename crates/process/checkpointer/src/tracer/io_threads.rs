@@ -81,8 +81,12 @@ pub(super) struct IoThreads {
 }
 
 impl IoThreads {
+    /// Creates an empty pool of I/O threads, which do the file I/O for system calls so that the
+    /// tracer never waits for a disk. Threads are started on demand.
     pub(super) fn new() -> Result<Self> {
         let (sender, replies) = channel();
+        // The tracer sleeps in `poll`, which cannot wait for a channel, so replies also signal
+        // this.
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .context("create an eventfd")?;
         Ok(Self {
@@ -114,8 +118,10 @@ impl IoThreads {
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
     }
 
-    /// Returns the index of an idle thread. Fails if no further one can be started.
-    fn idle(&mut self) -> std::io::Result<usize> {
+    /// Returns the index of an I/O thread that serves no call, and starts a new thread if all are
+    /// busy. Fails if that is impossible.
+    fn find_or_start_idle(&mut self) -> std::io::Result<usize> {
+        // `calls` is keyed by the indexes of the busy threads.
         let index = (0..)
             .find(|it| !self.calls.contains_key(it))
             .unwrap_or_default();
@@ -123,6 +129,7 @@ impl IoThreads {
             let (commands, receiver) = channel();
             let sender = self.sender.clone();
             let wake = Arc::clone(&self.wake);
+            // Queues a reply for the tracer, and wakes it through the eventfd.
             let reply = move |reply| {
                 // Both fail only if the tracer has ended.
                 let _ = sender.send((index, reply));
@@ -136,13 +143,18 @@ impl IoThreads {
         Ok(index)
     }
 
-    /// Handles an event of thread `tid`. Returns whether the thread stays parked.
+    /// Handles a ptrace event of thread `tid` if the thread is *parked*, that is, if an I/O thread
+    /// is serving its system call. Such a thread can only reach the exit of that call, or die.
+    ///
+    /// Returns `true` if the thread must stay stopped until the I/O thread has finished. After
+    /// `false`, the caller handles the event as usual.
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> bool {
         let mut calls = self.calls.iter_mut();
         let Some((index, call)) = calls.find(|(_, call)| call.parks(tid)) else {
             return false;
         };
         let has_returned = stop == Stop::Syscall;
+        // The I/O thread is waiting for the call's result. `None` means that the thread has died.
         if call.stage == Stage::Executing {
             let result = if has_returned {
                 ptrace::syscall(tid).ok().map(|exit| exit.result())
@@ -161,9 +173,12 @@ impl IoThreads {
     }
 }
 
-/// Serves one call after another on an I/O thread, until the tracer ends.
+/// The main loop of an I/O thread: runs the work for one system call after another, and sends each
+/// outcome to the tracer with `reply`. Ends when the tracer drops the channel.
 fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
     while let Ok(Command::Serve(work)) = commands.recv() {
+        // Only the tracer may resume the program's thread. The work calls this to have the system
+        // call executed, and gets its result, or `None` if that thread has died.
         let mut execute = || {
             reply(Reply::Execute);
             match commands.recv().ok()? {
@@ -171,10 +186,12 @@ fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
                 Command::Serve(_) => unreachable!("the thread is not idle"),
             }
         };
+        // Turn a panic into an error, because the program's thread would otherwise wait forever.
         let outcome = catch_unwind(AssertUnwindSafe(|| work(&mut execute)));
         let outcome = outcome.unwrap_or_else(|_| {
             Err(std::io::Error::other("an assertion has failed")).context(ACTION)
         });
+        // Delay a retry here, where sleeping does not hold up the tracer.
         if matches!(outcome, Ok(Outcome::Retry)) {
             std::thread::sleep(RETRY_PAUSE);
         }
@@ -183,20 +200,26 @@ fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
 }
 
 impl ProcessTree {
-    /// Runs `work` for the call `number` of a thread, which usually stays parked afterwards.
+    /// Hands the file I/O (`work`) for the system call `number` of `tracee` to an I/O thread, and
+    /// returns `Proceed`. The calling thread stays stopped (*parked*) until `handle_replies`
+    /// applies the real outcome.
+    ///
+    /// If no I/O thread can be used, runs `work` immediately and returns its outcome.
     pub(super) fn serve(&mut self, tracee: Tracee, number: i64, work: Work) -> Result<Outcome> {
         assert!(
             !self.io_threads.is_parked(tracee.tid),
             "T1: {tracee:?} is parked already"
         );
-        // The event loops of distributed threads expect each event to be handled completely.
+        // The event loops for distributed threads expect each event to be handled completely, so
+        // they cannot leave a thread parked.
         let thread = if self.may_distribute {
             None
         } else {
-            self.io_threads.idle().ok()
+            self.io_threads.find_or_start_idle().ok()
         };
         let Some(index) = thread else {
-            // The work could wait for a call in progress, which in turn waits for the tracer.
+            // Running the work here could deadlock: it may wait for another call in progress, which
+            // in turn waits for the tracer.
             if !self.io_threads.calls.is_empty() {
                 return Ok(Outcome::Retry);
             }
@@ -211,11 +234,14 @@ impl ProcessTree {
         self.io_threads.calls.insert(index, call);
         self.io_threads.threads[index]
             .send(Command::Serve(work))
+            // Sending fails only if the I/O thread has ended.
             .map_err(|_| Error::Gone)?;
         Ok(Outcome::Proceed)
     }
 
-    /// Lets the parked threads continue whose I/O threads have replied. Returns whether any has.
+    /// Handles the pending replies of the I/O threads, each of which serves the system call of one
+    /// stopped (*parked*) thread. A reply either asks to let that thread execute its call, or
+    /// reports that the work is done. Returns whether there was any reply.
     pub(super) fn handle_replies(&mut self, host: &mut dyn Host) -> Result<bool> {
         let mut has_reply = false;
         while let Ok((index, reply)) = self.io_threads.replies.try_recv() {
@@ -225,28 +251,36 @@ impl ProcessTree {
             };
             match reply {
                 Reply::Execute => {
+                    // `on_event` sends the result to the I/O thread when the call returns.
                     if call.stage == Stage::AtEntry
                         && ptrace::resume_to_syscall(call.tracee.tid, 0).is_ok()
                     {
                         call.stage = Stage::Executing;
                     } else {
-                        // The thread has died.
+                        // The thread has died, so tell the I/O thread that no result will come.
                         let _ = self.io_threads.threads[index].send(Command::Executed(None));
                     }
                     self.io_threads.calls.insert(index, call);
                 }
-                Reply::Done(outcome) => ignore_gone(outcome.and_then(|it| self.unpark(&call, it)))?,
+                Reply::Done(outcome) => {
+                    let resumed = outcome.and_then(|outcome| self.unpark(&call, outcome));
+                    ignore_gone(resumed)?;
+                }
             }
         }
+
+        // The host's watchdog reports long waits for a file system, so keep it up to date.
         if has_reply {
             host.set_waiting(!self.io_threads.calls.is_empty());
         }
         Ok(has_reply)
     }
 
-    /// Applies the `outcome` of a `call` to its parked thread, and resumes that thread.
+    /// Resumes a thread that has stayed stopped while an I/O thread served its system `call`. The
+    /// `outcome` decides whether the thread proceeds, gets a given result, or repeats the call.
     fn unpark(&mut self, call: &Call, outcome: Outcome) -> Result<()> {
         let tid = call.tracee.tid;
+        // The thread has died meanwhile.
         if call.stage == Stage::Abandoned {
             return Ok(());
         }
@@ -255,12 +289,15 @@ impl ProcessTree {
             Outcome::Return(result) => ptrace::skip_syscall(tid, result).context(ACTION)?,
             Outcome::Retry => call.tracee.repeat_syscall(call.number)?,
         }
+
+        // The thread has executed its call, and its stop at the exit has not been handled yet.
         if call.stage == Stage::AtExit {
             return self.on_syscall_stop(call.tracee);
         }
         self.tasks.resume(tid, 0)?;
         if self.tasks.get(tid).is_interrupting {
-            // The seccomp stop may have canceled the interrupt.
+            // The tracer wants this thread to stop, but the seccomp stop may have canceled that
+            // request, so repeat it.
             ptrace::interrupt(tid).context(ACTION)?;
         }
         Ok(())

@@ -96,7 +96,8 @@ fn may_have_row(path: &str, is_match: impl Fn(&[&str]) -> bool) -> bool {
 }
 
 impl Object {
-    /// Describes the object, phrased to follow "the program".
+    /// Describes this kernel object, which cannot be restored, for the message that explains why
+    /// checkpoints are refused. The text continues a sentence that starts with "the program".
     fn describe(&self) -> String {
         match self {
             Self::SystemV {
@@ -110,7 +111,8 @@ impl Object {
         }
     }
 
-    /// Returns whether the object, which process `pid` has created, may still exist.
+    /// Returns whether this kernel object, which process `pid` has created and which prevents
+    /// checkpoints, may still exist. If that cannot be determined, the answer is `true`.
     fn may_exist(&self, pid: Pid) -> bool {
         match self {
             Self::SystemV { table, id, .. } => may_have_row(
@@ -119,14 +121,16 @@ impl Object {
             ),
             Self::Key(id) => {
                 let id = format!("{id:08x}");
-                // The flags mean revoked, dead and invalidated.
+                // In `/proc/keys`, these flags mark a revoked, a dead and an invalidated key.
                 let is_valid = |flags: &str| !flags.contains(['R', 'D', 'i']);
                 may_have_row(
                     "/proc/keys",
                     |row| matches!(row, [listed, flags, ..] if *listed == id && is_valid(flags)),
                 )
             }
+            // The tracer removes a queue from its records when it sees `mq_unlink`.
             Self::MessageQueue(_) => true,
+            // The watch ends when its descriptor is closed, or is reused for another file.
             Self::Watch { descriptor, inode } => inode_of(pid, *descriptor) == *inode,
         }
     }
@@ -145,9 +149,14 @@ impl Observed {
         self.has_set_credentials = true;
     }
 
-    /// Notes what a checkpoint must query because of `call`. Returns whether its result matters.
+    /// Notes which kinds of kernel state a system `call` that is about to start may change, so that
+    /// checkpoints query only the state that the program has used.
+    ///
+    /// Returns `true` if the effect depends on the call's result, in which case the caller must
+    /// pass a successful result to `on_return`.
     pub(super) fn on_entry(&mut self, call: &Syscall) -> bool {
         let [first, second, third, ..] = call.arguments;
+        // After such a request (as with `PR_SET_PDEATHSIG`), a SIGKILL need not be a failure.
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
@@ -167,16 +176,20 @@ impl Observed {
             SYS_prctl if matches!(first as c_int, PR_CAPBSET_DROP | PR_CAP_AMBIENT) => {
                 self.note_changed_credentials();
             }
+            // The seccomp filter selects this call only with `EFD_SEMAPHORE`.
             SYS_eventfd2 => self.has_semaphores = true,
             SYS_mbind => self.memory.has_policies = true,
-            // A checkpoint finds all objects in the job's own IPC namespace.
+            // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
             SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat if system_v::is_isolated() => {}
             _ => return true,
         }
         false
     }
 
-    /// Handles an observed call that has succeeded.
+    /// Records the lasting effect of a system `call` that has succeeded with `result`.
+    ///
+    /// If the call has created an *obstacle*, which is state that cannot be restored, the affected
+    /// threads are marked, so that checkpoints are refused while those threads exist.
     pub(super) fn on_return(
         &mut self,
         tasks: &mut Tasks,
@@ -194,8 +207,11 @@ impl Observed {
         }
     }
 
-    /// Fails while process `pid` has a kernel object that cannot be restored.
+    /// Fails with `Error::Unsupported` while process `pid` uses a kernel object that cannot be
+    /// restored, so that no checkpoint is taken.
     pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
+        // A priority-inheritance mutex contains its owner's thread id. Only a PID namespace lets a
+        // restore give the thread that id again.
         if self.memory.inherits_priority && !sys::namespaces::is_isolated() {
             let text = format!("uses a priority-inheritance mutex{NAMESPACE_REMEDY}");
             return unsupported(text);
@@ -206,8 +222,11 @@ impl Observed {
         }
     }
 
-    /// Checks that the paused `threads` of process `pid` share what restored threads would share.
+    /// Fails with `Error::Unsupported` if a restore could not reproduce the paused `threads` of
+    /// process `pid`. Restored threads all have the job's original credentials, and share one
+    /// descriptor table and one working directory.
     pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
+        // Forget the kernel objects that are gone, so that later checks need not look for them.
         self.objects.retain(|object| object.may_exist(pid));
         for &tid in threads {
             if self.has_set_credentials && credentials(tid)? != self.credentials {
@@ -217,9 +236,9 @@ impl Observed {
                 (abi::KCMP_FILES, "descriptor table"),
                 (abi::KCMP_FS, "working directory"),
             ] {
-                if !super::old_kernels::threads_share(pid, tid, kind)
-                    .context("compare two threads")?
-                {
+                let is_shared = super::old_kernels::threads_share(pid, tid, kind)
+                    .context("compare two threads")?;
+                if !is_shared {
                     return unsupported(format!("has a thread with its own {name}"));
                 }
             }
@@ -227,9 +246,12 @@ impl Observed {
         Ok(())
     }
 
-    /// Records the effect of a successful call that creates no [`Obstacle`].
+    /// Records the effect of a successful system `call` for later checkpoints. Changes to the
+    /// memory's settings are saved with them. Kernel objects that cannot be restored go into
+    /// `objects`, and prevent checkpoints until they are removed.
     fn on_success(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
         let [first, second, third, ..] = call.arguments;
+        // These describe the object that the call refers to. Each is valid only for its own calls.
         let queue = || Object::MessageQueue(tracee.read_path(first).unwrap_or_default().into());
         let watch = || Object::Watch {
             descriptor: first as c_int,
@@ -261,7 +283,7 @@ impl Observed {
             SYS_add_key | SYS_keyctl => _ = objects.insert(Object::Key(result)),
             SYS_mq_open if second as c_int & O_CREAT != 0 => _ = objects.insert(queue()),
             SYS_mq_unlink => _ = objects.remove(&queue()),
-            // The command is `F_NOTIFY`, for which an empty set of events ends the watch.
+            // The only command that gets here is `F_NOTIFY`. An empty set of events ends the watch.
             SYS_fcntl if third as c_int != 0 => _ = objects.insert(watch()),
             SYS_fcntl => _ = objects.remove(&watch()),
             _ => {}
@@ -310,19 +332,22 @@ impl Obstacle {
         }
     }
 
-    /// Returns the obstacle that `call` creates if it succeeds.
+    /// Returns the obstacle that `call` creates if it succeeds: state of the calling thread, or of
+    /// its whole process, that cannot be restored and therefore prevents checkpoints.
     fn created_by(call: &Syscall) -> Option<Self> {
         const FILTER: &str = "has installed its own seccomp filter";
         const LANDLOCK: &str = "has restricted itself with Landlock";
-        /// A checkpoint examines these parts of a thread itself.
+        /// Unsharing these is no obstacle in itself, because each checkpoint examines them.
         const EXAMINED: c_int = CLONE_FILES | CLONE_FS | CLONE_SYSVSEM;
         let [first, flags, ..] = call.arguments;
         Some(match (call.number, first as c_int) {
-            // The other operations are queries.
+            // Operations above `SECCOMP_SET_MODE_FILTER` are only queries.
             (SYS_seccomp, mode) if mode as c_uint > SECCOMP_SET_MODE_FILTER => return None,
             (SYS_seccomp, _) if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 => Self::of_process(FILTER),
             (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP) => Self::of_thread(FILTER),
+            // Harmless and supported options never get here, so this one cannot be restored.
             (SYS_prctl, option) => Self::of_process(format!("has used prctl option {option}")),
+            // A flag may extend the restriction to all threads.
             (SYS_landlock_restrict_self, _) if flags as c_int != 0 => Self::of_process(LANDLOCK),
             (SYS_landlock_restrict_self, _) => Self::of_thread(LANDLOCK),
             (abi::SYS_lsm_set_self_attr, _) => Self::of_thread("has changed its security label"),

@@ -93,14 +93,16 @@ fn c_string(text: impl AsRef<OsStr>) -> Result<CString> {
 }
 
 impl ProcessTree {
-    /// Starts a program in the root directory of `files`.
+    /// Starts a program from its beginning under the tracer, with the root directory of `files` as
+    /// its working directory. The program is running when this returns.
     ///
     /// # Errors
     /// [`Error::Incompatible`] if this host forbids a required system call.
     pub fn start(namespaces: Namespaces, launch: &Launch, files: Files) -> Result<Self> {
         let directory = files.root().duplicate()?;
         let skeleton = Skeleton {
-            // Programs put their id in the names of temporary files, so it differs between jobs.
+            // Programs put their id in the names of temporary files. Derive it from the companion's
+            // id outside the namespace, so that it differs between jobs.
             pid: (FIRST_PID + namespaces.outer_pid % PID_COUNT) as Pid,
             descriptors: (0..).zip(launch.streams.iter().map(AsFd::as_fd)).collect(),
             directory: directory.as_fd(),
@@ -111,10 +113,14 @@ impl ProcessTree {
         };
         let mut tree = Self::spawn(namespaces, launch, files, &skeleton)?;
         let pid = tree.pid;
+
+        // Prepare the first process while it is still stopped.
         tree.first().find_loader()?;
+        // The process was executed through a descriptor, but must see its usual path and name.
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.confine(launch, Start::Fresh, pid)?;
+        // Recognize script interpreters and MPI launchers, which need special handling.
         tree.tasks.get(pid).examine_command();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
@@ -129,7 +135,9 @@ impl ProcessTree {
         self.target(self.pid).run(&mut batch)
     }
 
-    /// Creates a process that is stopped before the first instruction of the executable.
+    /// Creates the first process of a job, and the tracer's state for it. The process is stopped
+    /// before the first instruction of the executable, and has the tracer's injected code but no
+    /// seccomp filter yet. `skeleton` has the properties that differ between a start and a restore.
     pub(crate) fn spawn(
         namespaces: Namespaces,
         launch: &Launch,
@@ -137,14 +145,17 @@ impl ProcessTree {
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
         crate::image::system_v::isolate(&launch.environment);
-        let (pid, gate) = create(&namespaces, launch, skeleton)?;
+        // The child waits until the pipe is closed, so that its limits are set before `execve`.
+        let (pid, start_pipe) = create_child(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
-        drop(gate);
+        drop(start_pipe);
+
+        let [_, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
         let mut tree = Self {
             pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
-            start_times: StartTimes::new(skeleton.clock_shifts.unwrap_or_default()[1]),
+            start_times: StartTimes::new(boot_clock_shift),
             paused: Vec::new(),
             was_refused: false,
             restored: Default::default(),
@@ -167,7 +178,10 @@ impl ProcessTree {
             spin_after: Instant::now(),
         };
         tree.wait_for_execution(&launch.path)?;
+        // Use this first stop to find out whether the kernel can describe system calls.
         ptrace::probe_syscall_info(pid);
+
+        // Register the main thread, which `get` does as a side effect, and then its process.
         tree.tasks.get(pid);
         let mut process = Process {
             pid,
@@ -178,12 +192,14 @@ impl ProcessTree {
         Ok(tree)
     }
 
-    /// Waits until the first process has executed the file at `path`.
+    /// Waits until the job's first process has completed its `execve`, and leaves it stopped there.
+    /// `path` names the executable in the error message.
     fn wait_for_execution(&mut self, path: &Path) -> Result<()> {
         loop {
             match self.events.next()? {
                 Some((_, Stop::Executed)) => return Ok(()),
-                // The child exits with the error number of the call that has failed.
+                // If its setup or `execve` fails, the child exits with the error number as its
+                // status.
                 Some((_, Stop::Exited(error))) => {
                     let action = format!("execute {}", path.display());
                     return Err(io::Error::from_raw_os_error(error)).context(action);
@@ -194,23 +210,31 @@ impl ProcessTree {
         }
     }
 
-    /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
-    /// threads and processes get ids above `last_pid`.
+    /// Completes the setup of a started or restored job, before its threads run. Installs the
+    /// seccomp filter that selects the calls at which they stop, drops the companion's
+    /// capabilities, and starts the undo log's flusher. New threads and processes get ids above
+    /// `last_pid`.
     pub(crate) fn confine(&mut self, launch: &Launch, start: Start, last_pid: Pid) -> Result<()> {
+        // `numbers` has the original inode numbers of re-created files. A job with distributed
+        // threads sees the real ones instead.
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
+        // A restored process may already have a `/proc/PID/stat` open, whose text needs correcting.
         if start == Start::Restored {
             for pid in self.ids() {
-                self.tasks.find_stat_file(pid);
+                self.tasks.update_stat_watch(pid);
             }
         }
         self.for_each(|process| {
+            // Add this CPU's register layout before compiling the filter. With several layouts, it
+            // must select returns from signal handlers, whose frames may need converting.
             let layouts = &mut process.state.executable.register_layouts;
             if !layouts.contains(&HOST_LAYOUT) {
                 layouts.push(HOST_LAYOUT.clone());
             }
             let filter = seccomp::Filter::new(process, launch, start).compile();
+            // Checkpoints compare against these to detect a change of the credentials.
             process.state.observed.credentials = kernel_state::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;
@@ -224,7 +248,8 @@ impl ProcessTree {
     }
 }
 
-/// Installs a seccomp filter in all threads of a stopped process.
+/// Makes the stopped process `pid` install the seccomp `filter` in all its threads, by injecting
+/// the system calls for that.
 pub(crate) fn install_filter(
     events: &mut Events,
     pid: Pid,
@@ -235,10 +260,13 @@ pub(crate) fn install_filter(
         length: filter.len() as u64,
         address: batch.put(filter),
     };
+    // `TSYNC` covers all threads. `SPEC_ALLOW` keeps the kernel from enabling a speculation
+    // mitigation that would slow the program down.
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let mode = libc::SECCOMP_SET_MODE_FILTER.into();
     let arguments = [mode, flags, batch.put(&program)];
     const ACTION: &str = "install a seccomp filter";
+    // An unprivileged process may install a filter only after it has set this flag.
     let no_new_privileges = [libc::PR_SET_NO_NEW_PRIVS as u64, 1];
     batch.call(ACTION, libc::SYS_prctl, &no_new_privileges);
     batch.call(ACTION, libc::SYS_seccomp, &arguments);
@@ -269,8 +297,8 @@ impl Events {
             starts_session: false,
             has_fixed_layout: sys::can_fix_layout(),
         };
-        let (pid, gate) = start_traced(&spawn, clock_shifts)?;
-        drop(gate);
+        let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
+        drop(start_pipe);
         while self.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
             ptrace::resume(pid, 0).context(ACTION)?;
         }
@@ -280,12 +308,15 @@ impl Events {
     }
 }
 
-/// Creates the child process, which waits until the returned pipe is closed.
-fn create(
+/// Creates the traced child that will execute the program. Returns its id, and a pipe that the
+/// caller closes to let the child continue to `execve`.
+fn create_child(
     namespaces: &Namespaces,
     launch: &Launch,
     skeleton: &Skeleton<'_>,
 ) -> Result<(Pid, io::PipeWriter)> {
+    // Duplicate the descriptors to numbers above all of their targets, so that the child can move
+    // each into place without overwriting another.
     let numbers = skeleton.descriptors.iter().map(|(number, _)| number + 1);
     let first_free = numbers.max().unwrap_or(0);
     let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
@@ -294,6 +325,8 @@ fn create(
     };
     let c_strings = |all: &[OsString]| all.iter().map(c_string).collect::<Result<_>>();
     let descriptors = skeleton.descriptors.iter().map(duplicate);
+
+    let is_restore = skeleton.clock_shifts.is_some();
     let spawn = Spawn {
         pid: skeleton.pid,
         path: c_string(procfs::path_of(&launch.executable))?,
@@ -304,7 +337,8 @@ fn create(
         umask: skeleton.umask,
         starts_session: true,
         has_fixed_layout: skeleton.has_fixed_layout,
-        grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
+        // A restore needs a capability to create threads with their former ids.
+        grants_capability: namespaces.is_unprivileged && is_restore,
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())
 }
@@ -324,7 +358,7 @@ fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::P
     };
     let started = std::thread::scope(|scope| scope.spawn(start).join());
     let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let (pid, gate) = started.context("create the program's process")?;
+    let (pid, start_pipe) = started.context("create the program's process")?;
     ptrace::seize(pid).map_err(|error| {
         Error::Incompatible(format!(
             "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 2 or \
@@ -332,10 +366,13 @@ fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::P
              not run Plurix under strace -f or a debugger"
         ))
     })?;
-    Ok((pid, gate))
+    Ok((pid, start_pipe))
 }
 
-/// Applies `limits` to a process as far as this host permits.
+/// Sets the resource limits of process `pid` to `limits`, which are indexed by resource number.
+/// Each is capped at the companion's own hard limit, which it cannot raise.
+///
+/// Fails if that would shrink the stack, because the program may already depend on its size.
 pub(crate) fn set_limits(pid: Pid, limits: &[Limit]) -> Result<()> {
     const ACTION: &str = "set the program's resource limits";
     for ((resource, wanted), own) in (0..).zip(limits).zip(sys::limits().context(ACTION)?) {
@@ -347,7 +384,7 @@ pub(crate) fn set_limits(pid: Pid, limits: &[Limit]) -> Result<()> {
             return Err(Error::Incompatible(format!(
                 "the program was started with a larger stack than this host's hard limit of {} \
                  KiB; raise it with 'ulimit -Hs'",
-                own.hard >> 10
+                own.hard / 1024
             )));
         }
         sys::prlimit(pid, resource, Some(&limit)).context(ACTION)?;

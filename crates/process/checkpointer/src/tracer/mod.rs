@@ -2,7 +2,7 @@
 //!
 //! [`ProcessTree`] holds the state of a job. The [`event_loop`] receives each stop of a thread and
 //! passes it to [`stops`]. A stop at a system call continues in [`dispatch`], which treats the call
-//! as the [table of system calls](crate::arch::syscall_table) says. [`task`] describes the states
+//! as the [table of system calls](crate::arch::syscall_table) defines. [`task`] has the states
 //! of a thread and their invariants.
 
 mod allocations;
@@ -190,7 +190,11 @@ impl ProcessTree {
         }
     }
 
-    /// Calls `action` for each process. A refusal names the process unless it is the first.
+    /// Calls `action` for each process of the job, and returns the results by process id. Stops at
+    /// the first error.
+    ///
+    /// `Error::Unsupported` has a reason that continues "the program". For any process but the
+    /// first, the reason is reworded to name that process.
     pub(crate) fn for_each<T>(
         &mut self,
         mut action: impl FnMut(&mut Target<'_>) -> Result<T>,
@@ -208,7 +212,8 @@ impl ProcessTree {
         Ok(results)
     }
 
-    /// Returns process `pid` together with the state that all processes share.
+    /// Borrows the state of process `pid` together with the job-wide state that capturing or
+    /// restoring a process needs.
     pub(crate) fn target(&mut self, pid: Pid) -> Target<'_> {
         Target {
             pid,

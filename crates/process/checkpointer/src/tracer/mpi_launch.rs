@@ -29,10 +29,14 @@ const DAEMONS: [Daemon; 4] = [
     },
 ];
 
-/// Returns why executing the program `name` with `arguments` prevents checkpoints, if it does. The
-/// text is phrased to follow "the program".
+/// Recognizes a command that starts MPI ranks or tasks outside the job, and returns why it prevents
+/// checkpoints. A checkpoint would lack those ranks, so the restored job would abort.
+///
+/// `name` is the file name of the executed program. The returned text continues a sentence that
+/// starts with "the program".
 pub(super) fn obstacle(name: &str, arguments: &str) -> Option<String> {
-    // A local daemon is executed directly. A remote one is an argument of `ssh` or its like.
+    // An MPI library starts one daemon per host. A local daemon is executed directly, while a
+    // remote one appears in the arguments of `ssh` or a similar program.
     let is_started_remotely = |daemon: &Daemon| {
         name != daemon.name
             && arguments.contains(daemon.name)

@@ -45,10 +45,14 @@ static RECEIVER: LazyLock<rustix::io::Result<(OwnedFd, Vec<u8>)>> = LazyLock::ne
     Ok((socket, [(AF_UNIX as u16).as_bytes(), &[0], name].concat()))
 });
 
-/// Makes a thread send its descriptor `number` to the companion. The thread must be at a stop that
-/// is being handled, and is at an equivalent one afterwards.
+/// Duplicates descriptor `number` of a traced thread on a host without `pidfd_getfd(2)`, by making
+/// the thread send it to the companion over a Unix socket.
+///
+/// The thread must be at a ptrace stop that is being handled, and is at an equivalent one
+/// afterwards.
 pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File> {
-    if tracee.pid as u32 == std::process::id() {
+    let is_companion_itself = tracee.pid as u32 == std::process::id();
+    if is_companion_itself {
         return descriptors::duplicate(number);
     }
     // A filter that the program has installed could kill it for the injected calls.
@@ -56,15 +60,17 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
         return Err(refusal("has used a seccomp filter of its own"));
     }
     let (socket, address) = RECEIVER.as_ref().map_err(|it| *it)?;
-    // Other users can fill the socket's queue.
+    // Any user can send to this socket, so empty its queue to make room for the descriptor.
     while receive(socket, tracee.pid).is_ok() {}
-    // The thread needs a descriptor for its own socket.
+
+    // The thread needs a free descriptor for its sending socket. If it has none, raise its soft
+    // limit for a second attempt.
     let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
-    let mut sent = at_stop(tracee, |events| send(events, tracee, number, address));
+    let mut sent = preserving_stop(tracee, |events| send(events, tracee, number, address));
     if matches!(&sent, Err(Error::System { source, .. }) if source.raw_os_error() == Some(EMFILE)) {
         let soft = limit.hard;
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
-        sent = at_stop(tracee, |events| send(events, tracee, number, address));
+        sent = preserving_stop(tracee, |events| send(events, tracee, number, address));
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
     }
     sent.map_err(|error| match error {
@@ -72,8 +78,11 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
             refusal("has reached its limit on open files")
         }
         Error::System { source, .. } => source,
+        // Any other error is reported as the death of the thread.
         _ => io::Error::from_raw_os_error(ESRCH),
     })?;
+
+    // The datagram is queued by now, but datagrams from other senders may precede it.
     loop {
         if let Some(file) = receive(socket, tracee.pid)? {
             return Ok(file.into());
@@ -81,12 +90,14 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
     }
 }
 
-/// Returns whether a stopped process has added its descriptor `number` to the instance `epoll`.
+/// Returns whether the stopped process `pid` has added its descriptor `number` to the epoll
+/// instance with the descriptor `epoll`. This substitutes for `kcmp(2)`.
 ///
-/// The process tries to add the descriptor, which fails with `EEXIST` in exactly that case.
+/// The process is made to add the descriptor, which fails with `EEXIST` in exactly that case.
 pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
     let mut events = Events::of_thread(pid);
     let mut add = Batch::default();
+    // An empty `struct epoll_event`.
     let event = add.put(&[0_u32; 3]);
     let call = add.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_ADD as u64, number, event]);
     if events.run(Tracee::main(pid), &mut add).is_err() {
@@ -95,6 +106,8 @@ pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
     if let Err(error) = add.result(call) {
         return error.raw_os_error() == Some(EEXIST);
     }
+
+    // The descriptor was not in the instance, but is now, so undo the probe.
     let mut remove = Batch::default();
     remove.try_call(SYS_epoll_ctl, &[epoll, EPOLL_CTL_DEL as u64, number]);
     // This fails only if the process has been killed.
@@ -108,10 +121,12 @@ fn refusal(reason: &str) -> io::Error {
     io::Error::other(Error::Unsupported(reason))
 }
 
-/// Makes a stopped thread send its descriptor `number` to the Unix socket at `address`.
+/// Makes a stopped thread send its descriptor `number` to the Unix socket at `address`, by
+/// injecting `socket`, `sendmsg` and `close`.
 fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> Result<()> {
     let mut batch = Batch::default();
-    // This is a `struct cmsghdr` with one descriptor.
+    // A `struct cmsghdr` with one descriptor, in 32-bit words: the 64-bit length of 20 bytes, the
+    // level, the type, the descriptor, and padding.
     let control = [20, 0, SOL_SOCKET, SCM_RIGHTS, number, 0];
     let header = MessageHeader {
         name: batch.put(address),
@@ -123,13 +138,16 @@ fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> R
     let header = batch.put(&header);
     let kind = (SOCK_DGRAM | SOCK_CLOEXEC) as u64;
     batch.call(ACTION, SYS_socket, &[AF_UNIX as u64, kind]);
+    // `stub::OPENED` stands for the descriptor that the `socket` call returns.
     let arguments = [stub::OPENED, header, MSG_DONTWAIT as u64];
     batch.call(ACTION, SYS_sendmsg, &arguments);
     batch.try_call(SYS_close, &[stub::OPENED]);
     events.run(tracee, &mut batch)
 }
 
-/// Receives one datagram, and returns its descriptor if process `sender` has sent it.
+/// Receives one datagram from the non-blocking `socket`, and returns the descriptor that it
+/// carries. Any local process can send to the socket, so the result is `None` unless the kernel's
+/// credentials show that process `sender` has sent the datagram.
 fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -140,8 +158,8 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     for message in control.drain() {
         match message {
             RecvAncillaryMessage::ScmRights(mut files) => file = files.next(),
-            RecvAncillaryMessage::ScmCredentials(it) => {
-                is_genuine = it.pid.as_raw_nonzero().get() == sender
+            RecvAncillaryMessage::ScmCredentials(credentials) => {
+                is_genuine = credentials.pid.as_raw_nonzero().get() == sender;
             }
             _ => {}
         }
@@ -149,8 +167,10 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     Ok(file.filter(|_| is_genuine))
 }
 
-/// Calls `inject`, which runs system calls in a stopped thread, and then recreates the stop.
-fn at_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Result<()> {
+/// Calls `inject`, which makes the stopped thread execute other system calls, and then puts the
+/// thread back into an equivalent ptrace stop. Injection moves a thread out of its stop, but the
+/// code that is handling that stop must not notice.
+fn preserving_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Result<()> {
     let mut events = Events::of_thread(tracee.tid);
     let info = ptrace::signal_info(tracee.tid).context(ACTION)?;
     let stop = Stop::of(&info);
@@ -164,20 +184,24 @@ fn at_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Re
     if let Some(call) = call
         && !call.has_returned()
     {
+        // The thread was at the entry of a call, so run it up to that entry again.
         enter_again(&mut events, tracee, call.number, stop)?;
     } else if let Stop::Signal(_) = stop {
+        // The thread was about to receive a signal, whose details the injection has replaced.
         ptrace::set_signal_info(tracee.tid, info).context(ACTION)?;
     }
     result
 }
 
-/// Makes a thread repeat its system call `number` up to `stop`, with all signals blocked.
+/// Makes a thread start its system call `number` again, and runs it until it reports `stop` at the
+/// call's entry. Signals are blocked meanwhile, so that no handler runs in between.
 fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) -> Result<()> {
     let tid = tracee.tid;
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
-    ptrace::set_signal_mask(tid, !0).context(ACTION)?;
+    ptrace::set_signal_mask(tid, u64::MAX).context(ACTION)?;
     tracee.repeat_syscall(number)?;
-    // SIGSTOP cannot be blocked, so it is discarded and sent again.
+
+    // SIGSTOP cannot be blocked. If one arrives, it is discarded here and sent again at the end.
     let mut was_suspended = false;
     loop {
         match stop {
@@ -208,22 +232,27 @@ pub(crate) fn is_same_description(processes: [Pid; 2], numbers: [u64; 2]) -> io:
     descriptors::share_signal([one.as_fd(), other.as_fd()])
 }
 
-/// Returns whether two threads share their memory ([`abi::KCMP_VM`]), their descriptor table
-/// ([`abi::KCMP_FILES`]) or their working directory ([`abi::KCMP_FS`]).
+/// Returns whether two threads share the resource `kind`: their memory ([`abi::KCMP_VM`]), their
+/// descriptor table ([`abi::KCMP_FILES`]) or their working directory ([`abi::KCMP_FS`]).
+///
+/// On a host without `kcmp(2)`, the answer for the last two is an estimate from `/proc`.
 pub(super) fn threads_share(one: Pid, other: Pid, kind: c_int) -> io::Result<bool> {
     if *HAS_KCMP {
         return sys::kcmp([one, other], kind, [0; 2]);
     }
     if kind == abi::KCMP_VM {
-        // Write a unique value to one address space, and look for it in the other.
+        // Write a unique value to a word that the tracer has reserved in one address space, and
+        // look for the value in the other.
         static LAST_MARK: AtomicU64 = AtomicU64::new(0);
         let mark = LAST_MARK.fetch_add(1, Ordering::Relaxed) + 1;
         Tracee::main(other).write(MARKER, &mark)?;
         return Ok(Tracee::main(one).read::<u64>(MARKER)? == mark);
     }
 
-    // Assume that exactly the threads of one process share these, unless they visibly differ.
-    if !fs::exists(format!("/proc/{one}/task/{other}"))? {
+    // Assume that separate processes share neither, and that the threads of one process share both
+    // unless `/proc` shows a difference.
+    let is_same_process = fs::exists(format!("/proc/{one}/task/{other}"))?;
+    if !is_same_process {
         return Ok(false);
     }
     if kind == abi::KCMP_FILES {

@@ -44,7 +44,11 @@ enum TransactionAction {
 }
 
 impl TransactionAction {
-    /// Chooses the action for a pause that has `waited` for the end of `transaction`.
+    /// Decides what a checkpoint does if the job is in a database `transaction`, after it has
+    /// `waited` for that to end: wait longer, capture the job anyway, or skip this checkpoint.
+    ///
+    /// The wait is longer if other processes use the database. Only a write to such a database is
+    /// refused in the end, because a restore could overwrite their changes.
     fn choose(transaction: Option<Transaction>, waited: Duration) -> Self {
         let timeout = match transaction {
             None => return Self::Capture,
@@ -76,26 +80,36 @@ impl ProcessTree {
         checked.map(drop)
     }
 
-    /// Stops all threads of the job until [`resume`](Self::resume) is called.
+    /// Stops all threads of the job for a checkpoint, until [`resume`](Self::resume) is called.
     ///
     /// # Errors
     /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running,
     /// which it cannot after a [fatal](Error::is_fatal) error.
     pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
+        // Refuse early if possible, so that the job is not stopped in vain.
         self.tasks.check_loaded()?;
         self.check()?;
+        // If threads run on other hosts, the *home*, which coordinates them, pauses those.
         self.with_home(|home, process| home.pause(process, host))?;
+
+        // Let the file I/O that is in progress finish while the other threads still run, so that a
+        // slow file system does not lengthen the pause.
         let start = Instant::now();
-        let is_busy = |it: &Self| it.io_threads.oldest().is_some_and(|since| since < start);
-        self.run_while(host, FILE_CALL_TIMEOUT, is_busy)?;
-        if is_busy(self) {
+        let has_earlier_io =
+            |tree: &Self| tree.io_threads.oldest().is_some_and(|since| since < start);
+        self.run_while(host, FILE_CALL_TIMEOUT, has_earlier_io)?;
+        if has_earlier_io(self) {
             return unsupported("is waiting for a file system");
         }
+
         self.pause_locally(host)?;
         self.leave_transactions(host)?;
         self.tasks.assert_paused();
         assert!(self.io_threads.oldest().is_none(), "T4: a thread is parked");
         self.paused = self.processes.ids();
+
+        // Collect what the program has done without stops, so that the checkpoint covers it: its
+        // buffered output, and its writes under grants (permissions to write to a file directly).
         self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.recorder.revoke_grants()?)
     }
@@ -111,9 +125,14 @@ impl ProcessTree {
         on_database.max(is_locked.then_some(Transaction::SharedRead))
     }
 
-    /// Lets the paused job run on briefly while it is in a transaction on a database. Other
-    /// processes would abort that after a failure, without the restored program noticing.
+    /// If the paused job is in a transaction on a database, lets it run briefly and pauses it
+    /// again, until the transaction has ended or a timeout expires.
+    ///
+    /// A checkpoint inside a transaction is risky: after a failure, other processes would abort the
+    /// transaction, and the restored program would not notice. The job is running again after an
+    /// `Unsupported` error.
     fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
+        // The loop below pauses only local threads, so it cannot serve a distributed job.
         if self.may_distribute {
             return Ok(());
         }
@@ -127,6 +146,7 @@ impl ProcessTree {
                 }
                 TransactionAction::Wait => {
                     self.resume()?;
+                    // Run for longer each time, so that a long transaction costs few pauses.
                     let run_time = Duration::from_millis(1) + start.elapsed() / 8;
                     self.run_while(host, run_time, |_| true)?;
                     self.pause_locally(host)?;
@@ -135,7 +155,11 @@ impl ProcessTree {
         }
     }
 
-    /// Handles events for up to `timeout`, as long as `condition` holds.
+    /// Lets the job run and handles its events, until `condition` is false, `timeout` has passed,
+    /// or the job has ended.
+    ///
+    /// An error in handling an event is marked as fatal (`unhandled`), because it leaves a thread
+    /// stopped at that event.
     fn run_while(
         &mut self,
         host: &mut dyn Host,
@@ -145,15 +169,16 @@ impl ProcessTree {
         let start = Instant::now();
         while condition(self)
             && !self.has_ended()
-            && let Some(rest) = timeout.checked_sub(start.elapsed())
+            && let Some(time_left) = timeout.checked_sub(start.elapsed())
         {
             let has_reply = self.handle_replies(host).map_err(unhandled)?;
             match self.events.try_next()? {
                 Some((tid, stop)) => {
                     ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?
                 }
+                // An I/O thread's reply may have changed `condition`, so check it before sleeping.
                 None if has_reply => {}
-                None => self.wait_for_event(rest),
+                None => self.wait_for_event(time_left),
             }
         }
         Ok(())
@@ -194,27 +219,33 @@ impl ProcessTree {
         self.resume_except(None)
     }
 
-    /// Resumes the paused threads, except those of process `pid`.
+    /// Resumes the threads that are paused for a checkpoint or a restore. If `pid` is given, the
+    /// threads of that process stay paused.
     pub(crate) fn resume_except(&mut self, pid: Option<Pid>) -> Result<()> {
         let paused = self
             .tasks
             .iter()
-            .filter(|it| it.is_paused && Some(it.id.pid) != pid);
-        for tid in Vec::from_iter(paused.map(|it| it.id.tid)) {
+            .filter(|task| task.is_paused && Some(task.id.pid) != pid);
+        for tid in Vec::from_iter(paused.map(|task| task.id.tid)) {
             self.tasks.get(tid).is_paused = false;
+            // Zero means that no signal is delivered. A thread may have been killed while paused.
             ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
         }
         Ok(())
     }
 
-    /// Fails if the job has ended, or has state that prevents a checkpoint. No system calls may
-    /// then be injected, because a seccomp filter could kill a process for them.
+    /// Fails if the job has ended, or if a process has an *obstacle*: state that cannot be
+    /// restored, and that therefore prevents a checkpoint.
+    ///
+    /// After a failure, the caller must not inject system calls. The obstacle may be the program's
+    /// own seccomp filter, which could kill a process for them.
     pub(crate) fn check_obstacles(&mut self) -> Result<()> {
         if self.has_ended() {
             return Err(Error::Gone);
         }
         let checked = self.for_each(|process| {
             let state = &process.state;
+            // The child of a `vfork` normally executes a program soon, so tolerate it briefly.
             if let Some(since) = state.borrows_memory_since
                 && since.elapsed() >= VFORK_TIMEOUT
             {
@@ -229,7 +260,8 @@ impl ProcessTree {
         checked.map(drop)
     }
 
-    /// Checks that each paused thread can be restored.
+    /// Fails with `Error::Unsupported` if a restore could not reproduce the paused job. This adds
+    /// the checks to `check_obstacles` that are reliable only while all threads are stopped.
     fn check_stopped(&mut self) -> Result<()> {
         self.check_obstacles()?;
         let all = self.processes.ids();
@@ -241,9 +273,12 @@ impl ProcessTree {
                     |kind| super::old_kernels::threads_share(pid, *other, kind).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
+            // A restore gives each process its own descriptor table and working directory.
             if state.may_share_files && all.iter().any(shares_with) {
                 return unsupported("shares its descriptor table or working directory");
             }
+
+            // No thread may continue in the vDSO, because that code differs between kernels.
             let threads = process.tasks.threads(pid);
             for tid in &threads {
                 process.tasks.get(*tid).check_vdso(&state.kernel_code)?;
@@ -254,10 +289,12 @@ impl ProcessTree {
         checked.map(drop)
     }
 
-    /// Interrupts all running threads, and handles events until each of them is paused.
+    /// Interrupts all running threads, and handles events until each of them is paused and no
+    /// system call is still being recorded. Fails if the job ends, turns out not to permit a
+    /// checkpoint, or has a thread that does not stop in time.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
-        let running = self.tasks.iter().filter(|it| !it.is_paused);
-        for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
+        let running = self.tasks.iter().filter(|task| !task.is_paused);
+        for tid in Vec::from_iter(running.map(|task| task.id.tid)) {
             self.tasks.interrupt(&mut self.processes, tid)?;
         }
         let started_at = Instant::now();
@@ -267,20 +304,25 @@ impl ProcessTree {
             if let Some((tid, stop)) = self.events.try_next()? {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
             } else if self.is_mailbox_busy() {
+                // The mailbox's server is still recording the call of a stopped thread. Its end
+                // causes no event, so check again soon.
                 self.wait_for_event(super::SPIN);
             } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.oldest().is_none()
             {
-                // A thread stops only after it has reported the threads that it has created.
+                // No thread can be missing, because a thread reports the threads that it has
+                // created before it stops.
                 return Ok(());
             } else {
                 self.wait_for_event(VFORK_TIMEOUT);
             }
 
+            // Periodically look for reasons to give up, such as the child of a `vfork` that keeps
+            // its parent from stopping.
             if checked_at.elapsed() >= VFORK_TIMEOUT {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
                 if started_at.elapsed() >= STOP_TIMEOUT
-                    && let Some(task) = self.tasks.iter().find(|it| !it.is_paused)
+                    && let Some(task) = self.tasks.iter().find(|task| !task.is_paused)
                 {
                     let name = procfs::name(task.id.tid);
                     return unsupported(format!("has a thread ({name}) that does not stop"));
@@ -296,9 +338,11 @@ impl ProcessTree {
         fast_path.is_some_and(|it| it.mailbox.is_busy())
     }
 
-    /// Pauses thread `tid` if it can be captured at `stop`. Otherwise lets it run, and interrupts
-    /// it again.
+    /// Handles an event of thread `tid` while the job is being paused. If a checkpoint can capture
+    /// the thread at this `stop`, it stays stopped and is marked as paused. Otherwise it runs on
+    /// and is interrupted again.
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        // A system call, a signal or a similar event needs its usual handling first.
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
             return self.interrupt_after(host, tid, stop, Duration::ZERO);
         }
@@ -308,17 +352,22 @@ impl ProcessTree {
         let is_in_vdso = process
             .kernel_code
             .contains(&registers.instruction_pointer());
+        // The vDSO differs between kernels, so a restored thread could not continue in it.
         if is_in_vdso && stop == Stop::Interrupted {
             return self.leave_vdso(host, tracee, registers);
         }
+        // The child of a `vfork` must run on, because its parent cannot stop until the child has
+        // executed a program or exited.
         if process.borrows_memory_since.is_some() {
             return self.interrupt_after(host, tid, stop, Duration::ZERO);
         }
         self.tasks.get(tid).is_paused = true;
+        // Make a system call that the interrupt has ended restart when the thread is resumed.
         self.hide_interruption(tracee)
     }
 
-    /// Moves a thread that was interrupted in the vDSO onward, and interrupts it again.
+    /// Tries to get a thread out of the vDSO, where it has been interrupted, and interrupts it
+    /// again. A checkpoint cannot capture it there, because that code differs between kernels.
     fn leave_vdso(
         &mut self,
         host: &mut dyn Host,
@@ -326,12 +375,16 @@ impl ProcessTree {
         registers: Registers,
     ) -> Result<()> {
         let vdso = &self.processes.get(tracee.pid).kernel_code;
+        // After a system call in the vDSO, only a few instructions remain, so single-step them.
         let has_completed_call = registers.syscall_number() >= 0 && !registers.is_restarting();
         if has_completed_call && vdso_exit::step_out(&mut self.events, tracee, vdso)? {
-            // The thread stops again before it executes another instruction.
+            // With the interrupt pending, the thread stops again before its next instruction.
             self.tasks.interrupt(&mut self.processes, tracee.tid)?;
             return self.tasks.resume(tracee.tid, 0);
         }
+
+        // Otherwise let the thread run briefly, in the hope that the next interrupt finds it
+        // outside.
         let run_time = self.tasks.get(tracee.tid).vdso_backoff.next(registers);
         self.interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
     }
@@ -349,13 +402,14 @@ impl ProcessTree {
         self.tasks.interrupt(&mut self.processes, tid)
     }
 
-    /// Fails if process `pid` is stopped, which prevents its [distribution](crate::distributed).
+    /// Fails if a signal such as SIGSTOP has suspended process `pid`, which prevents the
+    /// [distribution](crate::distributed) of its threads over other hosts.
     pub(crate) fn check_running(&self, pid: Pid) -> Result<()> {
-        if self
+        let is_suspended = self
             .tasks
             .iter()
-            .any(|it| it.is_suspended && it.id.pid == pid)
-        {
+            .any(|task| task.is_suspended && task.id.pid == pid);
+        if is_suspended {
             return unsupported("is stopped by a signal");
         }
         Ok(())

@@ -99,9 +99,12 @@ fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
 }
 
 impl Tasks {
-    /// Watches the threads of process `pid` if it has a `stat` file open, and otherwise ends that.
-    pub(super) fn find_stat_file(&mut self, pid: Pid) {
+    /// Records in `stat_files` whether process `pid` has a `/proc/PID/stat` file open, and under
+    /// which descriptor. While it has, its threads stop at every system call, so that the tracer
+    /// can correct the times and ids that they read after a restore.
+    pub(super) fn update_stat_watch(&mut self, pid: Pid) {
         let is_stat_file = |number: &i32| stat_path(pid, *number).is_some();
+        // If the known descriptor is still such a file, the scan of all descriptors is unnecessary.
         if self.stat_files.get(&pid).is_some_and(is_stat_file) {
             return;
         }
@@ -124,7 +127,11 @@ impl StartTimes {
             && task.id.read_path(path).is_ok_and(|it| is_corrected(&it));
     }
 
-    /// Follows a system call that has returned, if it may have used a `stat` file.
+    /// Tracks the use of `/proc/PID/stat` files after a system call of `tracee` has returned. After
+    /// a restore, the kernel's text has the wrong times and ids.
+    ///
+    /// Opening such a file makes all threads of the process stop at every call (they are
+    /// *watched*). Reads then get a corrected text, and closing the last such file ends the watch.
     pub(super) fn follow_stat_file(
         &self,
         tasks: &mut Tasks,
@@ -138,19 +145,21 @@ impl StartTimes {
             let call = Syscall::new(registers.syscall_number(), registers.arguments());
             match arch::to_portable(&call).number {
                 SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.result() >= 0 => {
-                    // If the file's process has just been reaped, the kernel's text remains.
+                    // The kernel's result stands if the descriptor is another file, or if the
+                    // process that the file describes has just been reaped.
                     let result = self.read_stat(tasks, processes, tracee, &registers);
                     registers.set_result(result.unwrap_or(registers.result()));
                     ptrace::set_registers(tid, registers).context(ACTION)?;
                 }
+                // These calls may have closed the file.
                 SYS_close | SYS_close_range | SYS_dup3 | SYS_execve => {
-                    tasks.find_stat_file(pid);
+                    tasks.update_stat_watch(pid);
                 }
                 _ => {}
             }
         } else if has_opened {
-            tasks.find_stat_file(pid);
-            // The other threads are watched from their next stop.
+            tasks.update_stat_watch(pid);
+            // A thread is watched only from its next stop, so force one in the other threads.
             for other in tasks.threads(pid) {
                 let is_running = other != tid && !tasks.get(other).is_paused;
                 if is_running && tasks.stat_files.contains_key(&pid) {
@@ -161,7 +170,12 @@ impl StartTimes {
         Ok(())
     }
 
-    /// Repeats a completed read with the corrected text, and returns the new result.
+    /// Redoes a completed read of a `/proc/PID/stat` file with the corrected text, in which a
+    /// restore is not visible. Overwrites the program's buffers, adjusts the file offset, and
+    /// returns the new number of bytes.
+    ///
+    /// `registers` describe the completed call. Returns `None` if it has read another file, or if
+    /// the text cannot be corrected.
     fn read_stat(
         &self,
         tasks: &mut Tasks,
@@ -174,12 +188,15 @@ impl StartTimes {
         let mut file = tracee.descriptor(number as i32).ok()?;
         let is_sequential = matches!(registers.syscall_number(), SYS_read | SYS_readv);
         let kernel_bytes = registers.result() as u64;
+        // Find the offset at which the read began. A sequential read has advanced the offset.
         let start = if is_sequential {
             file.stream_position().ok()?.checked_sub(kernel_bytes)?
         } else {
             offset
         };
-        // As in the kernel, partial reads continue the text that the first one has generated.
+
+        // As in the kernel, a read at offset zero generates the text, and later reads continue in
+        // that same text, so that the parts fit together.
         let text = match tasks.get(tracee.pid).stat_text.take() {
             Some(previous) if start > 0 && previous.path == path => previous.text,
             _ => self.stat_text(tasks, processes, &path)?,
@@ -191,6 +208,8 @@ impl StartTimes {
             }],
             _ => Vec::from_iter(tracee.read_buffers(address, count)),
         };
+
+        // Copy the corrected text from `start` on over what the kernel has written.
         let mut rest = text.get(start as usize..).unwrap_or_default().to_vec();
         let capacity = buffers.iter().map(|buffer| buffer.length).sum();
         let result = (rest.len() as u64).min(capacity);
@@ -207,20 +226,24 @@ impl StartTimes {
         Some(result as i64)
     }
 
-    /// Returns what the `stat` file at `path` would contain without any restore.
+    /// Returns the contents that the `/proc/PID/stat` or `status` file at `path` would have if the
+    /// job had never been restored: with the ids that the job knows and, in `stat`, the original
+    /// start time and the CPU time from before the restore.
     fn stat_text(&self, tasks: &Tasks, processes: &Processes, path: &Path) -> Option<Vec<u8>> {
         let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
         let line = fs::read(path).ok()?;
         if path.ends_with("status") {
             return Some(status_text(&String::from_utf8_lossy(&line)).into());
         }
-        // The line is `ID (NAME) FIELDS`, and the name may contain any byte.
+
+        // The line is `ID (NAME) FIELDS`. The name may contain any byte, so find the last `)`.
         let name_start = line.iter().position(|it| *it == b' ')?;
         let fields_start = line.iter().rposition(|it| *it == b')')? + 2;
         let name = line.get(name_start..fields_start)?;
         let tail = &line[fields_start..];
 
-        // The state `t` is a stop for the tracer, which a reader of its own file would always see.
+        // Show the state `t` (stopped by a tracer) as `R` (running), because a thread would always
+        // see `t` in its own file. All other fields are numbers.
         let tail = str::from_utf8(tail).ok()?.replace('t', "R");
         let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
         for index in IDS {
@@ -228,6 +251,9 @@ impl StartTimes {
         }
         let start = fields.get_mut(START_TIME)?;
         *start = self.get(id, start.parse().ok()?).to_string();
+
+        // For a thread of the job, add the CPU time that the kernel does not know. The four fields
+        // are its own user and system time, and those of its children.
         if let Some(task) = tasks.by_id.get(&id) {
             let process = processes.by_id.get(&task.id.pid)?;
             let is_of_thread = path.iter().any(|it| it == "task");

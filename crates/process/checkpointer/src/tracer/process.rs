@@ -81,31 +81,39 @@ pub(crate) struct Executable {
 }
 
 impl Process {
-    /// Returns the state that the child of a `fork` inherits.
+    /// Returns the tracer's state for a new child of this process, as far as `fork` passes it on.
+    /// The caller fills in the child's ids.
     pub(super) fn inherit(&self) -> Self {
         let mut executable = self.executable.clone();
+        // The child's only thread is its main thread.
         executable.has_main_exited = false;
         let mut observed = self.observed.clone();
+        // The kernel passes on neither `mlockall` nor `PR_SET_PTRACER`.
         observed.memory.lock_flags = 0;
         observed.permitted_tracer = None;
         Self {
             executable,
             observed,
             obstacle: self.obstacle.clone(),
-            // A signal to a process group also reaches a child that is being created.
+            // A SIGKILL that the job has sent to a process group also reaches a child that is being
+            // created.
             expects_kill: self.expects_kill,
             kernel_code: self.kernel_code.clone(),
             ..Self::default()
         }
     }
 
-    /// Locates the dynamic loader of a new process, if it has one.
+    /// Records the address range of the dynamic loader in a new process, so that the tracer can
+    /// recognize its searches for libraries. The range stays empty for a static executable.
     pub(super) fn find_loader(&mut self) -> Result<()> {
         let auxiliary_vector = procfs::read(self.pid, "auxv")?;
         let maps = procfs::maps(self.pid)?;
+
+        // The vector consists of pairs of 64-bit words: a key and a value.
         let (words, _) = auxiliary_vector.as_chunks();
         let (entries, _) = words.as_chunks();
         let mut entries = entries.iter().map(|entry| entry.map(u64::from_ne_bytes));
+        // The loader starts at `AT_BASE`, and extends to the last mapping of the same file.
         if let Some([_, base]) = entries.find(|[key, _]| *key == libc::AT_BASE)
             && let Some(first) = maps.iter().find(|it| it.range.start == base)
             && let Some(last) = maps.iter().rfind(|it| it.inode == first.inode)
@@ -115,7 +123,9 @@ impl Process {
         Ok(())
     }
 
-    /// Prepares the new address space, numbered `space`, after the process has executed a program.
+    /// Prepares the process for checkpoints after it has executed a program: resets the state that
+    /// `execve` discards, installs the tracer's injected code, and records the new memory layout.
+    /// `space` is the unique number of the new address space.
     pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
         let former = std::mem::take(&mut self.executable);
         self.observed.memory = Default::default();
@@ -127,8 +137,10 @@ impl Process {
         let main = Tracee::main(self.pid);
         events.install_stub(main)?;
         let maps = procfs::maps(self.pid)?;
+        // The process may later be restored on another CPU model.
         arch::make_portable(main, &maps)?;
         let vdso = Vdso::find(main, &maps)?;
+        // Without a time namespace, the vDSO must be patched to continue a restored job's clocks.
         if super::translation::shifts_clocks() {
             vdso.shift_clocks(main)?;
         }
@@ -139,7 +151,10 @@ impl Process {
         let mut ends = maps.iter().map(|it| it.range.end);
         self.executable = Executable {
             stack_end,
+            // The kernel places mappings downward from here, so take the highest below the stack.
             mmap_base: ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end)),
+            // Processes that are forked from this one keep this number, which marks them as
+            // related.
             family: space,
             path: executed_path(self.pid, former.path),
             vdso,
@@ -150,19 +165,23 @@ impl Process {
         Ok(())
     }
 
-    /// Handles `exit(2)`. If the main thread exits before the others, it is kept asleep until the
-    /// last of them ends the process. The kernel would otherwise deny access to the memory and the
-    /// descriptors of the process.
+    /// Handles `exit(2)`, which ends one thread.
+    ///
+    /// If the main thread exits before the others, the kernel denies access to the memory and the
+    /// descriptors of the process, which checkpoints need. The main thread therefore only pretends
+    /// to exit, and sleeps until the last other thread ends the whole process.
     pub(super) fn exit_thread(&mut self, events: &mut Events, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "handle the exit of a thread";
         let threads = procfs::status(self.pid)?.threads;
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         if tracee.tid == self.pid && threads > 1 {
             wake_joiner(events, tracee)?;
-            ptrace::set_signal_mask(tracee.tid, !0).context(ACTION)?;
+            // With all signals blocked, the thread sleeps forever at the end of the injected stub.
+            ptrace::set_signal_mask(tracee.tid, u64::MAX).context(ACTION)?;
             registers.jump_to(RESERVED.start + stub::END);
             self.executable.has_main_exited = true;
         } else if self.executable.has_main_exited && threads == 2 {
+            // Only the caller and the sleeping main thread remain, so end both.
             registers.set_syscall_number(libc::SYS_exit_group);
         }
         ptrace::set_registers(tracee.tid, registers).context(ACTION)
@@ -180,13 +199,16 @@ fn executed_path(pid: Pid, former: OsString) -> OsString {
     }
 }
 
-/// Wakes a thread that joins the stopped `tracee`, as the kernel does on exit. See
-/// `set_tid_address(2)`.
+/// Wakes a thread that waits in `pthread_join` for the stopped `tracee`, although `tracee` does not
+/// really exit. As the kernel would, this clears the word that was registered with
+/// `set_tid_address(2)`, and wakes one waiter on that futex.
 fn wake_joiner(events: &mut Events, tracee: Tracee) -> Result<()> {
     let mut query = Batch::default();
+    // The call stores the word's address through its argument 1.
     let answer = query.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
     events.run(tracee, &mut query)?;
     let futex = query.get(answer);
+    // If the thread has registered no word, the write fails and there is no waiter to wake.
     if tracee.write(futex, &0_u32).is_ok() {
         let mut wake = Batch::default();
         wake.try_call(libc::SYS_futex, &[futex, libc::FUTEX_WAKE as u64, 1]);

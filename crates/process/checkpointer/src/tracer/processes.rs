@@ -34,16 +34,23 @@ impl Processes {
         self.by_id.keys().copied().collect()
     }
 
-    /// Adds process `pid`, which is a copy of `parent`, unless it is known.
+    /// Registers process `pid` as a child that `parent` has forked, unless it is registered
+    /// already.
+    ///
+    /// This can be called twice for one child: at the child's own first event, with the parent that
+    /// `/proc` shows, and at the event of its creator.
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
         let mut child = match self.by_id.get(&parent) {
             Some(parent) => parent.inherit(),
+            // The parent is gone, so the child's state is unknown, which prevents checkpoints. A
+            // SIGKILL that has ended the parent may still reach the child.
             None => Process {
                 obstacle: Some("has lost its parent during its creation".to_owned()),
                 expects_kill: true,
                 ..Process::default()
             },
         };
+        // The fast path's cached process id is still the parent's. Zero marks it as unknown.
         super::fast_path::set_pid(Tracee::main(pid), 0);
         let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
@@ -53,10 +60,17 @@ impl Processes {
         child.parent = parent;
         child.space = self.last_space;
 
+        // The *family* is all processes that descend from one `execve`. Count the fork in each of
+        // them, because their pages may now be shared with the child.
         let family = child.executable.family;
         let is_copy = child.borrows_memory_since.is_none();
-        // With `CLONE_PARENT`, the child's first event has led to the wrong creator.
-        if is_copy && self.by_id.get(&pid).is_none_or(|it| it.parent != parent) {
+        // Count a fork only once, unless the first call had the wrong creator, as happens with
+        // `CLONE_PARENT`.
+        let is_uncounted = self
+            .by_id
+            .get(&pid)
+            .is_none_or(|known| known.parent != parent);
+        if is_copy && is_uncounted {
             for process in self.by_id.values_mut() {
                 if process.executable.family == family {
                     process.forks += 1;
@@ -66,7 +80,11 @@ impl Processes {
         self.by_id.entry(pid).or_insert(child);
     }
 
-    /// Prepares process `pid`, which has executed a program. If that fails, the program still runs.
+    /// Prepares process `pid` for checkpoints after it has executed a program, which has given it a
+    /// new, uniquely numbered address space.
+    ///
+    /// If the preparation fails, the program still runs. The reason is stored as the process's
+    /// `obstacle`, which prevents checkpoints.
     pub(super) fn on_executed(&mut self, pid: Pid, events: &mut Events) -> Result<()> {
         self.last_space += 1;
         let space = self.last_space;
@@ -80,7 +98,11 @@ impl Processes {
         Ok(())
     }
 
-    /// Removes a process. Its parent takes over the CPU time that the kernel does not know.
+    /// Removes an exited process, and returns its state. Returns `None` if `pid` is not a process
+    /// of the job, as for a thread.
+    ///
+    /// The kernel adds a child's CPU time to its parent's totals, but does not know the time from
+    /// before a restore. The parent's record takes over that part.
     pub(super) fn on_exit(&mut self, pid: Pid) -> Option<Process> {
         let process = self.by_id.remove(&pid)?;
         let time = process.cpu_time + process.children_cpu_time;
@@ -100,23 +122,28 @@ impl Processes {
             .any(|it| it.borrows_memory_since.is_some())
     }
 
-    /// Answers a `call` that reads the link `/proc/PID/exe` with the original path of the
-    /// executable, although the process runs a copy or was restored. Other links are read as usual.
+    /// Emulates a `readlink` call for `/proc/PID/exe`, so that it returns the original path of the
+    /// executable even if the process runs a copy or has been restored. The kernel reads all other
+    /// links as usual.
     pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
         let [_, link, buffer, capacity, ..] = arch::to_portable(call).arguments;
+        // An unreadable path matches no process, so the kernel reports the error.
         let link = tracee.read_path(link).unwrap_or_default();
         let Some(process) = self.owner_of_exe_link(tracee, &link) else {
             return Outcome::Proceed;
         };
         let target = process.executable.path.as_encoded_bytes();
+        // Like the kernel, truncate the path to the buffer, whose size is a 32-bit argument.
         let length = target.len().min(capacity as u32 as usize);
         match tracee.write(buffer, &target[..length]) {
             Ok(()) => Outcome::Return(length as i64),
+            // The buffer is invalid, which the kernel reports as well.
             Err(_) => Outcome::Proceed,
         }
     }
 
-    /// Returns the process whose executable `link` refers to for `reader`, if the path is known.
+    /// Returns the process of the job that `link` names, if the link is `/proc/PID/exe`, or
+    /// `/proc/self/exe` as thread `reader` sees it.
     fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
         let pid = match link
             .to_str()?
@@ -126,11 +153,16 @@ impl Processes {
             "self" => reader.pid,
             id => id.parse().ok()?,
         };
-        self.by_id.get(&pid).filter(|it| it.obstacle.is_none())
+
+        // The executable's path is unknown for a process that the tracer could not prepare.
+        self.by_id
+            .get(&pid)
+            .filter(|process| process.obstacle.is_none())
     }
 
-    /// Notes the recipients of a `call` that sends SIGKILL, whose sender cannot be determined
-    /// later.
+    /// Marks the processes to which `sender` is about to send SIGKILL with `call`. Their deaths
+    /// then count as the job's own doing, and not as a failure that needs a rollback. This must be
+    /// noted beforehand, because the report of a death does not name the sender.
     pub(super) fn before_kill(&mut self, sender: Tracee, call: &Syscall) {
         let recipients = Recipients::of(sender, call);
         for (&pid, process) in &mut self.by_id {
@@ -152,21 +184,26 @@ enum Recipients {
 }
 
 impl Recipients {
-    /// Decodes a `call` of the `kill` family.
+    /// Determines which processes may receive the signal that `sender` sends with `call`, which is
+    /// `kill`, `pidfd_send_signal` or a similar call. In case of doubt, the answer is `All`.
     fn of(sender: Tracee, call: &Syscall) -> Self {
         let [target, _, _, flags, ..] = call.arguments.map(|it| it as i32);
         if call.number == libc::SYS_pidfd_send_signal {
+            // The target is a pidfd, whose `fdinfo` shows the process id in decimal.
             let info = procfs::read_text(sender.tid, &format!("fdinfo/{target}"));
             return match procfs::field(&info.unwrap_or_default(), "Pid", 10) {
-                // Flags can extend the scope.
+                // A flag can extend the signal to a whole process group.
                 Some(pid) if flags == 0 => Self::Process(pid as Pid),
                 _ => Self::All,
             };
         }
+
+        // The special values are those of `kill(2)`.
         match target {
             ..-1 => Self::Group(target.wrapping_neg()),
             -1 => Self::All,
             0 => Self::Group(group_of(sender.pid)),
+            // The id may be that of any thread of the process.
             tid => Self::Process(procfs::status(tid).map_or(tid, |status| status.tgid)),
         }
     }

@@ -47,15 +47,21 @@ impl Script {
         matches!(self, Self::Opening { .. })
     }
 
-    /// Returns `None` unless program `name` keeps a script open while executing it. Python, for
-    /// example, reads the whole file first.
-    pub(super) fn expect(name: &str, arguments: &[&str]) -> Option<Self> {
-        // `-c` and `-s` make a shell take its commands from elsewhere.
-        let is_inline =
-            |it: &str| it.starts_with('-') && !it.starts_with("--") && it.contains(['c', 's']);
+    /// Returns the paths at which program `name` may open its script, if it is an interpreter that
+    /// keeps reading the script while executing it. The tracer gives such an interpreter a private
+    /// copy, so that editing the file does not corrupt the job.
+    ///
+    /// Returns `None` for other programs, such as Python, which reads the whole file first.
+    pub(super) fn for_command(name: &str, arguments: &[&str]) -> Option<Self> {
+        // With `-c` or `-s`, a shell takes its commands from elsewhere, so later arguments are not
+        // scripts.
+        let is_inline = |word: &str| {
+            word.starts_with('-') && !word.starts_with("--") && word.contains(['c', 's'])
+        };
         let arguments = arguments.iter().copied();
         let mut paths: Vec<_> = match name {
             "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
+            // Only the first argument other than `-w` counts. Any other option rules out a copy.
             "perl" => arguments.filter(|it| *it != "-w").take(1).collect(),
             _ if SHELLS.contains(&name) => arguments.take_while(|it| !is_inline(it)).collect(),
             _ => return None,
@@ -67,7 +73,9 @@ impl Script {
 }
 
 impl Task {
-    /// Handles the entry or the return of a system call, if the thread has yet to open its script.
+    /// Follows the system calls of a new interpreter until it opens its script, and redirects that
+    /// call to a private copy, so that editing the file does not corrupt the job. Call this at the
+    /// entry and at the return of each call. It does nothing for other threads.
     pub(super) fn follow_script(&mut self, host: &mut dyn Host, files: &Files) -> Result<()> {
         let tracee = self.id;
         let Some(script) = self.script.take() else {
@@ -80,6 +88,7 @@ impl Task {
                     files::check_paths(files, tracee, &call)?;
                     open_copy(host, tracee, &call, &path)?
                 }
+                // Count each other call once, at its return, and give up after `CALLS_MAX`.
                 _ if !call.has_returned() => Some(Script::Expected { paths, calls }),
                 _ if calls + 1 < CALLS_MAX => Some(Script::Expected {
                     paths,
@@ -87,10 +96,12 @@ impl Task {
                 }),
                 _ => None,
             },
+            // The redirected call has returned. Give the thread its own registers back.
             Script::Opening { mut original, .. } => {
                 original.set_result(call.result());
                 ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
-                // A process in a sandbox cannot reach the companion's descriptors.
+                // A process in a sandbox cannot open the companion's copy. It repeats the call with
+                // the original path instead.
                 if original.result() < 0 {
                     tracee.repeat_syscall(original.syscall_number())?;
                 }
@@ -112,7 +123,12 @@ fn opened_path(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
     tracee.read_path(path).ok()
 }
 
-/// Makes `call` open a copy of the script at `path`. Returns `None` if there can be no copy.
+/// Redirects a `call` that is about to open the script at `path` to a private copy, so that editing
+/// the file does not affect the running interpreter. The copy is the host's stored script, or else
+/// a new memfd.
+///
+/// Returns the state that keeps the copy open and has the registers to restore after the call, or
+/// `None` if there can be no copy.
 fn open_copy(
     host: &mut dyn Host,
     tracee: Tracee,
@@ -125,6 +141,7 @@ fn open_copy(
         return Ok(None);
     };
 
+    // Write the copy's `/proc` path to unused stack, and point the call's argument to it.
     let original = ptrace::registers(tracee.tid).context(ACTION)?;
     let address = original.stack_pointer() - STACK_OFFSET;
     let path_of_copy = [procfs::path_of(&copy).as_os_str().as_bytes(), &[0]].concat();
@@ -138,7 +155,8 @@ fn open_copy(
     }))
 }
 
-/// Copies the file whose path is at `address` to a memfd, if it is a small and readable file.
+/// Copies the file whose path is at `address` in the memory of `tracee` to a new memfd. Returns
+/// `None` unless that is a readable regular file of at most `SCRIPT_BYTES_MAX`.
 fn copy_to_memory(tracee: Tracee, address: u64) -> Option<File> {
     let path = files::translate(tracee, libc::AT_FDCWD, address)?;
     let metadata = path.metadata().ok()?;

@@ -44,7 +44,9 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Describes the filter for `process`.
+    /// Collects the properties of `process` on which its seccomp filter depends. Each active *mode*
+    /// enables further rules in the table of system calls, so that the program stops only at the
+    /// calls that this job needs the tracer to see.
     pub(super) fn new(process: &Target<'_>, launch: &Launch, start: Start) -> Self {
         let executable = &process.state.executable;
         let candidates = [
@@ -66,9 +68,12 @@ impl Filter {
         }
     }
 
-    /// Returns the BPF program.
+    /// Compiles the table of system calls into the BPF program of the seccomp filter. The program
+    /// finds the code for a call's number by binary search.
     pub(super) fn compile(&self) -> Vec<BpfInstruction> {
+        // Consecutive numbers with the same code share one segment, which shortens the search.
         let mut segments: Vec<Segment> = Vec::new();
+        // One more policy after the table covers all higher numbers.
         let unlisted = [&Policy::REFUSED];
         let policies = syscall_table::BY_NUMBER.iter().chain(&unlisted);
         for (first_number, policy) in (0..).zip(policies) {
@@ -77,11 +82,14 @@ impl Filter {
                 segments.push(Segment { first_number, code });
             }
         }
+
+        // The tracer skips a call by setting its number to -1, which the filter must allow.
         segments.push(Segment {
             first_number: SKIPPED_CALL,
             code: compile_clause(&[], Action::Allow),
         });
 
+        // Calls of another ABI have other numbers, so they always stop for the tracer.
         let is_foreign = Comparison::equals(ARCHITECTURE, AUDIT_ARCH).negated();
         let mut program = compile_clause(&[is_foreign], Action::Stop);
         program.push(load(NUMBER));
@@ -89,7 +97,10 @@ impl Filter {
         program
     }
 
-    /// Returns the code that decides about a call with `policy`.
+    /// Returns the BPF code that decides whether one system call, which has `policy`, stops for the
+    /// tracer. The first match wins, in this order: the exemption for the tracer's injected code,
+    /// the call's own rules, a stop to check its paths, and the rules for translating ids and
+    /// clocks. If nothing matches, the call is allowed.
     fn compile_policy(&self, policy: &Policy) -> Vec<BpfInstruction> {
         let mut code = self.compile_rules(policy.rules);
         if self.modes.contains(&Mode::CheckedPaths) && !policy.paths.is_empty() {
@@ -97,12 +108,12 @@ impl Filter {
         }
         code.extend(self.compile_rules(policy.translations));
 
-        // The kernel cannot cache a result that depends on the instruction pointer, so a call that
-        // never stops gets no exemption.
+        // The exemption tests the instruction pointer, which keeps the kernel from caching the
+        // filter's verdict. Prepend it only if the call could otherwise stop or fail.
         if !code.is_empty()
             && let Some(exempt) = self.exempt_code(policy)
         {
-            let clauses = is_called_from(exempt).into_iter();
+            let clauses = clauses_for_caller_in(exempt).into_iter();
             let exemption = clauses.flat_map(|clause| compile_clause(&clause, Action::Allow));
             code.splice(0..0, exemption);
         }
@@ -110,11 +121,14 @@ impl Filter {
         code
     }
 
-    /// Returns the addresses at which a call with `policy` never stops. The kernel reports the
-    /// address that follows the instruction.
+    /// Returns the address range of the tracer's injected code (the stub, or the fast path's
+    /// handler) from which a call with `policy` passes the seccomp filter without a stop. Returns
+    /// `None` if no code is exempt.
     fn exempt_code(&self, policy: &Policy) -> Option<Range<u64>> {
         match policy.exemption? {
+            // The filter sees the address after the `syscall` instruction, so include `END` itself.
             Exemption::Stub => Some(RESERVED.start..RESERVED.start + stub::END + 1),
+            // Only the tracer can check paths, so the handler's call must stop too.
             Exemption::HandlerUnlessPathsAreChecked if self.modes.contains(&Mode::CheckedPaths) => {
                 None
             }
@@ -135,8 +149,10 @@ impl Filter {
         code
     }
 
-    /// Converts the conjunction of `tests` to disjunctive normal form.
+    /// Returns clauses of which at least one holds exactly if a system call passes all `tests`. A
+    /// clause is a list of comparisons that must all hold, so this is the disjunctive normal form.
     fn all_of(&self, tests: &[Test]) -> Vec<Clause> {
+        // Start with the empty clause, which always holds, and multiply out one test at a time.
         let mut clauses = vec![Clause::new()];
         for test in tests {
             let mut product = Vec::new();
@@ -150,7 +166,9 @@ impl Filter {
         clauses
     }
 
-    /// Returns the clauses of which one holds if a call passes `test`.
+    /// Expresses `test`, a condition on a system call, as clauses for the seccomp filter. The test
+    /// passes if any clause (outer vector) holds, and a clause holds if all its comparisons (inner
+    /// vector) do. `index` selects an argument of the call.
     fn alternatives(&self, test: Test) -> Vec<Clause> {
         let equals = |index, value: u32| Comparison::equals(argument(index), value);
         let has_any_bit =
@@ -165,13 +183,14 @@ impl Filter {
                 let differences = values.iter().map(|it| equals(index, *it as u32).negated());
                 vec![differences.collect()]
             }
+            // BPF compares 32 bits at a time, so test the two halves of the argument separately.
             Test::Above(index, limit) => vec![
                 vec![Comparison::new(argument(index), BPF_JGT, limit)],
                 vec![Comparison::new(argument(index) + UPPER_HALF, BPF_JGT, 0)],
             ],
             Test::IsOwnUser(index) => vec![vec![equals(index, geteuid().as_raw())]],
             Test::IsOwnGroup(index) => vec![vec![equals(index, getegid().as_raw())]],
-            Test::IsFromLoader => is_called_from(self.loader.clone()),
+            Test::IsFromLoader => clauses_for_caller_in(self.loader.clone()),
         }
     }
 }
@@ -217,9 +236,12 @@ impl Comparison {
     }
 }
 
-/// Returns the clauses of which one holds for an instruction in `code`. BPF compares only 32 bits,
-/// so each clause covers an aligned part of 4 GiB.
-fn is_called_from(code: Range<u64>) -> Vec<Clause> {
+/// Returns seccomp clauses (lists of comparisons that must all hold), of which one holds if a
+/// system call's instruction pointer is in `code`.
+///
+/// BPF compares only 32 bits at a time. Each clause therefore fixes the upper half of the address,
+/// and tests the lower half against the part of `code` in that aligned 4 GiB block.
+fn clauses_for_caller_in(code: Range<u64>) -> Vec<Clause> {
     let mut clauses = Vec::new();
     for part in code.start >> 32..code.end.div_ceil(1 << 32) {
         let first = code.start.max(part << 32);
@@ -233,14 +255,17 @@ fn is_called_from(code: Range<u64>) -> Vec<Clause> {
     clauses
 }
 
-/// Returns code that runs the segment of the call number in the accumulator.
+/// Returns BPF code that finds the system call's number, which is in the accumulator, among the
+/// sorted `segments` by binary search, and runs the code of its segment. A segment covers the
+/// numbers from its `first_number` up to that of the next.
 fn compile_search(segments: &[Segment]) -> Vec<BpfInstruction> {
     if let [only] = segments {
         return only.code.clone();
     }
     let (lower, upper) = segments.split_at(segments.len() / 2);
     let lower_code = compile_search(lower);
-    // A conditional jump can skip only 255 instructions, so an unconditional one follows it.
+    // If the number is in the upper half, jump over the code for the lower half. A conditional jump
+    // can skip only 255 instructions, so it merely selects or skips an unconditional one.
     let mut code = vec![
         branch(BPF_JGE, upper[0].first_number, 0, 1),
         statement(BPF_JMP | BPF_JA, lower_code.len() as u32),
@@ -250,18 +275,20 @@ fn compile_search(segments: &[Segment]) -> Vec<BpfInstruction> {
     code
 }
 
-/// Returns code that takes `action` if all comparisons of `clause` hold, and otherwise falls
-/// through.
+/// Returns BPF code for the seccomp filter that takes `action` if all comparisons of `clause` hold,
+/// and otherwise falls through to the code that follows. An empty clause always holds.
 fn compile_clause(clause: &[Comparison], action: Action) -> Vec<BpfInstruction> {
     let mut code = Vec::new();
     for (index, comparison) in clause.iter().enumerate() {
-        // Each later comparison has two instructions, and the action has one.
+        // A failed comparison jumps over the rest of this code: two instructions for each later
+        // comparison, and one for the action.
         let remaining = 2 * (clause.len() - index - 1) + 1;
         let to_end = u8::try_from(remaining).expect("the table has only short clauses");
         let Comparison {
             operator, operand, ..
         } = *comparison;
         code.push(load(comparison.offset));
+        // The last two arguments are the instructions to skip if the operator holds, and if not.
         code.push(if comparison.is_negated {
             branch(operator, operand, to_end, 0)
         } else {

@@ -37,35 +37,49 @@ impl Transfer {
     }
 
     /// Returns whether `exit` reports a result. A call that the companion makes the thread repeat
-    /// also has an exit, at its own instruction, and with its number in place of the result.
+    /// also has an exit, at its own instruction, and with its number instead of the result.
     pub(super) fn is_result(&self, exit: &Syscall) -> bool {
         exit.instruction == self.0.instruction_pointer()
     }
 
-    /// Gives the thread its registers back. `result` is that of the other call, if it was made.
+    /// Ends the extra system call with which a thread continues a read or write that a ptrace stop
+    /// has cut short. The thread gets its own registers (`self.0`) back, with the bytes of the
+    /// extra call added to the result.
+    ///
+    /// `result` is that of the extra call, or `None` if the thread has not made it.
     pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
         let transferred = result.unwrap_or(0).max(0);
         self.0.set_result(self.0.result() + transferred);
+
+        // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.
+        let was_interrupted =
+            |result: i64| result == -i64::from(EINTR) || result <= -ptrace::ERESTARTSYS;
         match result {
             None => {}
-            // The transfer resumes at the next stop.
-            Some(it) if it > 0 || it == -i64::from(EINTR) || it <= -ptrace::ERESTARTSYS => {
+            // Bytes may remain. Force another stop, at which the tracer continues with them.
+            Some(result) if result > 0 || was_interrupted(result) => {
                 ptrace::interrupt(tracee.tid).context(ACTION)?;
             }
-            // After an error or the end of the data, the short count is final.
+            // After an error or the end of the data, the short count is final. Clear the call's
+            // number, so that no later stop tries to continue it.
             Some(_) => self.0.cancel_syscall(),
         }
         ptrace::set_registers(tracee.tid, self.0).context(ACTION)
     }
 }
 
-/// Returns the registers with which the kernel restarts a short call for its next buffer. Returns
-/// `None` unless the thread has just returned from a transfer that would have continued to block.
+/// Prepares the continuation of a blocking read or write that a ptrace stop has cut short. Returns
+/// the registers with which the thread transfers the rest of its current buffer.
+///
+/// Returns `None` unless `registers` show a call that has just returned a partial count, and that
+/// would have kept blocking without the stop.
 fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
     if registers.result() <= 0 || !registers.is_at_syscall_return() {
         return None;
     }
     let done = registers.result() as u64;
+
+    // Find the unfinished part of a single buffer, of an `iovec` array, or of a `msghdr`.
     let [descriptor, second, third, fourth, ..] = registers.arguments();
     let in_buffer = || {
         first_remaining(
@@ -83,6 +97,7 @@ fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
             .ok()?;
         in_array(address, count)
     };
+    // A vectored call continues as its counterpart for a single buffer.
     let (number, flags, rest) = match registers.syscall_number() {
         SYS_write => (SYS_write, 0, in_buffer()?),
         SYS_writev => (SYS_write, 0, in_array(second, third)?),
@@ -96,14 +111,17 @@ fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
         return None;
     }
 
+    // On a broken socket, the original call would return its partial count without a SIGPIPE.
     let flags = (flags | MSG_NOSIGNAL) as u64;
     registers.set_syscall_number(number);
     registers.set_arguments([descriptor, rest.address, rest.length, flags, 0, 0]);
+    // This result makes the kernel "restart" the call, with the new number and arguments.
     registers.set_result(-ERESTARTNOHAND);
     Some(registers)
 }
 
-/// Returns the rest of the first of `buffers` that is incomplete after `done` bytes in total.
+/// Skips the first `done` bytes of `buffers`, and returns the rest of the buffer in which that
+/// position lies. Returns `None` if `done` covers all buffers.
 fn first_remaining(buffers: impl IntoIterator<Item = Buffer>, mut done: u64) -> Option<Buffer> {
     for Buffer { address, length } in buffers {
         if done < length {
@@ -117,7 +135,9 @@ fn first_remaining(buffers: impl IntoIterator<Item = Buffer>, mut done: u64) -> 
     None
 }
 
-/// Returns whether call `number` with `flags` waits until it has moved all bytes through `file`.
+/// Returns whether system call `number` (`recvfrom`, `write` or `sendto`) with `flags` normally
+/// blocks until it has moved all its bytes through `file`. If so, a short count is the effect of an
+/// interruption, and the tracer should continue the call.
 fn blocks_until_complete(file: &File, number: c_long, flags: c_int) -> bool {
     let wants_all = match number {
         SYS_recvfrom => {

@@ -66,46 +66,64 @@ impl StopSignals {
         self.signalfds.retain(|(pid, _), _| *pid != tid);
     }
 
-    /// Makes the signalfd `number` ignore future stop signals, because its reads are not traced.
+    /// Removes the *stop signals* (SIGTERM, SIGINT and SIGHUP) from the mask of the signalfd
+    /// `number`, which `call` has just created or changed.
+    ///
+    /// The program must not see those signals if they come from outside the job, but its reads of a
+    /// signalfd are not traced. `before_send` restores the requested mask when the job sends one
+    /// itself.
     pub(super) fn after_signalfd(
         &mut self,
         tracee: Tracee,
         call: &Syscall,
         number: i32,
     ) -> Result<()> {
-        // The mask could not be widened again while the process runs.
+        // Without `pidfd_getfd`, the tracer could not restore the mask while the process runs.
         if !*HAS_PIDFD_GETFD {
             return Ok(());
         }
         let mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
         let status = procfs::status(tracee.tid)?;
         self.signalfds.insert((tracee.pid, number), mask);
+        // `MASK` is the set of stop signals. Those that are pending already are not removed.
         let pending = status.shdpnd | status.sigpnd;
         let accepted = mask & (!MASK | pending);
-        // Another thread may have closed the descriptor.
+        // A failure is harmless: another thread may have closed the descriptor.
         let _ = tracee
             .descriptor(number)
             .and_then(|it| set_accepted(&it, accepted));
         Ok(())
     }
 
-    /// Prepares for a `signal` that the job sends to `recipient`, which may also be a group. A
-    /// signalfd must accept a stop signal from within the job, so it gets its requested mask back.
+    /// Prepares for a `signal` that the job is about to send to `recipient`, a thread or a process
+    /// group.
+    ///
+    /// The tracer has removed SIGTERM, SIGINT and SIGHUP from the masks of the job's signalfds, to
+    /// hide such signals from outside. One from within the job must arrive, so the recipient's
+    /// signalfds get their requested masks back.
     pub(super) fn before_send(&mut self, tasks: &Tasks, recipient: Pid, signal: i32) {
         if !matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP) || !*HAS_PIDFD_GETFD {
             return;
         }
         for (&(creator, number), mask) in &self.signalfds {
+            // If the recipient is no known thread, as for a group, assume that it includes the
+            // creator of the signalfd.
             let pid = tasks.by_id.get(&recipient).map_or(creator, |it| it.id.pid);
+            // Another process may have inherited the signalfd, unless it has its own under that
+            // number.
             if pid == creator || !self.signalfds.contains_key(&(pid, number)) {
-                // This fails unless the process still has the signalfd, or has inherited it.
+                // This fails harmlessly if the process has no such signalfd.
                 let file = Tracee::main(pid).descriptor(number);
                 let _ = file.and_then(|it| set_accepted(&it, *mask));
             }
         }
     }
 
-    /// Looks for a stop signal that causes no event, because the program blocks it.
+    /// Looks for a pending SIGTERM, SIGINT or SIGHUP that causes no ptrace event, because the
+    /// program blocks it. Such a signal from outside is a request to stop the job, which must not
+    /// be missed.
+    ///
+    /// If one is newly pending, interrupts the program. `examine_pending` continues at that stop.
     pub(super) fn poll_blocked(&mut self) {
         let is_pending = procfs::status(self.pid).is_ok_and(|it| it.shdpnd & MASK != 0);
         self.blocked = if !is_pending {
@@ -113,7 +131,8 @@ impl StopSignals {
         } else if self.blocked == BlockedSignal::Examined {
             BlockedSignal::Examined
         } else {
-            // Only a stopped thread reveals the sender. The program may have exited.
+            // The sender can be read only from a stopped thread. This fails if the program has
+            // exited.
             match ptrace::interrupt(self.pid) {
                 Ok(()) => BlockedSignal::AwaitingStop,
                 Err(_) => BlockedSignal::Absent,
@@ -121,13 +140,17 @@ impl StopSignals {
         };
     }
 
-    /// Completes [`poll_blocked`](Self::poll_blocked) once `tracee` has stopped.
+    /// Examines the senders of the program's pending signals, if
+    /// [`poll_blocked`](Self::poll_blocked) has interrupted it for that purpose and `tracee` is one
+    /// of its threads.
     pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
         if tracee.pid == self.pid && self.blocked == BlockedSignal::AwaitingStop {
             self.blocked = BlockedSignal::Examined;
-            for info in
-                ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?
-            {
+            let pending =
+                ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
+            for info in pending {
+                // This passes a SIGTERM, SIGINT or SIGHUP from outside the job to the companion's
+                // parent, as a request to stop the job.
                 intercept(&info);
             }
         }
@@ -135,13 +158,17 @@ impl StopSignals {
     }
 }
 
-/// Supplies a buffer for the sender of the signal to a `call` of `rt_sigtimedwait` that has none.
+/// Gives a `call` of `rt_sigtimedwait` a `siginfo_t` buffer if the program has passed none.
+/// `after_sigtimedwait` needs the sender from it, to hide termination signals that come from
+/// outside the job, and restores the argument.
 pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Process) -> Result<()> {
-    if call.arguments[1] != 0 {
+    let has_own_buffer = call.arguments[1] != 0;
+    if has_own_buffer {
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    // The stack is only a last resort, because it may be on another host.
+    // Prefer the data area of the tracer's injected stub, which ends in an array of such buffers.
+    // The stack is a last resort, because a distributed thread's may be on another host.
     let has_stub = process.obstacle.is_none();
     let buffer = if has_stub {
         let slot = tracee.tid as u64 % INFO_SLOTS;
@@ -153,19 +180,24 @@ pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Proc
     ptrace::set_registers(tracee.tid, registers).context(ACTION)
 }
 
-/// Repeats a call of `rt_sigtimedwait` that has returned an external stop signal.
+/// Hides a SIGTERM, SIGINT or SIGHUP from outside the job that a `call` of `rt_sigtimedwait` has
+/// returned. The signal is passed to the companion's parent instead, and the thread waits again.
 pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) -> Result<()> {
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    let info = registers.argument(1);
+    // `before_sigtimedwait` may have substituted a `siginfo_t` buffer. Note its address, and give
+    // the thread its own argument back.
+    let info_address = registers.argument(1);
     registers.set_argument(1, call.arguments[1]);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-    if result > 0 && intercept(&tracee.read(info).context(ACTION)?) {
+    if result > 0 && intercept(&tracee.read(info_address).context(ACTION)?) {
         tracee.repeat_syscall(call.number)?;
     }
     Ok(())
 }
 
-/// Removes external stop signals from the result of a successful `rt_sigpending`.
+/// Removes SIGTERM, SIGINT and SIGHUP from the set that a successful `call` of `rt_sigpending` has
+/// stored, if they come from outside the job. The program must not react to them before its final
+/// checkpoint.
 pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
     let pending = ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
     for info in pending.into_iter().filter(is_external) {

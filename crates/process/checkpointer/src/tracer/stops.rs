@@ -10,9 +10,14 @@ use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 
 impl ProcessTree {
-    /// Handles an event, and resumes the thread unless it must wait.
+    /// Handles one ptrace event of thread `tid`, and resumes the thread unless it must wait: for an
+    /// I/O thread, for pages that a restore is loading, or for a SIGCONT.
     pub(crate) fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        // Output that the program has buffered precedes this event, so deliver it first.
         self.events.drain_output(host, &self.tasks)?;
+
+        // A parked thread waits for an I/O thread that records its call. If that call has returned,
+        // only the search for an interpreter's script needs to see the stop now.
         let stays_parked = self.io_threads.on_event(tid, stop);
         if stays_parked {
             return self.tasks.get(tid).follow_script(host, &self.files);
@@ -24,6 +29,7 @@ impl ProcessTree {
 
         let tracee = self.on_stop(tid, stop)?;
         match stop {
+            // Leave the thread in its group stop, but let it report a SIGCONT.
             Stop::Suspended => ptrace::listen(tid).context("suspend the program"),
             Stop::Seccomp => self.on_seccomp_stop(host, tracee),
             Stop::Syscall => {
@@ -31,6 +37,7 @@ impl ProcessTree {
                 self.on_syscall_stop(tracee)
             }
             Stop::Signal(signal) => self.on_signal_stop(tracee, signal),
+            // The tracer has caused this stop, so restart the call that it may have ended.
             Stop::Interrupted => {
                 self.hide_interruption(tracee)?;
                 self.tasks.resume_interrupted(tid, 0)
@@ -41,25 +48,36 @@ impl ProcessTree {
         }
     }
 
-    /// Updates the state of a thread that has stopped for any reason.
+    /// Does the bookkeeping that every ptrace stop of thread `tid` needs, before the stop itself is
+    /// handled. Returns the ids of the thread and of its process.
     pub(super) fn on_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
         let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
+
+        // The thread was set up to continue a short read or write (a *transfer*), but has stopped
+        // first. Restore its own registers, because a signal handler or a checkpoint may see them.
         if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
             && let Some(transfer) = task.transfer.take()
         {
             transfer.end(task.id, None)?;
         }
         if let Stop::Interrupted | Stop::Suspended = stop {
+            // Either stop answers a pending interrupt, and either can be the first of a new thread.
             task.is_interrupting = false;
             translation::correct_new_thread(task.id)?;
         }
+
+        // Track signal handlers that have interrupted the vDSO, which checkpoints must wait for.
         task.follow_vdso_signal(stop, &self.processes.get(task.id.pid).kernel_code)?;
         Ok(task.id)
     }
 
-    /// Handles a call that the filter has selected. An I/O thread may take the call over.
+    /// Handles a system call at which the seccomp filter has stopped `tracee`, and resumes the
+    /// thread. If an I/O thread has taken the call over, the thread stays stopped (*parked*) until
+    /// that has finished.
     fn on_seccomp_stop(&mut self, host: &mut dyn Host, tracee: Tracee) -> Result<()> {
+        // Handling the call can block on a file server, which the host's watchdog reports. The wait
+        // continues afterwards if an I/O thread is busy.
         host.set_waiting(true);
         let handled = self.on_selected_syscall(host, tracee);
         host.set_waiting(self.io_threads.oldest().is_some());
@@ -70,15 +88,19 @@ impl ProcessTree {
         self.tasks.resume(tracee.tid, 0)
     }
 
-    /// Handles the entry or the exit of a call of a [watched](super::task::Task::is_watched)
-    /// thread.
+    /// Handles the entry or the exit of a system call, for a thread that the tracer
+    /// [watches](super::task::Task::is_watched) at every call, and resumes the thread.
+    ///
+    /// While a restore is still loading memory, a call that could touch a missing page is held at
+    /// its entry instead, until all pages are loaded.
     pub(super) fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;
+        // Forget the timeout of an interrupted blocking call once that call is over.
         self.tasks
             .get(tid)
             .timed_wait
-            .take_if(|it| it.is_over(&call));
+            .take_if(|wait| wait.is_over(&call));
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
         } else if let Some(loading) = &self.tasks.loading
@@ -90,25 +112,33 @@ impl ProcessTree {
         self.tasks.resume(tid, 0)
     }
 
-    /// Completes everything that waits for the result of the call that has reached `exit`.
+    /// Completes all work that has waited for the return of a system call of `tracee`. `exit`
+    /// describes the call at its exit stop.
     fn on_syscall_exit(&mut self, tracee: Tracee, exit: &Syscall) -> Result<()> {
         let result = exit.result();
         let task = self.tasks.get(tracee.tid);
+
+        // Undo the tracer's changes to the registers: converted arguments, and the extra call that
+        // continues a short read or write (a *transfer*).
         let translated = task.translated.take();
         if let Some(translated) = &translated {
             translated.restore_arguments()?;
         }
-        if let Some(transfer) = task.transfer.take_if(|it| it.is_result(exit)) {
+        if let Some(transfer) = task.transfer.take_if(|transfer| transfer.is_result(exit)) {
             transfer.end(tracee, Some(result))?;
         }
+
+        // The kernel will continue this call as `restart_syscall`. A checkpoint needs the original.
         if result == -ptrace::ERESTART_RESTARTBLOCK {
             task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
         }
-        // This stop has canceled the interrupt, at which the call would be restarted.
+        // This stop has canceled any pending interrupt. Request one again if the tracer wants the
+        // thread to stop, or may have to restart the call, which it does at an interrupt stop.
         if task.is_interrupting || task.timed_wait.is_some() || result == -i64::from(libc::EINTR) {
             ptrace::interrupt(tracee.tid).context("stop the program")?;
         }
 
+        // Correct the results in which a restore would be visible.
         self.start_times
             .follow_stat_file(&mut self.tasks, &mut self.processes, tracee)?;
         self.on_syscall_return(tracee, result)?;
@@ -118,21 +148,30 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Delivers `signal`, unless it is a [stop signal](super::stop_signals) from outside the job.
+    /// Handles a `signal` that `tracee` is about to receive, and normally delivers it.
+    ///
+    /// A SIGTERM, SIGINT or SIGHUP from outside the job goes to the companion's parent instead, so
+    /// that the program survives until its final checkpoint.
     fn on_signal_stop(&mut self, tracee: Tracee, signal: i32) -> Result<()> {
         let tid = tracee.tid;
+        // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
         if sys::stop_signals::intercept(&info) {
             return self.tasks.resume_interrupted(tid, 0);
         }
+
+        // Remember whether a suspension comes from outside the job, or is its own job control.
         if let libc::SIGSTOP | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU = signal {
             let is_external =
                 info.code == libc::SI_USER && sys::stop_signals::is_outside(info.sender);
             self.processes.get(tracee.pid).is_stopped_externally = is_external;
         }
+        // A restored job may know the sender by another id than the kernel.
         translation::correct_sender(tid, info)?;
-        // The kernel cannot write a signal frame to a page that is not loaded.
+
+        // The kernel cannot write a signal frame to a page that a restore has yet to load, so hold
+        // the thread and its signal until all pages are there.
         if self.tasks.loading.is_some() {
             self.tasks.hold(tid, signal);
             return Ok(());
@@ -140,25 +179,32 @@ impl ProcessTree {
         self.tasks.resume_interrupted(tid, signal)
     }
 
-    /// Prepares process `pid`, in which some thread has executed a new program.
+    /// Handles a completed `execve` in process `pid`: resets the tracer's state for the process,
+    /// prepares the new program for checkpoints, and resumes it.
     fn on_executed(&mut self, pid: Pid) -> Result<()> {
+        // The event's message is the former id of the calling thread, which now has the id `pid`.
         let caller = ptrace::child(pid).context("find the thread that has called execve")?;
         self.tasks.on_executed(pid, caller);
+        // The profile covers only the first process, whose memory has just been replaced.
         if pid == self.pid {
             self.allocations = Allocations::default();
         }
         match self.tasks.get(pid).obstacle.clone() {
             None => self.processes.on_executed(pid, &mut self.events)?,
-            // A filter that the program has installed could kill it for injected calls.
+            // The preparation injects system calls. An obstacle to checkpoints may be the program's
+            // own seccomp filter, which could kill it for them, so the process stays unprepared.
             Some(obstacle) => self.processes.get(pid).obstacle = Some(obstacle),
         }
+        // Recognize script interpreters and MPI launchers, which need special handling.
         self.tasks.get(pid).examine_command();
         self.tasks.resume(pid, 0)
     }
 
-    /// Adds the thread or process that `parent` has created, unless it has ended already.
+    /// Registers the thread or process that `parent` has just created, and resumes `parent`.
     fn on_spawned(&mut self, parent: Tracee) -> Result<()> {
         let child = ptrace::child(parent.tid).context("find a new thread")?;
+        // The child's events, even its exit, can arrive before this one. Registering a dead child
+        // would leave an entry that nothing removes.
         let is_alive = procfs::stat(child).is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'));
         if is_alive {
             self.tasks.on_spawned(parent.tid, child);
@@ -170,18 +216,22 @@ impl ProcessTree {
         self.tasks.resume(parent.tid, 0)
     }
 
-    /// Forgets a thread that has ended. The end of a process may be the end of the job.
+    /// Forgets thread `tid`, which has ended with `stop`. If that was the end of a process, also
+    /// decides whether the job ends, and records its exit status.
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
         let task = self.tasks.by_id.remove(&tid);
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
+        // Only a main thread, which is reported last, has the id of a process.
         let Some(process) = self.processes.on_exit(tid) else {
             return;
         };
         self.tasks.stat_files.remove(&tid);
 
-        let is_sandboxed = task.is_some_and(|it| it.obstacle.is_some());
+        // An obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
+        let is_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
         let ended = EndedProcess {
+            // Once the job has a status, a process with this id must not replace it.
             is_first: tid == self.pid && self.exit.is_none(),
             is_killed_by_job: process.expects_kill,
             may_be_killed_by_kernel: process.observed.has_requested_kill || is_sandboxed,
@@ -211,8 +261,12 @@ struct EndedProcess {
 }
 
 impl EndedProcess {
-    /// Returns how the job ends if the process has ended with `stop`, or `None` if it continues.
+    /// Returns the job's exit status if the end of this process with `stop` determines it, or
+    /// `None` if the job continues. The first process gives the job its status. An unexplained
+    /// SIGKILL of any process, as from the OOM killer, is a failure of the whole job.
     fn exit_of_job(self, stop: Stop) -> Option<Exit> {
+        // A SIGKILL is intended if the job has sent it, or if a descendant may have asked the
+        // kernel for it, as with `PR_SET_PDEATHSIG`.
         let is_intended = self.is_killed_by_job || (self.may_be_killed_by_kernel && !self.is_first);
         match stop {
             // The other processes must not react to the loss, so the whole job rolls back.

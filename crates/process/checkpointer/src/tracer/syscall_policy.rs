@@ -1,6 +1,6 @@
 //! The entries of the [table of system calls](crate::arch::syscall_table).
 //!
-//! A [`Policy`] says when a call stops for the tracer, and how the tracer then treats it. The
+//! A [`Policy`] defines when a call stops for the tracer, and how the tracer then treats it. The
 //! [seccomp filter](super::seccomp) is compiled from the first part, and the
 //! [dispatch](super::dispatch) follows the second.
 
@@ -267,7 +267,7 @@ impl Policy {
         tests.any(|test| matches!(test, Test::IsFromLoader))
     }
 
-    /// Replaces the rules, so that the call stops only if one of these says so.
+    /// Replaces the rules, so that the call stops only if one of these selects it.
     pub(crate) const fn when(self, rules: &'static [Rule]) -> Self {
         Self { rules, ..self }
     }

@@ -90,7 +90,7 @@ impl Task {
         let line = procfs::read_text(self.id.pid, "cmdline").unwrap_or_default();
         let (path, arguments) = line.split_once('\0').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
-        self.script = Script::expect(name, &Vec::from_iter(arguments.split_terminator('\0')));
+        self.script = Script::for_command(name, &Vec::from_iter(arguments.split_terminator('\0')));
         if let Some(obstacle) = mpi_launch::obstacle(name, arguments) {
             self.obstacle = Some(obstacle);
         }
@@ -101,10 +101,13 @@ impl Task {
         self.vdso_signal.is_some()
     }
 
-    /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The
-    /// signal is blocked in between.
+    /// Tracks whether the thread is in a signal handler that has interrupted code in the `vdso`. A
+    /// checkpoint must wait for such a handler, because it returns to code that differs between
+    /// kernels. Call this at each `stop`.
     pub(super) fn follow_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {
         const ACTION: &str = "follow a signal handler";
+        // A signal is blocked while its handler runs, so the handler has ended once it is
+        // unblocked.
         if let Some(signal) = self.vdso_signal
             && ptrace::signal_mask(self.id.tid).context(ACTION)? & signal_bit(signal) == 0
         {
@@ -119,14 +122,18 @@ impl Task {
         Ok(())
     }
 
-    /// Checks that the paused thread will not return to the vDSO, whose code a restore replaces.
+    /// Fails with `Error::Unsupported` if the paused thread will continue in the `vdso`, whose code
+    /// a restore replaces with that of another kernel.
     pub(super) fn check_vdso(&mut self, vdso: &Range<u64>) -> Result<()> {
+        // The pause has moved running threads out of the vDSO, but cannot move a suspended one.
         if self.is_suspended
             && ptrace::registers(self.id.tid)
-                .is_ok_and(|it| vdso.contains(&it.instruction_pointer()))
+                .is_ok_and(|registers| vdso.contains(&registers.instruction_pointer()))
         {
             return unsupported("was stopped by a signal while it was reading a clock");
         }
+
+        // Refresh `vdso_signal`, because its handler may have ended since the previous stop.
         self.follow_vdso_signal(Stop::Interrupted, vdso)?;
         if self.vdso_signal.is_some() {
             let text = "is in a signal handler that has interrupted the reading of a clock";

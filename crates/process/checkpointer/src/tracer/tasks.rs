@@ -32,11 +32,15 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// Returns the state of thread `tid`, which may be new.
+    /// Returns the state of thread `tid`, and registers the thread first if it is unknown. The
+    /// first event of a new thread can precede its creator's report.
     pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
         self.by_id.entry(tid).or_insert_with(|| {
+            // A thread that has died already is taken for a process without a parent.
             let (pid, parent) = procfs::process_and_parent(tid).unwrap_or((tid, 0));
             let is_new_process = pid == tid;
+            // A child inherits its parent's open `/proc/PID/stat` file, whose reads need
+            // correcting.
             if is_new_process && let Some(&inherited) = self.stat_files.get(&parent) {
                 self.stat_files.insert(pid, inherited);
             }
@@ -55,12 +59,14 @@ impl Tasks {
         self.iter().filter(move |it| it.id.pid == pid)
     }
 
-    /// Makes thread `tid` stop, unless it has ended or its process borrows the memory of its
-    /// parent.
+    /// Asks thread `tid` to stop, with `PTRACE_INTERRUPT`. The stop arrives later, as an event.
+    /// Does nothing if the thread has ended.
     pub(super) fn interrupt(&mut self, processes: &mut Processes, tid: Pid) -> Result<()> {
         let Some(task) = self.by_id.get_mut(&tid) else {
             return Ok(());
         };
+        // The child of a `vfork` must keep running, because its parent cannot stop until the child
+        // has executed a program or exited.
         if processes.get(task.id.pid).borrows_memory_since.is_some() {
             return Ok(());
         }
@@ -86,14 +92,19 @@ impl Tasks {
         resumed.context("resume the program")
     }
 
-    /// Like [`resume`](Self::resume), for a thread that has stopped in signal delivery.
+    /// Resumes a thread that an interrupt or a signal has stopped, and delivers `signal` unless it
+    /// is zero.
+    ///
+    /// Unlike [`resume`](Self::resume), this hides the effects of the stop: a suspended thread
+    /// stays suspended, and a read or write that was cut short (a *transfer*) continues.
     pub(super) fn resume_interrupted(&mut self, tid: Pid, signal: i32) -> Result<()> {
         let task = self.get(tid);
         if task.is_suspended {
-            // The thread reports its group stop again before it executes an instruction.
+            // This makes the thread report its group stop again before it executes an instruction.
             ptrace::interrupt(tid).context("suspend the program")?;
         } else if let Some(transfer) = Transfer::resume(task.id)? {
-            // Without a tracer, only a signal with a handler would have ended the transfer.
+            // Natively, only a signal with a handler cuts a transfer short. In that case, cancel
+            // the continuation, so that the program gets its short count.
             let has_handler = signal != 0 && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
             if has_handler {
                 transfer.end(task.id, None)?;
@@ -115,13 +126,19 @@ impl Tasks {
         self.held.push(HeldThread { tid, signal });
     }
 
-    /// Resumes the held threads if all pages are loaded.
+    /// Resumes the *held* threads once a restore has loaded all pages. Those threads have stayed
+    /// stopped because their system call or signal could have touched a missing page.
     pub(super) fn release_held(&mut self) -> Result<()> {
-        if self.loading.take_if(|it| it.is_complete()).is_none() {
+        let has_just_completed = self
+            .loading
+            .take_if(|progress| progress.is_complete())
+            .is_some();
+        if !has_just_completed {
             return Ok(());
         }
         for HeldThread { tid, signal } in std::mem::take(&mut self.held) {
             ignore_gone(match signal {
+                // Without a signal, the thread was held at the entry of a system call.
                 0 => self.resume(tid, 0),
                 _ => self.resume_interrupted(tid, signal),
             })?;
@@ -129,7 +146,9 @@ impl Tasks {
         Ok(())
     }
 
-    /// Asserts that the threads are ready for a capture.
+    /// Asserts that the threads are ready for a checkpoint: all are paused, none is held for pages
+    /// that a restore has yet to load, and none has the tracer's registers for continuing a short
+    /// read or write (a *transfer*). T2 and T4 are invariants of the `task` module.
     pub(super) fn assert_paused(&self) {
         assert!(
             self.held.is_empty(),
@@ -151,11 +170,14 @@ impl Tasks {
         }
     }
 
-    /// Makes thread `caller`, which has executed a program, the only thread of process `pid`.
+    /// Updates the thread table after thread `caller` has completed `execve` in process `pid`. The
+    /// kernel has ended all other threads, and has given the caller the id `pid`.
     pub(super) fn on_executed(&mut self, pid: Pid, caller: Pid) {
+        // Of the caller's state, only an obstacle to checkpoints survives, such as a seccomp
+        // filter.
         let obstacle = self.get(caller).obstacle.take();
         self.by_id
-            .retain(|tid, it| it.id.pid != pid && *tid != caller);
+            .retain(|tid, task| task.id.pid != pid && *tid != caller);
         let task = Task {
             id: Tracee::main(pid),
             obstacle,
@@ -180,17 +202,20 @@ impl Tasks {
         }
     }
 
-    /// Fails if the paused process `pid` is between running and being stopped by a signal. The
-    /// stub's SIGSTOP would interfere with that transition.
+    /// Fails with `Error::Unsupported` if the paused process `pid` is in the middle of being
+    /// suspended by SIGSTOP or continued by SIGCONT. A checkpoint injects code that ends with a
+    /// SIGSTOP of its own, which would interfere with that transition.
     pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
         let status = procfs::status(pid)?;
         let suspended = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;
         let stop = signal_bit(libc::SIGSTOP);
         let resume = signal_bit(libc::SIGCONT);
         let is_changing = if suspended == 0 {
+            // The process runs, but one of the two signals is pending (`shdpnd`) and not blocked.
             let deliverable = status.shdpnd & !status.sigblk;
             deliverable & (stop | resume) != 0
         } else {
+            // Only some threads have stopped so far, or a SIGCONT is about to continue them.
             suspended < status.threads || status.shdpnd & resume != 0
         };
         if is_changing {

@@ -49,13 +49,16 @@ impl Tracee {
         Ok(())
     }
 
-    /// Like [`read_bytes`](Self::read_bytes), but fails for protected pages on every host.
+    /// Fills `buffer` from the program's memory at `address`. Unlike
+    /// [`read_bytes`](Self::read_bytes), this fails with `EFAULT` on every host if the program
+    /// itself could not read a page.
     pub(crate) fn read_unprotected(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        // The substitute for `process_vm_readv` ignores page protections, so check them here.
         if !*sys::HAS_PROCESS_VM && !buffer.is_empty() {
             let end = address.saturating_add(buffer.len() as u64);
             let maps = procfs::maps(self.tid).map_err(io::Error::other)?;
-            let mut overlapping = maps.iter().filter(|it| it.overlaps(&(address..end)));
-            if overlapping.any(|it| it.protection & libc::PROT_READ == 0) {
+            let mut overlapping = maps.iter().filter(|vma| vma.overlaps(&(address..end)));
+            if overlapping.any(|vma| vma.protection & libc::PROT_READ == 0) {
                 return Err(io::Error::from_raw_os_error(libc::EFAULT));
             }
         }
@@ -76,9 +79,10 @@ impl Tracee {
         (0..count).map_while(move |index| self.read(address + index * entry_bytes).ok())
     }
 
-    /// Reads a NUL-terminated path.
+    /// Reads the NUL-terminated path at `address` in the program's memory.
     pub(crate) fn read_path(self, mut address: u64) -> io::Result<PathBuf> {
-        // An aligned part does not cross the end of a mapping.
+        // The length is unknown, and reading past the end of a mapping would fail. Read in aligned
+        // parts, which never cross a page boundary.
         const PART_BYTES: u64 = 512;
         let mut bytes = Vec::new();
         while bytes.len() < libc::PATH_MAX as usize {
@@ -123,14 +127,16 @@ impl Tracee {
         self.descriptor(number)
     }
 
-    /// Duplicates a descriptor of the program. The copy shares its offset and flags. Without
-    /// [`HAS_PIDFD_GETFD`], the thread must be stopped.
+    /// Duplicates descriptor `number` of the program into the companion. The duplicate shares the
+    /// offset and the flags. Without [`HAS_PIDFD_GETFD`], the thread must be stopped, because it
+    /// has to send the descriptor itself.
     pub(crate) fn descriptor(self, number: i32) -> io::Result<File> {
         if !*HAS_PIDFD_GETFD {
             return pass_descriptor(self, number);
         }
         let pid = rustix::process::Pid::from_raw(self.pid).ok_or(rustix::io::Errno::SRCH)?;
-        // No process has the largest number open, and `rustix` rejects negative ones.
+        // `rustix` rejects negative numbers. Substitute one that no process has open, so that the
+        // call fails with `EBADF`.
         let number = if number < 0 { i32::MAX } else { number };
         let process = pidfd_open(pid, PidfdFlags::empty())?;
         Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?.into())

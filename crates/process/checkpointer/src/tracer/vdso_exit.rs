@@ -28,8 +28,9 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns how long to resume a thread that has stopped with `registers`. The time grows while
-    /// the thread does not advance, because it has not been scheduled.
+    /// Returns how long a thread that has stopped in the vDSO with `registers` should run before
+    /// the next attempt to stop it outside. Unchanged registers mean that the thread was not even
+    /// scheduled during the previous attempt, so the time grows.
     pub(crate) fn next(&mut self, registers: Registers) -> Duration {
         let is_stuck = self.previous.is_some_and(|previous| {
             previous.instruction_pointer() == registers.instruction_pointer()
@@ -45,16 +46,22 @@ impl Backoff {
     }
 }
 
-/// Single-steps a thread that has completed a system call in the `vdso`, and returns whether it
-/// has left. A thread that repeats a traced call, such as `clock`, would never stop elsewhere.
+/// Single-steps a thread that has completed a system call in the `vdso`, and returns whether it has
+/// left that code, in which a checkpoint cannot capture it.
+///
+/// Interrupting the thread again would not do: if it keeps making a traced call, as `clock` does,
+/// the interrupt always takes effect at that call.
 pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -> Result<bool> {
     const TRAP: u64 = sys::signal_bit(libc::SIGTRAP);
     let tid = tracee.tid;
     let status = procfs::status(tid)?;
-    // A step would consume a pending SIGTRAP, and reset the action of an ignored or blocked one.
+    // Each step raises a SIGTRAP, which would consume a pending one, and reset the action of an
+    // ignored one. Give up rather than change what the program sees.
     if (status.sigpnd | status.shdpnd | status.sigign) & TRAP != 0 {
         return Ok(false);
     }
+
+    // Block all other signals, so that no handler runs. A blocked SIGTRAP would be reset too.
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
     ptrace::set_signal_mask(tid, !TRAP).context(ACTION)?;
     let mut steps = 0;
@@ -63,7 +70,9 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
     while steps < STEPS_MAX && !has_left {
         ptrace::step(tid).context(ACTION)?;
         match events.wait_for(tid)? {
+            // SIGSTOP cannot be blocked, so it is discarded here and sent again at the end.
             Stop::Signal(libc::SIGSTOP) => was_suspended = true,
+            // This is the SIGTRAP of a completed step.
             Stop::Signal(_) => {
                 steps += 1;
                 let registers = ptrace::registers(tid).context(ACTION)?;

@@ -44,9 +44,11 @@ impl Extent {
         self.range.end - self.range.start
     }
 
-    /// Returns the part of the extent that is in `range`, which must overlap it.
+    /// Returns the part of this saved extent that lies within the file offsets `range`. The two
+    /// must overlap.
     fn slice(&self, range: &Range<u64>) -> Self {
         let range = range.start.max(self.range.start)..range.end.min(self.range.end);
+        // These offsets are relative to the start of the extent, as its source needs them.
         let [start, end] = [range.start, range.end].map(|it| it - self.range.start);
         let source = match &self.source {
             Source::Hole => Source::Hole,
@@ -100,8 +102,10 @@ impl BeforeImage {
         self.extents.is_empty()
     }
 
-    /// Iterates over the saved parts of `range`.
+    /// Iterates over the saved extents that overlap the file offsets `range`, each clipped to it.
     pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Extent> {
+        // The map is keyed by the extents' ends, so this skips those that end before `range`
+        // starts.
         let following = self
             .extents
             .range(range.start + 1..)
@@ -112,10 +116,12 @@ impl BeforeImage {
             .map(move |it| it.slice(&range))
     }
 
-    /// Returns the bytes to save before `range` is overwritten.
+    /// Returns the unsaved bytes to save before `range` is overwritten. Each save costs a sync, so
+    /// `range` is widened to aligned blocks, in the hope that later writes hit them.
     ///
-    /// As in the ski rental problem, a block is saved whole once the extents in and before it have
-    /// cost as much as that. The blocks of a sequential overwrite therefore double in size.
+    /// The block size is the largest power of two for which the earlier saves in and just before
+    /// the block have cost as much as copying it whole, as in the ski rental problem. The blocks of
+    /// a sequential overwrite therefore double in size, while scattered writes copy little.
     pub(crate) fn to_save(&self, range: Range<u64>) -> RangeSet {
         if self.unsaved(range.clone()).is_empty() {
             return RangeSet::default();
@@ -125,6 +131,7 @@ impl BeforeImage {
         let is_paid_for = |&size: &u64| {
             let block = aligned_to(size);
             let nearby = self.within(block.start.saturating_sub(size)..block.end);
+            // Costs are in copied bytes. `EXTENT_COST_BYTES` stands for the syncs of one save.
             let cost: u64 = nearby.map(|extent| extent.len() + EXTENT_COST_BYTES).sum();
             cost >= size
         };
@@ -133,7 +140,8 @@ impl BeforeImage {
         self.unsaved(aligned_to(size))
     }
 
-    /// Returns the saved pages among `candidates` in which `file` differs.
+    /// Compares the current contents of `file` with these saved ones, within the byte ranges
+    /// `candidates`. Returns the pages that differ. Bytes that were never saved are not compared.
     pub(crate) fn differences(
         &self,
         root: &Root,
@@ -146,7 +154,7 @@ impl BeforeImage {
         for extent in candidates.iter().flat_map(|range| self.within(range)) {
             let range = extent.range.clone();
             let compared: RangeSet = match extent.source {
-                // A hole that is still a hole needs no comparison.
+                // Where the file had a hole, only the pages that have data by now can differ.
                 Source::Hole => data_pages(file, range.clone()).within(range).collect(),
                 Source::Inline(_) | Source::Backup(..) => range.into(),
             };
@@ -187,13 +195,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the old bytes of `extent`.
+    /// Returns the saved bytes of `extent`, in a buffer that the next call reuses.
     pub(crate) fn read(&mut self, extent: &Extent) -> io::Result<&[u8]> {
         self.buffer.resize(extent.len() as usize, 0);
         match &extent.source {
             Source::Hole => self.buffer.fill(0),
             Source::Inline(bytes) => self.buffer.copy_from_slice(bytes),
             Source::Backup(location, offset) => {
+                // Consecutive extents are usually in the same backup file, so the latest stays
+                // open.
                 let file = match self.open.take() {
                     Some((open, file)) if open == *location => file,
                     _ => open_backup(self.root, location)?,

@@ -17,8 +17,9 @@ const DIRECT_BYTES_MAX: u64 = 32 << 20;
 
 /// Copies `range` of `source` to `offset` in `target`. Bytes after the end of `source` are zeros.
 ///
-/// `copy_file_range` shares blocks on XFS and Btrfs, and runs on the server with NFS 4.2. On ext4,
-/// it would fill the page cache with bytes that only a rollback reads, so direct I/O is preferred.
+/// This normally uses `copy_file_range`, which shares blocks on XFS and Btrfs, and runs on the
+/// server with NFS 4.2. On ext4, that would fill the page cache with bytes that only a rollback
+/// reads, so as much as possible is copied with direct I/O.
 pub(crate) fn copy_range(
     source: &File,
     range: Range<u64>,
@@ -34,23 +35,28 @@ pub(crate) fn copy_range(
         fcntl_setfl(target, OFlags::empty())?;
     }
 
+    // Copy the rest. Between files, `io::copy` uses `copy_file_range`.
     let mut reader = source;
     let mut writer = target;
     reader.seek(SeekFrom::Start(range.start + copied))?;
     writer.seek(SeekFrom::Start(offset + copied))?;
     copied += io::copy(&mut reader.take(length - copied), &mut writer)?;
+
+    // The source has ended early, so pad the target with zeros.
     if copied < length {
         target.set_len(offset + length)?;
     }
     Ok(())
 }
 
-/// Copies the start of `range` to `offset` in a `target` with `O_DIRECT`, until a write fails or
-/// too little remains. Returns the number of copied bytes.
+/// Copies as much of `range` of `source` as is worthwhile to `offset` in `target`, which has
+/// `O_DIRECT` set. Returns the number of copied bytes. It stops at a small remainder or at any
+/// error, and the caller copies the rest with buffered I/O.
 fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -> u64 {
     let mut copied = 0;
     loop {
         let start = range.start + copied;
+        // Direct I/O needs aligned lengths, so round down to whole pages.
         let length = DIRECT_BYTES_MAX.min(range.end - start) / PAGE_BYTES * PAGE_BYTES;
         if length < DIRECT_BYTES_MIN
             || sys::write_from_mapping(source, start..start + length, target, offset + copied)
@@ -62,8 +68,10 @@ fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -
     }
 }
 
-/// Creates a durable file of the size of `source` that has only the bytes in `ranges`.
+/// Creates a durable, sparse copy of `source` at `target`. It has the same size, but only the data
+/// in `ranges`; the rest is holes. An incomplete copy is removed.
 pub(crate) fn copy_sparse(source: &File, ranges: &RangeSet, target: &Path) -> io::Result<()> {
+    // Reopen the file, since `source` may not be open for reading.
     let source = open_as_owner(&procfs::path_of(source), OFlags::RDONLY)?;
     let size = source.metadata()?.len();
     let copy = create_private(target)?;
@@ -78,8 +86,9 @@ pub(crate) fn copy_sparse(source: &File, ranges: &RangeSet, target: &Path) -> io
     fill().inspect_err(|_| drop(fs::remove_file(target)))
 }
 
-/// Copies an object with its metadata, but without the entries of a directory. The copy is complete
-/// once it has the name `target`.
+/// Copies the file, symbolic link, special file or directory `source` to `target`, with its
+/// metadata, but without the entries of a directory. The copy is built under a temporary name, so
+/// that `target` never refers to an incomplete one.
 pub(crate) fn duplicate(source: &File, target: &Path) -> io::Result<()> {
     let stat = Stat::of(source)?;
     let draft = target.with_file_name(format!("{}{:x}", crate::BACKUP_PREFIX, crate::random()));
@@ -93,7 +102,9 @@ pub(crate) fn duplicate(source: &File, target: &Path) -> io::Result<()> {
         }
     }
     let copy = open(&draft, OFlags::PATH | OFlags::NOFOLLOW)?;
-    // The copy of another user's file cannot get that owner, and must not run as this user.
+
+    // Restoring the attributes fails if another user owns the original. The copy then belongs to
+    // this user, so it gets only the permission bits, without set-user-ID or set-group-ID.
     if Attributes::read(source, &stat).restore(&copy).is_err() && stat.is_file() {
         rustix::fs::chmod(procfs::path_of(&copy), (stat.mode & 0o777).into())?;
     }

@@ -48,8 +48,11 @@ impl<'a> BackupName<'a> {
         self.origin.is_some()
     }
 
-    /// Returns `PREFIX ID-DIRECTORY-NAME`, or `PREFIX ID-RANDOM` if there is no origin. An identity
-    /// consists of three hexadecimal numbers with dots between them.
+    /// Returns the file name for the backup of a deleted object. After `BACKUP_PREFIX`, it is
+    /// `ID-DIRECTORY-NAME`: the object's identity, and its origin, that is, the directory and the
+    /// name that it had. A rollback can undo the deletion from that alone.
+    ///
+    /// Without an origin, the name is `ID-RANDOM`.
     pub(crate) fn encode(&self) -> OsString {
         let encode_id = |id: FileId| {
             let [device, inode, birth] = id.to_words();
@@ -67,16 +70,22 @@ impl<'a> BackupName<'a> {
         encoded
     }
 
-    /// Reverses [`encode`](Self::encode). Returns `None` for any other name.
+    /// Parses the file name of a backup: `BACKUP_PREFIX`, and then `ID-DIRECTORY-NAME` or
+    /// `ID-RANDOM`, as [`encode`](Self::encode) produces it. Returns `None` for any other name.
     pub(crate) fn decode(name: &'a OsStr) -> Option<Self> {
+        // An identity is the device, inode and birth time in hexadecimal, separated by dots.
         let decode_id = |text: &[u8]| {
             let mut words = str::from_utf8(text).ok()?.split('.');
             let mut next = || u64::from_str_radix(words.next()?, 16).ok();
             Some(FileId::from_words([next()?, next()?, next()?]))
         };
         let fields = name.as_bytes().strip_prefix(BACKUP_PREFIX.as_bytes())?;
+
+        // The last field is the original file name, which may contain hyphens itself.
         let mut fields = fields.splitn(3, |byte| *byte == b'-');
         let id = decode_id(fields.next()?)?;
+
+        // For `ID-RANDOM`, both of these are `None`.
         let directory = fields.next().and_then(decode_id);
         let entry = fields.next().map(OsStr::from_bytes);
         Some(Self {
@@ -101,7 +110,8 @@ pub(crate) struct BackupDirectory {
 }
 
 impl BackupDirectory {
-    /// Opens the directory at `location`, which belongs to the epoch of the log `position`.
+    /// Opens the existing backup directory at `location`, with its usage counters at zero.
+    /// `position` is a log position within the directory's epoch, and decides when it expires.
     fn open(root: &Root, location: Location, position: u64) -> io::Result<Self> {
         let handle = open(
             &root.resolve(&location),
@@ -147,7 +157,9 @@ impl Backups {
         *lock(&self.epoch) = position;
     }
 
-    /// Adds a directory that an earlier execution has recorded at `position`, if it still exists.
+    /// Takes over a backup directory of an earlier execution of the job, so that its space is
+    /// accounted for and eventually freed. `position` is that of its record in the log. Does
+    /// nothing if the directory no longer exists.
     pub(crate) fn adopt(&self, root: &Root, location: Location, position: u64) {
         let Ok(directory) = BackupDirectory::open(root, location, position) else {
             return;
@@ -170,7 +182,8 @@ impl Backups {
         lock(&self.directories).iter().filter_map(links).sum()
     }
 
-    /// Searches for the backup of a deleted file.
+    /// Returns the path of the backup of the deleted file with this `inode` number, if there is
+    /// one.
     pub(crate) fn find(&self, inode: u64) -> Option<PathBuf> {
         let has_link = |directory: &Arc<BackupDirectory>| {
             lock(&directory.links).contains_key(&(directory.device, inode))
@@ -178,19 +191,23 @@ impl Backups {
         let is_backup = |entry: &fs::DirEntry| {
             BackupName::decode(&entry.file_name()).is_some_and(|name| name.id.inode == inode)
         };
+
+        // The link counts in memory tell which backup directory to list.
         let directory = self.all().into_iter().find(has_link)?;
         let backup = readable_entries(directory.path("".as_ref())).find(is_backup)?;
         Some(backup.path())
     }
 
-    /// Lets the directories of the epochs before `position` expire. Returns all expired ones.
+    /// Stops tracking the backup directories of the epochs before the log `position`, and returns
+    /// their paths for the caller to delete. The result also has the directories from earlier calls
+    /// that still exist, so that their deletion is retried.
     pub(crate) fn take(&self, position: u64) -> Vec<PathBuf> {
         let is_expired = |directory: &mut Arc<BackupDirectory>| directory.position < position;
         let taken = Vec::from_iter(lock(&self.directories).extract_if(.., is_expired));
         let mut expired = lock(&self.expired);
         expired.retain(|path| path.exists());
         for directory in &taken {
-            // The job may have renamed a directory above this one.
+            // Ask the kernel for the current path, since the job may have renamed a parent.
             if let Ok(path) = procfs::path_of(&directory.handle).read_link() {
                 expired.push(path);
             }
@@ -198,9 +215,13 @@ impl Backups {
         expired.clone()
     }
 
-    /// Calls `store` with this epoch's directories on `device` until it does not fail with `EXDEV`.
-    /// Creates further directories above `file` as necessary. The inner error is that of `store`,
-    /// or the reason why there is no directory.
+    /// Finds a backup directory for `file`, which is on `device`, and calls `store` to put the
+    /// backup there. Links and renames work only within a mount, so `store` is called with one
+    /// directory after another until it does not fail with `EXDEV`. New ones are created as
+    /// necessary.
+    ///
+    /// The outer error is a failure of the log. The inner error is that of `store`, or the reason
+    /// why no directory could be created.
     pub(crate) fn store<T>(
         &self,
         root: &Root,
@@ -211,6 +232,8 @@ impl Backups {
     ) -> Result<io::Result<T>> {
         let mut tried = 0;
         loop {
+            // `epoch` is the log position at which this epoch has started. Its lock also keeps two
+            // threads from creating a directory concurrently.
             let epoch = lock(&self.epoch);
             let mut existing = self.all();
             existing.retain(|it| it.position >= *epoch && it.device == device);
@@ -223,7 +246,8 @@ impl Backups {
                 continue;
             }
 
-            // All directories have been tried, so create another.
+            // All of this epoch's directories have been tried. Create one in a parent that has none
+            // yet, for the next iteration to try.
             let is_unused = |parent: &Location| {
                 existing
                     .iter()
@@ -245,19 +269,24 @@ impl Backups {
     }
 }
 
-/// Iterates over the writable directories on `device` that could hold the backups of `file`: the
-/// job's directory, and then those above the file, from the top down.
+/// Iterates over the directories in which a backup directory for `file` could be created, best
+/// first: the job's working directory, and then the ancestors of `file` from the top down, because
+/// the job is least likely to rename or delete the upper ones.
 fn parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
     let mut above = Vec::from_iter(file.ancestors().skip(1));
     above.reverse();
     if file.path().has_root() && !above.is_empty() {
-        // `/` is the last resort, because even the superuser's backups do not belong there.
+        // Move `/` to the end, because even the superuser's backups do not belong there.
         above.rotate_left(1);
     }
+
+    // The directory must be on the file's `device`, not deleted, and writable.
     let is_usable = move |directory: &Location| {
         matches!(root.stat(directory), Ok(Some(stat)) if stat.id.device == device && stat.links > 0)
             && access(root.resolve(directory), Access::WRITE_OK | Access::EXEC_OK).is_ok()
     };
+
+    // The default location is the working directory.
     std::iter::once(Location::default())
         .chain(above)
         .filter(is_usable)
@@ -282,11 +311,15 @@ pub(crate) fn keeping_time<T>(
     Ok(result)
 }
 
-/// Deletes a backup directory. Failures are ignored, because they only waste space.
+/// Deletes the backup directory at `path` with all its backups. Failures are ignored, because they
+/// only waste space.
 pub(crate) fn delete(path: &Path) {
+    // The empty prefix matches all entries.
     delete_entries(path, "");
+    // The program must not notice the deletion by the parent's modification time.
     let remove = || keeping_time(path, || fs::remove_dir(path));
-    // The program may have made the directory read-only since.
+
+    // If the program has made the parent read-only, make it writable temporarily.
     if remove().is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
         && let Some(parent) = path.parent()
     {
@@ -294,13 +327,16 @@ pub(crate) fn delete(path: &Path) {
     }
 }
 
-/// Deletes the entries of a directory whose names start with `prefix`.
+/// Deletes the entries of the directory `path` whose names start with `prefix`, and ignores
+/// failures. Deletions mostly wait for the disk, so a large directory is shared among several
+/// threads.
 fn delete_entries(path: &Path, prefix: &str) {
     let Ok(directory) = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW) else {
         return;
     };
     let mut entries = Vec::from_iter(readable_entries(procfs::path_of(&directory)));
-    // This order is that of the blocks on disk.
+
+    // Deleting in the order of inode numbers follows the order of the blocks on disk.
     entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
     entries.retain(|it| it.file_name().as_bytes().starts_with(prefix.as_bytes()));
     let batches = Mutex::new(entries.chunks(DELETED_PER_BATCH));
@@ -313,6 +349,7 @@ fn delete_entries(path: &Path, prefix: &str) {
         }
     };
     std::thread::scope(|scope| {
+        // The range starts at 1 because this thread works too.
         for _ in 1..DELETING_THREADS_MAX.min(entries.len() / DELETED_PER_BATCH) {
             // The other threads do the work of one that cannot be started.
             let _ = std::thread::Builder::new().spawn_scoped(scope, delete_all);
@@ -321,13 +358,16 @@ fn delete_entries(path: &Path, prefix: &str) {
     });
 }
 
-/// Deletes a backup in `directory`, which may itself be a directory.
+/// Deletes one `entry` of the backup directory `directory`, and ignores failures. An entry that
+/// cannot be unlinked is taken to be a directory, and is emptied first.
 fn delete_entry(directory: &File, entry: &fs::DirEntry) {
     let name = entry.file_name();
     if unlinkat(directory, &name, AtFlags::empty()).is_ok() {
         return;
     }
-    // Another process may have created files in a directory that the job has deleted.
+
+    // A backup name marks a directory that the job has deleted. Another process may have created
+    // files in it, so delete only Plurix's own. Any other directory is entirely Plurix's.
     let was_visible = BackupName::decode(&name).is_some();
     delete_entries(&entry.path(), if was_visible { BACKUP_PREFIX } else { "" });
     let _ = unlinkat(directory, &name, AtFlags::REMOVEDIR);

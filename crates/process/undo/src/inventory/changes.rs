@@ -64,14 +64,16 @@ impl Changes {
         self.push(QueuedEvent { event, is_scratch });
     }
 
-    /// Notes that the object with `stat` has lost the name `file`.
+    /// Queues the deletion of the name `file`, whose object had `stat`, so that the next checkpoint
+    /// removes it from its list of files.
     pub(crate) fn on_deleted(
         &mut self,
         scratch_space: &ScratchSpace,
         file: &Location,
         stat: &Stat,
     ) {
-        // A backup takes the place of this name in the link count of the remaining ones.
+        // The deleted name survives as a backup, so the link count of the remaining names stays too
+        // high. Remember that, so that a restore does not report the extra link as a conflict.
         if stat.is_file() && stat.links > 1 {
             self.backed_up.insert(stat.id.inode);
         }
@@ -82,13 +84,17 @@ impl Changes {
         });
     }
 
-    /// Adds an event, and drops the oldest ones outside scratch space if there are too many.
+    /// Queues a change for the next checkpoint's list of files. To bound memory, drops the oldest
+    /// events about permanent files, down to `CLOSED_FILES_MAX`, since a checkpoint lists only that
+    /// many closed ones. Events about scratch files, which checkpoints must contain, are never
+    /// dropped.
     fn push(&mut self, event: QueuedEvent) {
         if !event.is_scratch {
             self.permanent_events += 1;
         }
         self.events.push(event);
-        // With this limit, dropping events takes constant time per event on average.
+        // `retain` visits the whole queue, so it runs only when it can drop a constant fraction of
+        // it. That keeps the amortized cost per event constant.
         let limit = (2 * CLOSED_FILES_MAX).max(self.events.len() / 2);
         if self.permanent_events > limit {
             self.events.retain(|event| {
@@ -143,8 +149,9 @@ impl Used {
     }
 }
 
-/// Returns the strongest range lock that is held through a `descriptor` in `/proc/PID/fd`, if that
-/// permits both reading and writing.
+/// Returns the strongest `fcntl(2)` lock that is held through `descriptor`, an entry of
+/// `/proc/PID/fd`. Only a descriptor that is open for both reading and writing counts, as that of a
+/// database is.
 fn held_lock(descriptor: &fs::DirEntry) -> RangeLock {
     // The mode of the symbolic link shows the access mode of the descriptor.
     let mode = descriptor.metadata().map_or(0, |link| link.mode());
@@ -188,7 +195,10 @@ impl Files {
             .max()
     }
 
-    /// Returns the transaction that a lock on the file of a `descriptor` in `/proc/PID/fd` implies.
+    /// Returns the kind of database transaction that the program has open through `descriptor`, an
+    /// entry of `/proc/PID/fd`. An `fcntl(2)` lock on a file with data counts as a transaction. It
+    /// is shared if other processes use the file too, and could thus invalidate a checkpoint taken
+    /// now.
     fn transaction_of(&self, descriptor: &fs::DirEntry) -> Option<Transaction> {
         let if_shared = match held_lock(descriptor) {
             RangeLock::None => return None,
@@ -199,6 +209,7 @@ impl Files {
         // An empty file is a lock file, not a database.
         let metadata = fs::metadata(&link).ok().filter(|file| file.len() > 0)?;
         let location = self.root.locate(&fs::read_link(&link).ok()?);
+        // The user has named the file with `--shared`, or another process was seen to change it.
         let is_shared = self.recorder.shared_paths.contains(&location)
             || self
                 .recorder
@@ -212,8 +223,12 @@ impl Files {
         })
     }
 
-    /// Updates the inventory while the program is paused. `descriptors` and `directories` are
-    /// links to its open files and working directories. `writable` is a subset of `mapped`.
+    /// Updates the inventory, the list of files that the next checkpoint depends on, with the files
+    /// that the paused program uses and with its changes since the last call.
+    ///
+    /// `descriptors` are the entries of `/proc/PID/fd`, and `directories` the `/proc` links to
+    /// working directories. `mapped` are all mapped files, and `writable` those that are mapped for
+    /// writing.
     pub fn update_inventory<'a>(
         &mut self,
         descriptors: impl Iterator<Item = fs::DirEntry>,
@@ -227,6 +242,7 @@ impl Files {
                 && let Ok(link) = descriptor.metadata()
             {
                 let file = used.entry(file).or_default();
+                // The mode of the symbolic link shows the access mode of the descriptor.
                 file.add(Usage::Open, link.mode() & (S_IRUSR | S_IWUSR));
                 file.lock = file.lock.max(held_lock(&descriptor));
             }
@@ -241,7 +257,8 @@ impl Files {
                 .or_default()
                 .add(Usage::MappedForWriting, S_IWUSR);
         }
-        // If both streams are on one file, the first prevails.
+        // Add the files on standard output and standard error. In reverse order, standard output
+        // prevails if both are the same file.
         for (stream, output) in self.root.outputs.iter().enumerate().rev() {
             if let Some(file) = output.as_ref().and_then(|it| it.location(&self.root)) {
                 let file = used.entry(file).or_default();
@@ -259,6 +276,7 @@ impl Files {
             .filter_map(|link| self.locate_link(&link))
             .collect();
         let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
+        // For these mapped files, the modified pages are reported separately.
         changes.tracked = self.surveys.tracked.clone();
         self.inventory.lock().apply(changes, used, directories);
     }
@@ -273,7 +291,9 @@ impl Files {
         path.is_absolute().then(|| self.root.locate(&path))
     }
 
-    /// Adds to `used` what the recorder knows about the program's writes to the file at `location`.
+    /// Completes `used`, the description of a file that is open for writing at `location`, with
+    /// whether the program writes it under locks, and whether it has created or changed it since
+    /// the last checkpoint. Does nothing if the file cannot be examined.
     fn add_recorded_facts(&self, location: &Location, used: &mut Used) {
         let Ok(Some(Stat { id, .. })) = self.root.stat(location) else {
             return;
@@ -289,17 +309,21 @@ impl Files {
 }
 
 impl Entry {
-    /// Invalidates the bytes that `changes` may have affected, and marks the file as closed.
+    /// Discards this file's checksums and stored pages where the program may have written according
+    /// to `changes`. Also resets the entry to closed. The caller then marks the files that are
+    /// still open with `apply_use`.
     fn apply_writes_and_close(&mut self, changes: &Changes) {
         let id = self.status.id;
         let was_mapped = self.usage == Usage::MappedForWriting;
         let written = changes.written.get(&id);
         if was_mapped && !changes.tracked.contains(&id) {
-            // Stores to a mapping are not observed.
+            // Stores to a mapping are not intercepted, and no page tracking covers this file, so
+            // any byte may have changed.
             self.invalidate(&RangeSet::from(0..u64::MAX));
         } else if let Some(written) = written {
             self.invalidate(&written.bytes.iter().map(whole_pages).collect());
         }
+        // A touched entry has its metadata read again.
         self.is_touched |= was_mapped || written.is_some();
         self.usage = Usage::Closed;
         self.access = 0;
@@ -307,7 +331,8 @@ impl Entry {
         self.output = None;
     }
 
-    /// Takes over how the paused program uses the file.
+    /// Records in this entry how the paused program has the file open or mapped. `role` and
+    /// `uses_locks` describe the whole run, so they accumulate. The other fields are replaced.
     fn apply_use(&mut self, used: Used) {
         self.usage = used.usage;
         self.access = used.access;
@@ -315,14 +340,15 @@ impl Entry {
         self.output = used.output;
         self.role = self.role.max(used.role);
         self.uses_locks |= used.uses_locks;
-        // The metadata of a new entry has yet to be read.
+        // A new entry has no metadata yet. Marking it as touched makes the checkpoint read that.
         self.is_touched |= self.status == Status::default();
     }
 }
 
 impl Inventory {
-    /// Takes over the `changes` of the paused program, which has the `used` files open or mapped,
-    /// and is in `directories`.
+    /// Brings the list of files that a checkpoint depends on up to date while the program is
+    /// paused. `changes` are the program's operations since the last call, `used` the files that it
+    /// has open or mapped, and `directories` its working directories.
     pub(super) fn apply(
         &mut self,
         mut changes: Changes,
@@ -340,12 +366,15 @@ impl Inventory {
                 }
             }
         }
+        // List the temporary directories that the environment names, and the working directories in
+        // scratch space (local to this host), so that another host can re-create them.
         let scratch_space = &self.catalog.scratch_space;
-        directories.retain(|it| scratch_space.is_scratch(it));
+        directories.retain(|directory| scratch_space.is_scratch(directory));
         for directory in scratch_space.named.clone().into_iter().chain(directories) {
             self.touch(directory, Role::Parent);
         }
 
+        // Mark all entries as closed, and then those that are in use as open again.
         for entry in self.catalog.entries.values_mut() {
             entry.apply_writes_and_close(&changes);
         }
@@ -356,6 +385,8 @@ impl Inventory {
                 .or_default()
                 .apply_use(used);
         }
+        // Retain the files that are open, that the program has written, or that were in `TMPDIR` at
+        // its start (staged). Those in `/proc` and `/sys` have nothing to restore.
         self.catalog.entries.retain(|file, entry| {
             // Other programs may clear a cache at any time, so the job cannot depend on it.
             let is_result = entry.role > Role::Input
@@ -387,7 +418,9 @@ impl Inventory {
         entry.is_touched = true;
     }
 
-    /// Moves the entries at and below `from` to `to`.
+    /// Applies the program's rename of `from` to `to` to the list of files, including all files
+    /// below a renamed directory. They count as changed afterwards, and `to` is listed even if
+    /// `from` was not.
     fn rename(&mut self, from: &Location, to: &Location) {
         self.catalog.unlisted.on_rename(from, to);
         let entries = &mut self.catalog.entries;

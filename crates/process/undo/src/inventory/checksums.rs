@@ -67,16 +67,19 @@ impl Checksums {
         !uncovered.overlaps(0..size)
     }
 
-    /// Adds the `written` bytes to those of the program, and drops the checksums that this affects.
+    /// Adds the `written` bytes to `own`, the part of the file that the program has written. Each
+    /// block has separate checksums for that part and for the rest, so the blocks in which `own`
+    /// grows lose theirs.
     pub(super) fn add_own(&mut self, written: &Written) {
         self.is_log |= written.is_log;
         let mut own = self.own.union(&written.bytes);
-        // The program depends on everything that precedes its appends.
+        // In a file that the program appends to, it also depends on all bytes before its appends.
         if written.is_log
             && let Some(last) = written.bytes.iter().last()
         {
             own.insert(0..last.end);
         }
+        // To bound the size of the set, a file with too many ranges counts as written entirely.
         if own.iter().nth(RANGES_MAX).is_some() {
             own = (0..u64::MAX).into();
         }
@@ -84,8 +87,9 @@ impl Checksums {
         self.own = own;
     }
 
-    /// Computes the missing checksums of the file that `open` returns, until `budget` bytes are
-    /// read.
+    /// Computes the missing block checksums of a file with `size` bytes, and subtracts the bytes
+    /// read from `budget`. Stops when that is used up, and a later call continues. `open` is called
+    /// only if there is something to read.
     pub(super) fn update(
         &mut self,
         open: impl FnOnce() -> io::Result<File>,
@@ -97,10 +101,10 @@ impl Checksums {
         let stride = count.div_ceil(BLOCKS_MAX).next_power_of_two();
         self.blocks.retain(|index, _| index % stride == 0);
         let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
-        missing.retain(|it| !self.blocks.contains_key(it));
-        // If the budget does not suffice, the checksums are spread evenly over the file.
-        missing.sort_unstable_by_key(|it| it.reverse_bits());
-        // A large file gets at least one sample, so that its replacement is noticed.
+        missing.retain(|index| !self.blocks.contains_key(index));
+        // The bit-reversed order spreads the checksums evenly over the file if the budget runs out.
+        missing.sort_unstable_by_key(|index| index.reverse_bits());
+        // A large file gets one checksum even without budget, so that its replacement is noticed.
         let needs_sample = count > 1 && self.blocks.is_empty();
         if missing.is_empty() || (*budget == 0 && !needs_sample) {
             return Ok(());
@@ -119,7 +123,9 @@ impl Checksums {
         Ok(())
     }
 
-    /// Compares the first `size` bytes of a file, which `read` returns by range.
+    /// Compares a file's present contents, which `read` returns by range, with these checksums from
+    /// when it had `size` bytes. Each block has one checksum for the bytes that the program has
+    /// written (`own`), and one for the `rest`, which other processes may write.
     pub(super) fn compare<E>(
         &self,
         size: u64,
@@ -138,6 +144,8 @@ impl Checksums {
             if own != old_own || (rest != old_rest && self.own.is_empty()) {
                 return Ok(Likeness::Different);
             }
+            // In a log, the rest is what others have appended after the program, and does not
+            // matter.
             if rest != old_rest && !self.is_log {
                 likeness = Likeness::OwnPartsEqual;
             }

@@ -22,7 +22,9 @@ pub struct InodeNumbers {
 }
 
 impl InodeNumbers {
-    /// Compares the files at a checkpoint with the restored ones.
+    /// Builds the table that hides changed inode numbers from a restored program, since programs
+    /// such as SQLite use them to detect a replaced file. `saved` lists the files at the
+    /// checkpoint, and `restored` the same names after they may have been re-created or copied.
     pub(super) fn new(saved: &Catalog, restored: &Catalog) -> Self {
         let number = |id: FileId| [id.device, id.inode];
         let mut visible = BTreeMap::new();
@@ -30,9 +32,13 @@ impl InodeNumbers {
             let Some(present) = restored.entries.get(file).map(|it| it.status.id) else {
                 continue;
             };
+            // The number that the program has seen, which an earlier restore may have translated
+            // already.
             let seen @ [_, seen_inode] = saved.numbers.translate(number(entry.status.id));
             // The inode number of a missing file is zero.
             let has_other_inode = present.inode != 0 && present.inode != seen_inode;
+            // The host's system files and the files on standard output and standard error keep
+            // their real numbers.
             if has_other_inode && !entry.is_system(file) && entry.output.is_none() {
                 visible.insert(number(present), seen);
             }
@@ -46,12 +52,14 @@ impl InodeNumbers {
         self.visible.is_empty()
     }
 
-    /// Returns the device and inode number that the program sees instead of the real `number`.
+    /// Returns the device and inode number to show to the program for a file whose real ones are
+    /// `number`. A file that a restore has re-created keeps the number that the program saw before.
     pub fn translate(&self, mut number: Number) -> Number {
         if let Some(visible) = self.visible.get(&number) {
             return *visible;
         }
-        // The program must not see two files with the same number.
+        // This file's real number may be the one that is shown for a re-created file. Shift its
+        // inode number in that case, so that the two do not look like the same file.
         while self.taken.contains(&number) {
             number[1] = number[1].wrapping_add(DISPLACEMENT);
         }

@@ -14,6 +14,7 @@ mod inode_numbers;
 mod output_files;
 mod position_marker;
 mod recreate;
+mod scratch_directories;
 mod scratch_space;
 mod staged_files;
 mod stored_contents;
@@ -41,7 +42,8 @@ use checksums::{Checksums, Written};
 pub use inode_numbers::InodeNumbers;
 pub use position_marker::History;
 pub(super) use position_marker::Marker;
-pub(super) use recreate::{Relocation, remove_mounted_directories};
+pub(super) use recreate::Relocation;
+pub(super) use scratch_directories::remove_mounted_directories;
 pub(super) use scratch_space::ScratchSpace;
 pub use scratch_space::is_on_file_server;
 pub(super) use staged_files::Names;
@@ -76,6 +78,7 @@ struct Status {
 }
 
 impl Status {
+    /// Extracts the metadata by which a restore recognizes a file and detects changes to it.
     fn of(metadata: &Metadata) -> Self {
         Self {
             id: FileId::of(metadata),
@@ -164,8 +167,9 @@ impl Entry {
         self.role == Role::Input && !self.is_own && scratch_space::is_system(location)
     }
 
-    /// Reads the metadata of the entry at `location` again. Returns `false` if the entry is no
-    /// longer needed.
+    /// Reads the metadata of the file at `location` into this entry of the checkpoint's file list,
+    /// and classifies it again. Returns `false` if the entry should be removed, because the file is
+    /// gone or is of a kind that a restore neither checks nor re-creates.
     fn refresh(&mut self, root: &Root, scratch_space: &ScratchSpace, location: &Location) -> bool {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
@@ -173,6 +177,8 @@ impl Entry {
             _ => return false,
         };
         self.set_status(Status::of(&metadata));
+        // A scratch file is local to this host, so checkpoints contain it. A file that the program
+        // only reads qualifies only in a temporary directory, and not on any other local disk.
         self.is_scratch = self.output.is_none()
             && match self.role {
                 Role::Input => scratch_space.is_temporary(location),
@@ -184,20 +190,24 @@ impl Entry {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
 
+        // Regular files are always listed, and other objects only under the next three conditions.
         let can_be_recreated =
             metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
-        // The job's own subdirectories are needed for their inode numbers.
+        // Subdirectories of the job's directory are listed so that their inode numbers are
+        // preserved.
         let is_relevant = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
         let is_used = self.role > Role::Input || self.is_staged;
         metadata.is_file() || (can_be_recreated && is_relevant && is_used)
     }
 
-    /// Replaces the metadata with `now`, and invalidates the contents as far as that reveals a
-    /// change.
+    /// Replaces the file's metadata with `now`. Discards the checksums and stored pages that the
+    /// difference shows to be outdated: all of them if the file was replaced or written by another
+    /// process, and otherwise those after the smaller of the two sizes.
     fn set_status(&mut self, now: Status) {
         let then = std::mem::replace(&mut self.status, now);
-        // The job's caller may add lines to an output file.
+        // The job's caller may append to standard output, which leaves the earlier bytes valid.
         let has_new_lines = self.output.is_some() && now.size > then.size;
+        // The modification time has changed although the program has not touched the file.
         let has_foreign_write = !self.is_touched && now.modified != then.modified && !has_new_lines;
         if now.id != then.id {
             self.checksums = Checksums::default();
@@ -227,7 +237,7 @@ fn read_padded(mut file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()
     file.chain(io::repeat(0)).read_exact(buffer)
 }
 
-/// Returns whether the user owns the entry at `path`.
+/// Returns whether the user owns the file, directory or symbolic link at `path`.
 pub(super) fn is_own(path: &Path) -> bool {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return false;
@@ -235,12 +245,13 @@ pub(super) fn is_own(path: &Path) -> bool {
     if metadata.uid() != rustix::process::geteuid().as_raw() {
         return false;
     }
-    // Opening a named pipe would wake its writer.
+    // The check below opens the file, which would wake a process that waits to write to a named
+    // pipe.
     if metadata.file_type().is_fifo() {
         return true;
     }
-    // In a user namespace, all other users appear as `nobody`, who may be the user. The kernel
-    // permits `O_NOATIME` only to the real owner.
+    // In a user namespace, all unmapped owners appear as the overflow user, which may also be this
+    // user's id. So ask the kernel too: it permits `O_NOATIME` only to the real owner.
     let flags = OFlags::NOATIME | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     !matches!(rustix::fs::open(path, flags, 0.into()), Err(Errno::PERM))
 }
@@ -312,12 +323,14 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Examines the files while the program runs. The program's concurrent changes invalidate the
-    /// results later, in [`crate::Files::update_inventory`].
+    /// Reads the metadata, checksums and changed pages of the listed files while the program still
+    /// runs, so that little is left for the checkpoint's pause. Results that the program's
+    /// concurrent changes make obsolete are discarded later, in [`crate::Files::update_inventory`].
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
+            // `capture` examines a suspect entry again during the pause.
             entry.is_suspect = if entry.is_touched {
-                // The running program may be replacing the file, so only the pause removes entries.
+                // A missing file is only marked, because the running program may be replacing it.
                 !entry.refresh(&self.root, &self.catalog.scratch_space, file)
             } else {
                 Status::at(&self.root.resolve(file)) != Some(entry.status)
@@ -328,28 +341,35 @@ impl Inventory {
         self.update_pages();
     }
 
-    /// Completes the inventory of the paused program.
+    /// Completes the list of files that a checkpoint depends on while the program is paused, and
+    /// returns the copy that the checkpoint stores.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
         let Catalog {
             entries,
             scratch_space,
             ..
         } = &mut self.catalog;
+        // Examine the files again that may have changed since `survey`, and drop those that are
+        // gone.
         entries.retain(|file, entry| {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
             is_current || entry.refresh(&self.root, scratch_space, file)
         });
+        // `backed_up` explains surplus hard links, so it is needed only for files with several
+        // links.
         let linked = entries.values().filter(|entry| entry.status.links > 1);
         let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
         self.catalog
             .backed_up
             .retain(|inode| linked_inodes.contains(inode));
         self.add_parents();
+        // Forget the oldest closed files, to bound the size of the list.
         let is_recent = self.recency_test();
-        self.catalog.entries.retain(|_, it| is_recent(it));
+        self.catalog.entries.retain(|_, entry| is_recent(entry));
 
         self.update_checksums(PAUSE_BYTES_MAX);
+        // The checksums now account for the written ranges. Free them without prolonging the pause.
         let count = self.written.iter().map(|it| it.len()).sum();
         crate::files::discard(std::mem::take(&mut self.written), count);
         self.pages.is_paused = true;
@@ -358,7 +378,8 @@ impl Inventory {
         self.catalog.clone()
     }
 
-    /// Adds the directories above the scratch files, which another host may have to re-create.
+    /// Adds the directories above the scratch files, which are local to this host, to the
+    /// checkpoint's list of files. Another host must re-create these directories before the files.
     fn add_parents(&mut self) {
         let Catalog {
             entries,
@@ -368,6 +389,7 @@ impl Inventory {
         let mut missing = BTreeSet::new();
         for (file, entry) in entries.iter() {
             if entry.is_scratch && !entry.is_system(file) {
+                // The ascent ends at a listed directory, and before `/` or the job's directory.
                 let is_missing = |parent: &Location| {
                     parent.path().parent().is_some() && !entries.contains_key(parent)
                 };
@@ -385,9 +407,11 @@ impl Inventory {
         }
     }
 
-    /// Returns a predicate that rejects the oldest closed files beyond [`CLOSED_FILES_MAX`].
+    /// Returns a predicate for the entries that stay in the checkpoint's list of files. Of the
+    /// closed files outside scratch space, it accepts the [`CLOSED_FILES_MAX`] with the latest
+    /// ctime. It accepts all open files and scratch files, because a restore needs them.
     fn recency_test(&self) -> impl Fn(&Entry) -> bool + use<> {
-        // Open files and scratch files are never forgotten.
+        // `None` for an entry that is always accepted.
         let change_time = |entry: &Entry| entry.is_closed_result().then_some(entry.status.changed);
         let mut times: Vec<_> = self
             .catalog
@@ -395,6 +419,7 @@ impl Inventory {
             .values()
             .filter_map(change_time)
             .collect();
+        // `None` is less than every time, so all files are accepted if there are few enough.
         let mut oldest_retained = None;
         if let Some(excess) = times.len().checked_sub(CLOSED_FILES_MAX) {
             let (_, time, _) = times.select_nth_unstable(excess);
@@ -403,7 +428,9 @@ impl Inventory {
         move |entry| change_time(entry).is_none_or(|time| time >= oldest_retained)
     }
 
-    /// Computes missing checksums until `budget` bytes are read, starting with the smallest files.
+    /// Computes the missing checksums by which a restore detects changes to the listed regular
+    /// files. Reads about `budget` bytes, and starts with the smallest files so that most files are
+    /// covered.
     fn update_checksums(&mut self, mut budget: u64) {
         let is_recent = self.recency_test();
         let mut files = Vec::from_iter(self.catalog.entries.iter_mut().filter(|(_, entry)| {
@@ -412,24 +439,29 @@ impl Inventory {
         files.sort_by_key(|(_, entry)| entry.status.size);
         for (file, entry) in files {
             let Status { id, size, .. } = entry.status;
+            // The bytes that the program has written are checksummed separately from the rest.
             for bytes in self.written.iter().filter_map(|it| it.get(&id)) {
                 entry.checksums.add_own(bytes);
             }
-            // A change to such a file causes only a warning, for which its metadata suffices.
+            // A change to a closed file outside scratch space causes only a warning at a restore,
+            // so its metadata suffices.
             if entry.is_closed_result() {
                 continue;
             }
-            // A file that cannot be read is compared by its metadata.
+            // Errors are ignored, because a file without checksums is compared by its metadata.
             let open = || open(&self.root.resolve(file), id, OFlags::RDONLY);
             let _ = entry.checksums.update(open, size, &mut budget);
         }
     }
 
-    /// Reports where the scratch files of a program that has ended are, if they have moved.
+    /// Warns at the end of the job if its scratch files were re-created from a checkpoint, because
+    /// the user may otherwise look for them on the wrong host. `changes` are the program's
+    /// operations since the last checkpoint.
     pub(super) fn report_remaining(&mut self, host: &dyn Host, changes: Changes) {
         if !self.catalog.has_moved {
             return;
         }
+        // The program has ended, so it has no open files and no working directories.
         self.apply(changes, BTreeMap::new(), Vec::new());
         let is_scratch_file = |file: &&Location| {
             !file.is_hidden()
@@ -446,7 +478,7 @@ impl Inventory {
             self.root.describe(example),
             host_name.trim(),
         );
-        if let Some(directory) = recreate::mounted_directories(&self.root).next() {
+        if let Some(directory) = scratch_directories::mounted_directories(&self.root).next() {
             warning += &format!(", in {}", directory.display());
         }
         host.warn(warning);

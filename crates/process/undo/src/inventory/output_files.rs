@@ -11,7 +11,10 @@ use crate::rollback::scan::Scan;
 use crate::{LoadPages, Root};
 
 impl Recovery {
-    /// Finds the output files that must be refilled. Returns a conflict for each that cannot be.
+    /// Checks that the files on standard output and standard error still have what the job had
+    /// printed at the checkpoint. Resuming with `>` truncates them. Such a file is added to
+    /// `truncated` for `refill_outputs` if the checkpoint has its contents. Returns a conflict for
+    /// every other mismatch.
     pub(super) fn check_outputs(
         &mut self,
         context: &Context<'_>,
@@ -19,7 +22,7 @@ impl Recovery {
     ) -> Result<Vec<String>> {
         let root = context.root;
         let mut conflicts = Vec::new();
-        // Only a later command can have truncated the files.
+        // Only the redirection of a command that resumes the job truncates the files.
         if !context.host.is_resumable() {
             return Ok(conflicts);
         }
@@ -28,6 +31,8 @@ impl Recovery {
                 continue;
             };
             let name = root.describe(&present.location);
+            // The job's hidden marker file is gone, so the job may have ended already, and this may
+            // be an old copy of it. The additional output would then be the final result.
             if self.has_lost_marker && present.status.size > entry.status.size {
                 conflicts.push(format!("{name}: {OUTDATED}"));
             } else if is_intact(root, entry, &present)? {
@@ -44,7 +49,9 @@ impl Recovery {
         Ok(conflicts)
     }
 
-    /// Gives the truncated output files their contents from the checkpoint.
+    /// Writes what the job had printed at the checkpoint back to the files on standard output and
+    /// standard error that `check_outputs` has found truncated. `source` fetches the checkpoint's
+    /// pages.
     pub(crate) fn refill_outputs(&self, root: &Root, source: &mut LoadPages<'_>) -> Result<()> {
         for file in &self.truncated {
             let entry = &self.catalog.entries[file];
@@ -60,8 +67,8 @@ impl Recovery {
     }
 }
 
-/// Returns the file that is now on the standard stream of `entry`, if the job has written to that
-/// stream before the checkpoint.
+/// If `entry` describes a file that the job had written as standard output or standard error at the
+/// checkpoint, returns the file that is on the same stream now. That may be a different file.
 fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present<'a>> {
     if entry.role == Role::Input {
         return None;
@@ -71,6 +78,7 @@ fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present
     let node = scan.find(output.id);
     Some(Present {
         status: Status::at(&root.resolve(&location)).unwrap_or_default(),
+        // The saved old state, if the job has changed the file after the checkpoint.
         claim: node.and_then(|id| scan.changes[id].claim.as_deref()),
         location,
         is_recorded: true,

@@ -88,7 +88,8 @@ impl Marker {
         }
     }
 
-    /// Returns the log position in the marker, or `None` if there is no marker.
+    /// Reads the marker, a hidden file in the job's directory that records how far the undo log has
+    /// reached. Returns that position, or `None` if there is no readable marker.
     pub(crate) fn read(root: &Root) -> Result<Option<u64>> {
         let mut bytes = [0; 64];
         let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
@@ -96,17 +97,22 @@ impl Marker {
             return Ok(None);
         }
         match FORMAT.decode(&bytes) {
-            // A crash or a full disk has prevented the first write.
+            // A crash or a full disk has prevented the first write. Position 0 accepts any undo
+            // log.
             Err(FormatError::Damaged(_)) => Ok(Some(0)),
             position => Ok(Some(u64::from_le_bytes(position?))),
         }
     }
 
-    /// Records `position`, unless the job's directory is read-only or full.
+    /// Writes the undo log's `position` to the hidden marker file, which is created if necessary. A
+    /// resume compares the two to detect an outdated copy of the log. A failure, as in a read-only
+    /// or full directory, is ignored, because it only weakens that detection.
     fn write(&self, root: &Root, position: u64) {
         let mut state = lock(&self.0);
-        // The first write of an execution may lower the position, after `--on-conflict`.
+        // The position only grows, except in the first write of an execution: the user may have
+        // continued from an older log with `--on-conflict`.
         let is_current = state.written_at.is_some() && state.position >= Some(position);
+        // The marker is frozen once the job has ended, so that it is not created again.
         if state.is_frozen || is_current {
             return;
         }
@@ -120,12 +126,15 @@ impl Marker {
         state.is_unsynced = true;
     }
 
-    /// Creates or updates the marker before a change to a file, unless it is recent.
+    /// Called before the job changes a file. Syncs the undo log and writes its position to the
+    /// hidden marker file, by which a resume detects an outdated copy of the log. Does so at most
+    /// once per period, which grows with the time of a sync so that the overhead stays small.
     pub(crate) fn advance(&self, root: &Root, journal: &Journal) -> Result<()> {
         let period = PERIOD.max(journal.sync_time() * PERIOD_PER_SYNC);
         let is_due = lock(&self.0)
             .written_at
-            .is_none_or(|it| it.elapsed() >= period);
+            .is_none_or(|time| time.elapsed() >= period);
+        // The job number is zero outside a job, where no marker is needed.
         if is_due && root.history.job != 0 {
             self.write(root, journal.sync()?);
         }
@@ -140,14 +149,15 @@ impl Marker {
         Ok(())
     }
 
-    /// Makes the log durable, and an existing marker that covers all of it.
+    /// Syncs the undo log. If the job has a marker, the hidden file by which a resume detects an
+    /// outdated copy of the log, also writes the log's end position to it and syncs it.
     pub(crate) fn complete(&self, root: &Root, journal: &Journal) -> Result<()> {
         let position = journal.sync()?;
         if self.exists() {
             self.write(root, position);
         }
         if std::mem::take(&mut lock(&self.0).is_unsynced) {
-            // A lost update only weakens the detection.
+            // An error is ignored, because a marker that lags behind only weakens the detection.
             let _ = Self::open(root).and_then(|it| it.sync_data());
         }
         Ok(())

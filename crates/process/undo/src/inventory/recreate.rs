@@ -5,9 +5,8 @@
 //! the user at the checkpoint is only used if it still does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,11 +14,11 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
+use super::scratch_directories::provide_directory;
 use super::write_ahead_logs::AppliedLog;
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
-use crate::access::{create_private, readable_entries};
+use crate::access::create_private;
 use crate::error::{Context as _, Error, Result};
-use crate::location::has_name_prefix;
 use crate::log::record::{Note, Record};
 use crate::rollback::Context;
 use crate::rollback::scan::Scan;
@@ -45,18 +44,22 @@ pub(crate) enum Relocation {
 }
 
 impl Catalog {
-    /// Applies a `relocation` that has happened after the checkpoint.
+    /// Updates this checkpoint's list of files with a `relocation`: the record that a restore from
+    /// it has left scratch files behind on another host, re-created them, or rolled them back.
     pub(super) fn relocate(&mut self, relocation: &Relocation) {
         let (Relocation::Abandoned(files, _)
         | Relocation::Recreated(files)
         | Relocation::RolledBack(files)) = relocation;
         for (file, id) in files {
             if let Some(entry) = self.entries.get_mut(file) {
+                // The restore changes the ctime, so it no longer reveals writes by other processes.
                 entry.status.changed = None;
             }
             match relocation {
                 Relocation::RolledBack(_) => {}
                 Relocation::Abandoned(_, time) => {
+                    // Remember the copy and the time, so that it is recognized as outdated if the
+                    // job returns to that host.
                     let copies = self.abandoned.entry(file.clone()).or_default();
                     copies.retain(|(copy, _)| !copy.is_same_inode(*id));
                     copies.push((*id, *time));
@@ -77,7 +80,9 @@ impl Catalog {
         }
     }
 
-    /// Forgets the abandoned files that the job no longer uses, beyond [`ABANDONED_MAX`].
+    /// Bounds the list of scratch files that the job has left behind on other hosts. Retains those
+    /// whose names the job still uses, and at most [`ABANDONED_MAX`] others. A forgotten file is
+    /// not deleted if the job returns to its host.
     fn limit_abandoned(&mut self) {
         let mut unused = 0;
         self.abandoned.retain(|file, copies| {
@@ -93,7 +98,7 @@ impl Catalog {
     }
 
     /// If the job has left `file` on this host, returns whether it is unchanged since.
-    pub(super) fn is_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
+    pub(super) fn compare_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
         let copies = self.abandoned.get(file)?;
         let (_, time) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
         Some(now.modified <= Some(*time) || now.kind() == libc::S_IFDIR)
@@ -106,14 +111,18 @@ impl Entry {
         self.stored.is_some() || self.status.kind() != libc::S_IFREG
     }
 
-    /// Returns whether this directory exists. Fails if another user may have planted it.
+    /// Returns whether the scratch directory that this entry describes exists at `location`. Fails
+    /// if another user may have planted it to read or replace the program's files: others can write
+    /// to its parent, and it is not a directory, or was the user's own at the checkpoint and no
+    /// longer is.
     fn check_directory(&self, root: &Root, location: &Location) -> Result<bool> {
         let path = root.resolve(location);
         let Some(now) = Status::at(&path) else {
             return Ok(false);
         };
         let parent = fs::metadata(root.resolve(&location.parent()));
-        let is_exposed = parent.is_ok_and(|it| it.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
+        let is_exposed =
+            parent.is_ok_and(|parent| parent.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
         if is_exposed && (now.kind() != libc::S_IFDIR || (self.is_own && !is_own(&path))) {
             return Err(Error::Incompatible(format!(
                 "cannot restore the program's files in {}: it is not a directory that belongs to \
@@ -124,7 +133,9 @@ impl Entry {
         Ok(true)
     }
 
-    /// Creates this regular file, symbolic link or named pipe at an unused `path`.
+    /// Re-creates the regular file, symbolic link or named pipe that this entry of the checkpoint
+    /// describes, at the unused `path`. `source` fetches the checkpoint's pages, and `name` is for
+    /// errors.
     fn create(&self, path: &Path, name: &str, source: &mut LoadPages<'_>) -> Result<()> {
         let action = format!("re-create {name}");
         match self.status.kind() {
@@ -136,7 +147,9 @@ impl Entry {
         }
     }
 
-    /// Passes the stored contents to `write` in parts, each with its offset. Holes are omitted.
+    /// Fetches this file's contents from the checkpoint through `source`, and passes them to
+    /// `write` in parts, each with its file offset. Omits holes, and does nothing if the contents
+    /// are not stored.
     pub(super) fn load(
         &self,
         source: &mut LoadPages<'_>,
@@ -146,14 +159,17 @@ impl Entry {
             return Ok(());
         };
         source(&stored.pages(), &mut |range, bytes| {
+            // A checkpoint stores a file like memory, in a range of addresses.
             let offset = (range.start - stored.addresses.start).min(self.status.size);
-            // The last page extends beyond the end of the file.
+            // Cut off the padding of the last page.
             let count = bytes.len().min((self.status.size - offset) as usize);
             write(offset, &bytes[..count]);
         })
     }
 
-    /// Gives an empty file the stored contents and metadata.
+    /// Gives the empty `file` the contents, modification time and permissions that this entry had
+    /// at the checkpoint. `source` fetches the checkpoint's pages, and `action` describes the step
+    /// in errors.
     fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
         let Status {
             size,
@@ -161,6 +177,7 @@ impl Entry {
             modified,
             ..
         } = self.status;
+        // The callback cannot return an error, so `written` retains the first one.
         let mut written = file.set_len(size);
         self.load(source, |offset, bytes| {
             if written.is_ok() {
@@ -176,77 +193,6 @@ impl Entry {
     }
 }
 
-fn create_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(path)
-}
-
-/// Returns the places for the directories that [`provide_directory`] mounts, and their prefix.
-fn mount_sources(root: &Root) -> ([PathBuf; 3], String) {
-    let parents = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
-    (parents, format!("plurix-scratch-{:x}-", root.history.job))
-}
-
-/// Iterates over the directories on this host that were mounted for the job's scratch files.
-pub(super) fn mounted_directories(root: &Root) -> impl Iterator<Item = PathBuf> {
-    let (parents, prefix) = mount_sources(root);
-    let paths = parents
-        .into_iter()
-        .flat_map(readable_entries)
-        .map(|entry| entry.path());
-    paths.filter(move |it| has_name_prefix(it, &prefix) && is_own(it))
-}
-
-/// Removes the directories that were mounted for a job that has ended, except for its files.
-pub(crate) fn remove_mounted_directories(root: &Root) {
-    /// Removes the empty directories at and below `path`.
-    fn prune(path: PathBuf) {
-        if !path.is_symlink()
-            && let Ok(entries) = fs::read_dir(&path)
-        {
-            for entry in entries.flatten() {
-                prune(entry.path());
-            }
-            let _ = fs::remove_dir(path);
-        }
-    }
-    mounted_directories(root).for_each(prune);
-}
-
-/// Creates a directory. If only the scheduler could, as for the `TMPDIR` of an earlier job, a
-/// directory in the current `TMPDIR` is mounted in its place.
-fn provide_directory(root: &Root, location: &Location) -> Result<()> {
-    let Err(error) = create_directory(&root.resolve(location)) else {
-        return Ok(());
-    };
-    let is_denied = matches!(
-        error.kind(),
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-    );
-    if is_denied && location.path().has_root() && mount_substitute(root, location.path()) {
-        return Ok(());
-    }
-    Err(error).context(format_args!(
-        "re-create the directory {}",
-        root.describe(location)
-    ))
-}
-
-/// Mounts a private temporary directory at `target`. Returns `false` if that fails.
-fn mount_substitute(root: &Root, target: &Path) -> bool {
-    let checksum = crc32fast::hash(target.as_os_str().as_encoded_bytes());
-    let (parents, prefix) = mount_sources(root);
-    let mut candidates = parents
-        .iter()
-        .map(|parent| parent.join(format!("{prefix}{checksum:x}")));
-    // An earlier execution on this host may have created the directory.
-    let is_usable =
-        |path: &PathBuf| create_directory(path).is_ok() || (!path.is_symlink() && is_own(path));
-    match (candidates.find(is_usable), root.graft) {
-        (Some(source), Some(graft)) => graft(&source, target).is_ok(),
-        _ => false,
-    }
-}
-
 impl Recovery {
     /// Iterates over the scratch directories. Each precedes its subdirectories.
     fn directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
@@ -256,9 +202,13 @@ impl Recovery {
             .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)
     }
 
-    /// Checks the scratch directories, and creates those that the program has found in place.
+    /// Checks before a rollback that no other user has planted one of the checkpoint's scratch
+    /// directories. Also creates the missing ones that the program has not made itself
+    /// (`Role::Parent`), such as `TMPDIR`. The others are re-created after the rollback.
     pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
         for (location, entry) in self.directories() {
+            // The job has renamed or deleted it after the checkpoint, which the rollback must undo
+            // first.
             if self.is_moved(location) {
                 continue;
             }
@@ -270,8 +220,10 @@ impl Recovery {
         Ok(())
     }
 
-    /// Warns of scratch directories that any user could have created. They are not refused, because
-    /// a user namespace does not reveal whether their owner is root.
+    /// Warns of scratch directories that another user may have planted: they are in a
+    /// world-writable directory, are not the inode from the checkpoint, and do not belong to this
+    /// user. This is no error, because the owner may be root, which a user namespace does not
+    /// reveal.
     pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
         let known = self.directories().map(|(location, _)| location);
         let mut foreign = Vec::new();
@@ -299,8 +251,9 @@ impl Recovery {
         }
     }
 
-    /// Applies the relocation that `describe` returns for each batch of `files`, and logs it
-    /// durably.
+    /// Records that a restore has abandoned, re-created or rolled back `files`, both in the list of
+    /// files and durably in the undo log, so that another restore from the same checkpoint knows
+    /// it. `describe` builds the record for each batch of files.
     fn log_relocation(
         &mut self,
         context: &Context<'_>,
@@ -324,21 +277,23 @@ impl Recovery {
             return false;
         }
         let path = root.resolve(file);
-        let is_unchanged = |now| self.catalog.is_abandoned(file, &now) == Some(true);
+        let is_unchanged = |now| self.catalog.compare_abandoned(file, &now) == Some(true);
         Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
     }
 
-    /// Returns the job's own scratch files that are on another host, under their old and their
-    /// latest names.
+    /// Returns the scratch files that the job has created or changed on a previous host, and that
+    /// this host does not see. The rollback cannot reach them, so the caller records them for
+    /// deletion in case the job returns to that host.
     fn left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
         let scratch_space = &self.catalog.scratch_space;
         let mut files = Vec::new();
         for (file, entry) in &self.catalog.entries {
+            // The job has created the file, or has changed it and the checkpoint has its contents.
             let is_own = entry.role == Role::Created
                 || (entry.role == Role::Changed && entry.stored.is_some());
             let is_on_this_host = || {
                 let location = scan.follow(file).location;
-                let present = location.and_then(|it| Status::at(&root.resolve(&it)));
+                let present = location.and_then(|path| Status::at(&root.resolve(&path)));
                 present.is_some_and(|now| now.id.is_same_inode(entry.status.id))
             };
             if is_own
@@ -349,12 +304,14 @@ impl Recovery {
                 files.push((file.clone(), entry.status.id));
             }
         }
+        // If the job has renamed a file after the checkpoint, the other host may have either name.
         let renamed = files
             .iter()
             .filter_map(|(file, id)| Some((new_name(scan, file)?, *id)));
         files.extend(Vec::from_iter(renamed));
 
-        // The job has also left the objects that it has created after the checkpoint.
+        // Add the objects that the job has created after the checkpoint, and that are not found
+        // here.
         for (id, node) in scan.changes.iter() {
             if node.is_new()
                 && !scan.found.contains_key(&id)
@@ -371,20 +328,23 @@ impl Recovery {
         files
     }
 
-    /// Removes the scratch files that the job has left on this host earlier, and records those that
-    /// it now leaves on another host.
+    /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
+    /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
+    /// on this host, and logs the files that now remain on the previous one.
     pub(crate) fn change_host(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
+        // In reverse order, a directory is emptied before it is removed.
         for file in self.catalog.abandoned.keys().rev() {
             let path = context.root.resolve(file);
             if self.is_stale(context.root, file) {
                 context.host.check_lease()?;
-                // A directory remains if it has other files.
+                // The error is ignored, because a directory that has other files is meant to stay.
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
             }
         }
         self.catalog.limit_abandoned();
 
-        // The rollback is about to advance the status change times of these files.
+        // The rollback is about to change the ctime of the files that the undo log mentions. Log
+        // that, so that a later restore does not mistake it for a write by another process.
         let mut rolled_back = Vec::new();
         for (file, Entry { status, .. }) in &self.catalog.entries {
             let is_recorded =
@@ -401,7 +361,9 @@ impl Recovery {
         })
     }
 
-    /// Re-creates the files that are missing after the rollback. Returns the private copies.
+    /// Re-creates the files and directories that are still missing after the rollback from the
+    /// checkpoint, whose pages `source` fetches. Returns in-memory copies of the files that cannot
+    /// be put in place, such as another host's system libraries, for the program to open instead.
     pub(crate) fn restore_missing(
         &mut self,
         context: &Context<'_>,
@@ -409,11 +371,13 @@ impl Recovery {
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let root = context.root;
         let new_directories = self.recreate_directories(context)?;
+        // Put back each SQLite write-ahead log that another process has merged and deleted.
         for AppliedLog { log, backup, .. } in &self.applied_logs {
             let linked = fs::hard_link(backup, root.resolve(log));
             linked.context(format_args!("re-create {}", root.describe(log)))?;
         }
 
+        // Drafts are the temporary names of re-created files, and are removed even after an error.
         let mut drafts = Vec::new();
         let recreated = self.recreate(context, source, &mut drafts);
         for draft in drafts {
@@ -421,7 +385,7 @@ impl Recovery {
         }
         recreated?;
 
-        // A directory may be read-only, so it gets its mode after its entries.
+        // A directory may have been read-only, so it gets its mode only after its entries exist.
         for directory in new_directories.iter().rev() {
             let mode = PermissionsExt::from_mode(self.catalog.entries[directory].status.mode);
             let changed = fs::set_permissions(root.resolve(directory), mode);
@@ -433,7 +397,8 @@ impl Recovery {
         self.create_substitutes(root, source)
     }
 
-    /// Creates the missing scratch directories with mode 0700, and returns them.
+    /// Creates the checkpoint's scratch directories that this host lacks, and returns them. They
+    /// have mode 0700 until the caller has filled them.
     fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
         let root = context.root;
         let mut created = Vec::new();
@@ -445,6 +410,8 @@ impl Recovery {
                 created.push(location.clone());
             }
         }
+        // Log the present inodes of directories that were left behind on some host. One that is in
+        // use again must no longer be deleted as an outdated copy.
         for (location, _) in self.directories() {
             if self.catalog.abandoned.contains_key(location) {
                 let now = Status::at(&root.resolve(location)).unwrap_or_default();
@@ -455,7 +422,9 @@ impl Recovery {
         Ok(created)
     }
 
-    /// Returns in-memory copies of the files that the program gets instead of this host's versions.
+    /// Loads the `substituted` files from the checkpoint into memfds. These are inputs, such as
+    /// system libraries, that this host lacks or has in another version. The restored program gets
+    /// the memfd instead of the file that it had open.
     fn create_substitutes(
         &self,
         root: &Root,
@@ -472,13 +441,15 @@ impl Recovery {
         Ok(substitutes)
     }
 
-    /// Updates the `saved` catalog of the checkpoint to the restored files, and hands it to
-    /// `files`.
+    /// Ends a restore: updates the list of files to what is now on disk, and hands it to `files` as
+    /// the basis of the next checkpoint. `saved` is the unmodified list from the restored
+    /// checkpoint.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
             let now = Status::at(&root.resolve(file)).unwrap_or_default();
-            // Another process has used the database meanwhile.
+            // The file is a database, and another process has written it meanwhile. Treat it as
+            // shared.
             if entry.uses_locks && now.modified != entry.status.modified {
                 files.recorder.state().neighbors.mark_contended(now.id);
             }
@@ -488,21 +459,27 @@ impl Recovery {
             entry.is_touched = true;
         }
         if !self.applied_logs.is_empty() {
-            // Another rollback to this checkpoint could no longer account for the database.
+            // Another process has merged a write-ahead log into its database. A second rollback to
+            // this checkpoint could no longer verify that database, so request a new checkpoint.
             files.recorder.state().neighbors.needs_checkpoint = true;
         }
         if policy.on_conflict != OnConflict::Stop {
-            // The user has chosen to continue without the lost staged files.
+            // Staged files are those that were in `TMPDIR` at the job's start. With
+            // `--on-conflict`, the user accepts their loss, so forget the missing ones.
             self.catalog.unlisted.take_missing(root);
         }
+        // The job stops only if the program looks for one of the lost files.
         files.recorder.state().lost_staged_files = self.catalog.unlisted.clone().take_missing(root);
+        // The program must continue to see the old inode numbers of re-created files.
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
     }
 
-    /// Writes the missing files under the hidden names `drafts`. They get their real names once
-    /// they are complete and the undo log has their inodes, so that a restore can be interrupted.
+    /// Re-creates the `missing` files from the checkpoint, whose pages `source` fetches. Each is
+    /// written under a hidden name, which is added to `drafts` for the caller to remove. It gets
+    /// its real name only once it is synced and its inode is logged, so that a restore after an
+    /// interruption finds no partial or unknown file.
     fn recreate(
         &mut self,
         context: &Context<'_>,
@@ -528,6 +505,8 @@ impl Recovery {
             // An interrupted restore may have left the draft.
             let _ = fs::remove_file(&draft);
             drafts.push(draft.clone());
+            // If another name of the same file exists already, link to it instead of writing a
+            // copy.
             match links.insert(entry.status.id, draft.clone()) {
                 Some(other) => {
                     fs::hard_link(other, &draft).context(format_args!("re-create {name}"))?
@@ -542,6 +521,7 @@ impl Recovery {
         self.log_relocation(context, &inodes, Relocation::Recreated)?;
 
         for (file, draft) in self.missing.iter().zip(drafts) {
+            // Unlike a rename, a link fails if another process has taken the name meanwhile.
             let linked = fs::hard_link(draft, root.resolve(file));
             linked.context(format_args!("re-create {}", root.describe(file)))?;
             unsynced.add(&root.resolve(&file.parent()));
@@ -549,8 +529,10 @@ impl Recovery {
         unsynced.sync()
     }
 
-    /// Warns of the missing files outside scratch space, which all hosts should see.
+    /// Warns if a file that must be re-created is not a scratch file. All hosts should see such a
+    /// file, so its absence suggests that its directory is not on a shared file system.
     fn warn_of_unshared_files(&self, context: &Context<'_>) {
+        // SQLite deletes its auxiliary files when another process merges the write-ahead log.
         let is_unexpected = |file: &&Location| {
             !self.catalog.entries[*file].is_scratch && !self.is_part_of_applied(file)
         };

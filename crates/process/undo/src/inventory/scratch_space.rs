@@ -52,10 +52,12 @@ pub(crate) struct ScratchSpace {
 }
 
 impl ScratchSpace {
-    /// Finds the scratch space of a program with `environment`, and creates the temporary
-    /// directories that the environment names.
+    /// Finds the scratch space of a program: the temporary directories that are local to this host,
+    /// so that their files must move with the job. These are the standard ones such as `/tmp`, and
+    /// those that `environment` names in variables such as `TMPDIR`.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
         let here = root.resolve(&Location::default());
+        // A directory on a file server does not count, because other hosts see it too.
         let locate = |path: &OsStr| {
             let path = fs::canonicalize(here.join(path)).ok()?;
             let is_local_directory = path.is_dir() && !is_on_file_server(&path);
@@ -65,7 +67,9 @@ impl ScratchSpace {
             let value = |name: &&str| variable.as_bytes().strip_prefix(name.as_bytes());
             VARIABLES.iter().find_map(value).filter(|it| !it.is_empty())
         });
-        // The launcher's `TMPDIR` may exist only on its own host. The program reports a failure.
+        // Create the named directories, because the launcher's `TMPDIR` may exist only on its own
+        // host. An error is ignored here, since the program gets its own when it uses the
+        // directory.
         for path in values.clone().filter(|it| it.starts_with(b"/")) {
             let path = OsStr::from_bytes(path);
             let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);

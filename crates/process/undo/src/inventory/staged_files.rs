@@ -68,7 +68,8 @@ impl Names {
         }
     }
 
-    /// Removes and returns the files that do not exist.
+    /// Removes the files that no longer exist from this set, and returns them. The set has only
+    /// checksums of the names, so each directory is listed and its names are checksummed.
     pub(super) fn take_missing(&mut self, root: &Root) -> Self {
         let mut all_missing = Self::default();
         for (directory, names) in &mut self.0 {
@@ -84,11 +85,14 @@ impl Names {
 }
 
 impl Files {
-    /// Adds the staged files of a program that is about to start. The first start logs their names,
-    /// so that a restart without a checkpoint notices their loss.
+    /// Adds the staged files, which are those already in `TMPDIR` when the program starts, to the
+    /// list of files that move with the job. The first start also logs their names, so that a
+    /// restart without a checkpoint notices if they are lost.
     pub(crate) fn add_staged(&mut self) -> Result<()> {
         let mut inventory = self.inventory.lock();
         let lost = self.recorder.state().lost_staged_files.clone();
+        // `unlisted` has the names that an earlier start has logged. Only the lost ones must stay
+        // in it, because the existing ones are found again below.
         let logged = replace(&mut inventory.catalog.unlisted, lost);
         let names = inventory.add_staged(&*self.recorder.host);
         drop(inventory);
@@ -101,7 +105,9 @@ impl Files {
         Ok(())
     }
 
-    /// Fails if `entry` is a lost staged file.
+    /// Called when the program looks up the path `entry`. Fails if that file was in `TMPDIR` at the
+    /// job's start, was lost in a restore, and is still missing. The program would otherwise
+    /// continue without one of its inputs.
     pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
         let state = self.recorder.state();
         let names = state
@@ -114,7 +120,8 @@ impl Files {
         Ok(())
     }
 
-    /// Fails if `directory` has lost staged files.
+    /// Called when the program lists `directory`. Fails if a restore has lost files that were in it
+    /// at the job's start, because the program would silently skip these inputs.
     pub fn check_listing(&self, directory: &Path) -> Result<()> {
         let state = self.recorder.state();
         if state
@@ -151,16 +158,19 @@ fn is_internal(file: &Path) -> bool {
 }
 
 impl Inventory {
-    /// Adds the staged files, and returns their names.
+    /// Walks the user's own `TMPDIR` at the job's start, and adds the files in it (the staged
+    /// files) to the list for checkpoints, because they may be inputs that must move with the job.
+    /// Returns their names. Warns if there are too many or too large ones to store.
     fn add_staged(&mut self, host: &dyn Host) -> Names {
         let mut names = Names::default();
         let mut has_omitted = false;
         let catalog = &mut self.catalog;
         let job = self.root.path().unwrap_or_default();
-        // Search breadth-first, except in the job's directory and in directories such as `/tmp`.
+        // Search breadth-first. Skip a `TMPDIR` that is in or above the job's directory, or that is
+        // a directory for everyone, such as `/tmp`.
         let mut pending = VecDeque::from(catalog.scratch_space.named.clone());
-        pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));
-        pending.retain(|it| !catalog.scratch_space.standard.contains(it));
+        pending.retain(|top| top.path().has_root() && !job.starts_with(top.path()));
+        pending.retain(|top| !catalog.scratch_space.standard.contains(top));
         for _ in 0..NAMES_MAX {
             let Some(file) = pending.pop_front() else {
                 break;
@@ -170,16 +180,20 @@ impl Inventory {
                 continue;
             }
             if catalog.entries.len() > FILES_MAX {
+                // Only the name is retained, so that the loss of the file is at least noticed.
                 catalog.unlisted.insert(&file);
                 has_omitted = true;
             } else {
                 let entry = catalog.entries.entry(file.clone()).or_default();
                 entry.is_staged = true;
+                // If `refresh` rejects the entry, touching it lets the next checkpoint decide
+                // again.
                 entry.is_touched = !entry.refresh(&self.root, &catalog.scratch_space, &file);
                 if is_directory {
                     entry.role = Role::Parent;
                 }
             }
+            // The names are those of the contents, without `TMPDIR` itself.
             if !catalog.scratch_space.named.contains(&file) {
                 names.insert(&file);
             }
@@ -203,10 +217,13 @@ impl Inventory {
 }
 
 impl Recovery {
-    /// Retains only the names of the missing staged files that are not stored, or that another
-    /// process has deleted from an intact `TMPDIR`.
+    /// Decides which missing staged files a restore does not re-create. Staged files were in
+    /// `TMPDIR` at the job's start, and may belong to other jobs. One is given up if the checkpoint
+    /// lacks its contents, or if another process has deleted it. Its name moves to `unlisted`, so
+    /// that the job stops only if the program looks for it.
     pub(super) fn forget_staged(&mut self, root: &Root) {
-        // These temporary directories are still those of the checkpoint.
+        // These temporary directories have survived since the checkpoint, so a file that is missing
+        // from one has been deleted, and not lost with a host.
         let mut intact = self.catalog.scratch_space.named.clone();
         intact.retain(|directory| {
             match (
@@ -218,7 +235,7 @@ impl Recovery {
             }
         });
 
-        // The entries of a directory precede the directory in this order.
+        // In reverse order, a directory follows its entries, and is given up only if they all were.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let entry = &self.catalog.entries[&file];
             let is_missing =

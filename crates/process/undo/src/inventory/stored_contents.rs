@@ -33,9 +33,12 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Reserves addresses for a file of `size` bytes, and adds them to the `allocated` ones.
+    /// Reserves addresses for a file of `size` bytes in the checkpoint, which stores files like
+    /// memory. `allocated` counts the bytes reserved so far, and is advanced. The whole file starts
+    /// out dirty, so that it is stored completely.
     fn allocate(allocated: &mut u64, size: u64) -> Self {
-        // Small files are packed, because sparse addresses waste space in the heap.
+        // A file that outgrows its addresses is stored again, so a large one gets ample room. Small
+        // ones are packed, because sparse addresses waste space in the checkpoint's storage.
         let least = if size > SMALL_BYTES_MAX {
             TOTAL_BYTES_MAX
         } else {
@@ -54,14 +57,16 @@ impl Stored {
         self.dirty = self.dirty.union(bytes);
     }
 
-    /// Finds the pages with data in the file at `path`, which has `status`, if some are dirty.
-    /// Returns `false` if the file is unreadable.
+    /// Updates `data`, the pages that are not holes, for the file at `path` whose metadata is
+    /// `status`. Returns whether the file is readable, so that a checkpoint can store it.
     fn find_data(&mut self, path: &Path, status: Status) -> bool {
         if status.size == 0 {
             self.data = RangeSet::default();
             return true;
         }
         if self.dirty.is_empty() {
+            // The contents are unchanged, so `data` is still valid, and the mode can replace an
+            // `open`.
             return status.mode & libc::S_IRUSR != 0;
         }
         let Ok(file) = open(path, status.id, OFlags::RDONLY) else {
@@ -125,8 +130,9 @@ impl Pages {
         }
     }
 
-    /// Reads the pages from `address` on into `buffer`, up to the next file. Returns the number of
-    /// bytes, and whether the file is mapped.
+    /// Reads stored files by their addresses in the checkpoint: fills `buffer` from the file that
+    /// `address` belongs to, with zeros after its end, and stops at the first address of the next
+    /// file. Returns the number of bytes, and whether the program has the file mapped for writing.
     fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<(usize, bool)> {
         let source = self.sources.range(..=address).next_back();
         let (base, source) = source.ok_or(io::ErrorKind::NotFound)?;
@@ -138,9 +144,13 @@ impl Pages {
         Ok((count, source.is_mapped))
     }
 
-    /// Returns those `pages` of one file that are known to equal their stored copies.
+    /// Returns the addresses among `pages`, all of one file, whose contents still have the hash
+    /// from when they were last stored. Only files that are mapped for writing have hashes, because
+    /// the program's stores to them are not intercepted. Pages that cannot be read count as
+    /// changed.
     fn unchanged(&self, pages: Range<u64>) -> RangeSet {
         let mut unchanged = RangeSet::default();
+        // Read in parts, to bound the size of the buffer.
         for start in pages.clone().step_by(SMALL_BYTES_MAX as usize) {
             let end = pages.end.min(start + SMALL_BYTES_MAX);
             let hashes = self.hashes.range(start..end);
@@ -176,19 +186,24 @@ impl Entry {
 }
 
 impl Inventory {
-    /// Decides which files are stored, and collects their changed pages.
+    /// Decides which of the listed files the checkpoint contains, within its size limits, and gives
+    /// each a range of addresses. Collects their changed pages, which `take_pages` reports.
     pub(super) fn update_pages(&mut self) {
         let pages = &mut self.pages;
         pages.sources.clear();
         pages.omitted = None;
         let mut room = TOTAL_BYTES_MAX;
+        // Files that were merely in `TMPDIR` at the job's start have a smaller limit of their own.
         let mut staged_room = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let Status { id, size, .. } = entry.status;
             let fits = |stored: &Stored| size <= stored.addresses.end - stored.addresses.start;
+            // A file keeps its addresses unless it has outgrown them. It stays without `stored` if
+            // one of the checks below skips it.
             let previous = entry.stored.take().filter(fits);
             let is_wanted = match entry.output {
-                // Only a later command truncates an output file.
+                // Standard output or standard error is stored only in case a command that resumes
+                // the job truncates it.
                 Some(_) => {
                     self.is_resumable && entry.role > Role::Input && size <= OUTPUT_BYTES_MAX
                 }
@@ -205,6 +220,7 @@ impl Inventory {
             let path = self.root.resolve(file);
             let is_readable = stored.find_data(&path, entry.status);
             if !is_readable || stored.data.len() > room {
+                // The job cannot move to another host without this file, which causes a warning.
                 if entry.is_scratch && !entry.is_system(file) {
                     pages.omitted = Some(self.root.describe(file));
                 }
@@ -226,16 +242,20 @@ impl Inventory {
         }
     }
 
-    /// Returns the pages that a checkpoint needs, and those that have changed since the last call.
+    /// Returns two sets of addresses of stored files: all pages that the checkpoint must contain,
+    /// and those that have changed since the last call, which the caller must `read` and store
+    /// again.
     pub fn take_pages(&mut self) -> (RangeSet, RangeSet) {
         let pages = &mut self.pages;
         let needed = RangeSet::from_iter(pages.sources.values().flat_map(|it| it.pages.iter()));
+        // Forget the hashes of pages that are no longer stored.
         pages
             .hashes
             .retain(|&address, _| needed.overlaps(address..address + 1));
         let mut changed = RangeSet::default();
         let mut dirty = std::mem::take(&mut pages.dirty);
         dirty.sort_by_key(|it| it.start);
+        // Dirty pages are only suspected of a change. Omit those that still have their stored hash.
         for range in dirty {
             let unchanged = pages.unchanged(range.clone());
             changed.extend(RangeSet::from(range).difference(&unchanged).iter());
@@ -243,14 +263,17 @@ impl Inventory {
         (needed, changed)
     }
 
-    /// Reads some pages from `address` on in order to store them. Returns the number of bytes,
-    /// which is zero if the running program has moved the file.
+    /// Reads the contents of a stored file into `buffer`, from its `address` in the checkpoint on,
+    /// so that the caller can store them. Returns the number of bytes. That is zero if the read
+    /// fails while the program runs, since the program may just have moved the file.
     pub fn read(&mut self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let pages = &mut self.pages;
         let (count, is_mapped) = match pages.read(address, buffer) {
             Err(_) if !pages.is_paused => return Ok(0),
             result => result?,
         };
+        // Stores to a mapping are not intercepted, so remember a hash of each mapped page as it is
+        // stored. `take_pages` recognizes unchanged pages by it.
         let addresses = (address..).step_by(PAGE_BYTES as usize);
         for (at, page) in addresses.zip(buffer[..count].chunks(PAGE_BYTES as usize)) {
             if is_mapped {

@@ -81,10 +81,14 @@ impl Comparison<'_> {
         self.present.status.size > self.entry.status.size
     }
 
-    /// Returns the verdict if it does not depend on the contents.
+    /// Decides from metadata alone whether the restored program can use an existing file, by
+    /// comparing its state at the checkpoint (`then`) with that after the rollback (`now`). Returns
+    /// `None` if the contents must be compared. `FOREIGN` refuses a different file that has taken
+    /// the name.
     pub(super) fn judge_metadata(&self) -> Option<Verdict> {
         let Self { entry, present, .. } = *self;
         let (then, now) = (entry.status, present.status);
+        // A temporary file that the program has written. Another job may use the same name.
         let is_private = entry.is_scratch && entry.role > Role::Input;
         if self.has_other_owner || (is_private && !self.is_same_inode() && !self.may_be_copy()) {
             return Some(FOREIGN);
@@ -96,11 +100,15 @@ impl Comparison<'_> {
                 FOREIGN
             });
         }
+        // The job's hidden marker file is gone, so this may be an old copy of a job that has ended,
+        // and the larger file its final result.
         if self.has_grown() && self.has_lost_marker {
             return Some(Verdict::Refuse(OUTDATED));
         }
 
         let has_same_size = now.size == then.size;
+        // The program had closed the file, so it has nothing cached, and a change is only a
+        // warning.
         if entry.is_closed_result() {
             let is_intact_log =
                 entry.checksums.is_log && self.is_same_inode() && !entry.has_shrunk(now);
@@ -111,7 +119,8 @@ impl Comparison<'_> {
                 Verdict::Warn
             });
         }
-        // The job's own changes after the checkpoint explain a later status change time.
+        // A new ctime suggests another writer, unless the job itself has changed the file after the
+        // checkpoint, in which case it has a `claim`.
         let is_status_explained = present.claim.is_some() || now.changed == then.changed;
         if self.is_same_inode() && self.has_same_time() && has_same_size && is_status_explained {
             return Some(Verdict::Keep);
@@ -119,7 +128,10 @@ impl Comparison<'_> {
         None
     }
 
-    /// Returns the verdict for a regular file whose contents have `likeness` with the checkpoint.
+    /// Decides whether the restored program can use a regular file whose metadata was inconclusive.
+    /// `likeness` is the result of comparing it with the checkpoint's checksums, from best to
+    /// worst: equal, equal in all sampled blocks, equal only in the parts that the program has
+    /// written, or different. `FOREIGN` refuses a different file that has taken the name.
     pub(super) fn judge_contents(&self, likeness: Likeness) -> Verdict {
         let Self {
             file,
@@ -128,6 +140,8 @@ impl Comparison<'_> {
             ..
         } = *self;
         let has_grown = self.has_grown();
+        // If this host has another version of a system file, the program gets the checkpoint's
+        // copy.
         let can_substitute =
             entry.is_system(file) && entry.stored.is_some() && !present.is_recorded;
         if can_substitute && (likeness != Likeness::Equal || has_grown) {
@@ -140,8 +154,8 @@ impl Comparison<'_> {
             return Verdict::Refuse(SHRUNK);
         }
 
-        // If the program's own data is intact, other processes may share the file within one run,
-        // or if the program does not read their data.
+        // Other writers are tolerated if all of the program's own bytes are verified, and if the
+        // program does not read their data or the job is confined to one run (not resumable).
         let is_only_written = entry.access == libc::S_IWUSR || entry.checksums.is_log;
         let may_be_shared = (!self.is_resumable || is_only_written)
             && entry.checksums.covers_own(entry.status.size);
@@ -153,8 +167,10 @@ impl Comparison<'_> {
             Likeness::OwnPartsEqual | Likeness::SamplesEqual if is_replaced => FOREIGN,
             Likeness::OwnPartsEqual if may_be_shared => Verdict::Warn,
             Likeness::OwnPartsEqual => Verdict::Refuse(CHANGED),
-            // The appends of other processes invalidate the checksums of a large log.
+            // The appends of other processes change the timestamps of a log, and invalidate
+            // checksums.
             Likeness::SamplesEqual if has_grown && entry.checksums.is_log => Verdict::Keep,
+            // Samples can miss a change, so the timestamps must agree too.
             Likeness::SamplesEqual if !explains_times(entry.status, present) => {
                 Verdict::Refuse(TOUCHED)
             }
@@ -164,7 +180,11 @@ impl Comparison<'_> {
     }
 }
 
-/// Decides about a `file` that does not exist. `has_directory` returns whether its directory does.
+/// Decides what a restore does about a `file` of the checkpoint, described by `entry`, that does
+/// not exist on this host. `has_directory` returns whether its parent directory exists.
+///
+/// `Recreate` writes the file from the checkpoint. `Substitute` gives the program a read-only copy
+/// in memory, for a file that it only reads and that cannot be put in place.
 pub(super) fn judge_missing(
     file: &Location,
     entry: &Entry,
@@ -181,7 +201,8 @@ pub(super) fn judge_missing(
             return Verdict::Substitute;
         }
     } else if entry.is_closed_result() && (file.path().is_relative() || has_directory()) {
-        // The user may have moved a finished result away.
+        // The program had closed the file, and this host sees its directory or the job's. So the
+        // user has probably moved a finished result away.
         return Verdict::Warn;
     }
     Verdict::Refuse("the program has written it, but this host does not see it")

@@ -64,19 +64,21 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// Fails if the job is resumed from an older copy of its heap.
+    /// Fails if the job is resumed from an outdated copy of its `--dir`, whose undo log lacks the
+    /// latest changes to files. The marker, a hidden file in the working directory, reveals that by
+    /// a position beyond the end of the log. `--on-conflict` overrides the check.
     pub(crate) fn check_marker(root: &Root, policy: &Policy, snapshot: &Snapshot) -> Result<()> {
         let is_log_complete =
             Marker::read(root)?.is_none_or(|position| position <= root.history.log_end);
         if is_log_complete || policy.on_conflict != OnConflict::Stop {
             return Ok(());
         }
-        // Name a file that the job has changed since, or else its directory.
-        let changed = snapshot.catalog.entries.iter().find(|(file, it)| {
-            it.role >= Role::Changed
-                && !it.is_scratch
-                && it.status.kind() == libc::S_IFREG
-                && Status::at(&root.resolve(file)) != Some(it.status)
+        // For the message, find a file that the job has changed since, or else name its directory.
+        let changed = snapshot.catalog.entries.iter().find(|(file, entry)| {
+            entry.role >= Role::Changed
+                && !entry.is_scratch
+                && entry.status.kind() == libc::S_IFREG
+                && Status::at(&root.resolve(file)) != Some(entry.status)
         });
         let name = root.describe(changed.map_or(&Location::default(), |(file, _)| file));
         Err(Error::Incompatible(format!(
@@ -86,13 +88,17 @@ impl Recovery {
         )))
     }
 
-    /// Checks that this host can have the job's files, and prepares its scratch directories.
+    /// Starts a restore of the files that the checkpoint lists. Applies what earlier restores have
+    /// noted in `log`, and prepares the scratch directories. Fails if this host does not see the
+    /// directory with the job's results.
     pub(crate) fn new(context: &Context<'_>, log: &Log) -> Result<Self> {
         let Context { root, snapshot, .. } = *context;
         let changes = &log.changes;
         let mut recovery = Self {
             catalog: snapshot.catalog.clone(),
             moved: vacated_names(changes),
+            // The job deletes its hidden marker file when it ends, so its absence suggests an old
+            // copy of a finished job.
             has_lost_marker: snapshot.has_marker
                 && Marker::read(root)?.is_none()
                 && !root.is_unrelated,
@@ -105,21 +111,26 @@ impl Recovery {
                 Note::WritesLost => {}
             }
         }
+        // An unrelated directory only has the same path as the job's, as on another host's disk.
         if root.is_unrelated && recovery.has_results_in_job_directory(changes) {
             let text = "this host does not see the directory in which the job has written files; \
                         if it was moved, resume the job from its new location, and otherwise put \
                         it on a file system that all hosts share";
             return Err(Error::Incompatible(text.to_owned()));
         }
+        // Find the SQLite write-ahead logs that other processes have merged, and give up the
+        // missing files from `TMPDIR` that cannot or need not be re-created.
         recovery.applied_logs = recovery.find_applied_logs(root, changes);
         recovery.forget_staged(root);
         recovery.prepare_directories(root)?;
         Ok(recovery)
     }
 
-    /// Returns whether the job has written files below the directory in which it was started,
-    /// before the checkpoint or with the later `changes`. Temporary files do not count.
+    /// Returns whether the job has written files below its working directory, so that it cannot
+    /// continue on a host that does not see that directory. Checks both the checkpoint's list of
+    /// files and the `changes` since the checkpoint. Temporary files do not count.
     fn has_results_in_job_directory(&self, changes: &ChangeSet) -> bool {
+        // Locations below the working directory are the relative ones.
         let is_result = |file: &Location| {
             file.path().is_relative() && !self.catalog.scratch_space.is_temporary(file)
         };
@@ -155,7 +166,9 @@ impl Recovery {
             .is_some_and(|it| it.role == Role::Created)
     }
 
-    /// Finds the file that will be at `file` after the rollback.
+    /// Predicts, before the rollback, which file will have the name `file` afterwards. Returns
+    /// where that file is now, and the metadata that it will have. Returns `None` if the name will
+    /// not exist.
     fn find<'a>(
         &self,
         root: &Root,
@@ -163,28 +176,32 @@ impl Recovery {
         plan: &Plan,
         file: &Location,
     ) -> Option<Present<'a>> {
-        // An object cannot return to a directory that was lost with its scratch space.
+        // The job has renamed or deleted the file. It cannot return if a directory on its old path
+        // no longer exists, as after the loss of a host's scratch space.
         let is_moved = self.is_moved(file);
         if is_moved
             && file
                 .ancestors()
-                .any(|it| scan.follow(&it).location.is_none())
+                .any(|ancestor| scan.follow(&ancestor).location.is_none())
         {
             return None;
         }
         let Followed { node, location } = scan.follow(file);
         let location = match location {
             Some(location) => location,
-            // Another file may have replaced the recorded one.
+            // The recorded file is gone although the job has not moved it, so examine whatever has
+            // its name now.
             None if node.is_some() && !is_moved => file.clone(),
             None => return None,
         };
         let mut status = Status::at(&root.resolve(&location))?;
 
-        // The job may have written the file under another of its names.
+        // The job may have written the file through another hard link, so also search by inode.
         let node = node
             .filter(|id| scan.found.contains_key(id))
             .or_else(|| scan.find(status.id));
+        // If the rollback restores the file, it gets the size and time of its claim, which is the
+        // saved state from the checkpoint.
         let restored = node.filter(|id| !plan.unrestored.contains(id));
         let claim = restored.and_then(|id| scan.changes[id].claim.as_deref());
         if let Some(claim) = claim
@@ -202,8 +219,10 @@ impl Recovery {
         })
     }
 
-    /// Decides about all files of the checkpoint, of which the program has `open` some. Returns the
-    /// conflicts.
+    /// Checks, before the rollback changes anything, that each file of the checkpoint will
+    /// afterwards be as the program expects. Notes the files to re-create, and returns a message
+    /// for each conflict that `--on-conflict` can override. Other problems are errors. `open` are
+    /// the files that the program had open.
     pub(crate) fn check(
         &mut self,
         context: &Context<'_>,
@@ -214,12 +233,15 @@ impl Recovery {
         let root = context.root;
         self.warn_of_foreign_directories(root, context.host);
         let conflicts = self.check_outputs(context, scan)?;
+        // Conflicting files would stay as they are, which is never safe for an open SQLite
+        // database.
         if context.policy.on_conflict != OnConflict::RollBack {
             for kept in &plan.conflicting {
                 self.check_write_ahead_log(root, kept)?;
             }
         }
-        // An open object without an entry, such as a directory, cannot be re-created.
+        // An open object that the checkpoint does not list, such as a directory, cannot be
+        // re-created.
         let is_lost = |file: &Location| {
             !self.catalog.entries.contains_key(file)
                 && !self.is_moved(file)
@@ -237,6 +259,7 @@ impl Recovery {
         self.warn_of_changes(context, &findings);
         self.missing.extend(findings.missing);
         self.substituted.extend(findings.substituted);
+        // The next checkpoint must compute the checksums of these files again.
         for file in &findings.changed {
             if let Some(entry) = self.catalog.entries.get_mut(file) {
                 entry.checksums.invalidate(&RangeSet::from(0..u64::MAX));
@@ -245,7 +268,9 @@ impl Recovery {
         Ok(findings.conflicts)
     }
 
-    /// Adds the verdicts on all entries to `findings`, apart from directories and output files.
+    /// Compares each file in the checkpoint's list with what the rollback will leave, and sorts it
+    /// into `findings`: tolerated, to re-create, to substitute with a copy, or a conflict.
+    /// Directories, standard output and standard error are checked elsewhere.
     fn check_entries(
         &self,
         context: &Context<'_>,
@@ -254,7 +279,8 @@ impl Recovery {
         findings: &mut Findings,
     ) -> Result<()> {
         let root = context.root;
-        // These files have changed in a way that is known to be harmless.
+        // Another process has merged these SQLite write-ahead logs into their databases. That is
+        // harmless, so both files are exempt from the comparison.
         let applied = Vec::from_iter(
             self.applied_logs
                 .iter()
@@ -280,11 +306,13 @@ impl Recovery {
         for examined in &files {
             let Examined { file, entry, .. } = *examined;
             let verdict = self.judge(context, plan, examined)?;
+            // A re-created file is cut off from hard links that the checkpoint does not list. That
+            // is a conflict if the program writes it, since those names would miss the writes.
             if verdict == Verdict::Recreate && unknown_links[&entry.status.id] > 0 {
                 let is_written = !entry.checksums.own.is_empty()
                     || entry.access & libc::S_IWUSR != 0
                     || scan.follow(file).node.is_some();
-                // The unknown links may be backups, which do not matter.
+                // The unknown links may be Plurix's own backups, which do not matter.
                 if is_written && !self.catalog.backed_up.contains(&entry.status.id.inode) {
                     findings
                         .conflicts
@@ -310,13 +338,16 @@ impl Recovery {
         Ok(())
     }
 
-    /// Fails if the program cannot continue with a refused file, even with `--on-conflict`.
+    /// Checks whether `--on-conflict` may let the program continue with a file that is not as it
+    /// was at the checkpoint. Fails if the program had the file open and it is gone, or if
+    /// continuing would corrupt a database.
     fn check_overridable(&self, root: &Root, refused: &Examined<'_>) -> Result<()> {
         let Examined { file, entry, .. } = *refused;
         if refused.present.is_none() && entry.usage > Usage::Closed {
             return Err(root.unavailable(file, "it does not exist"));
         }
-        // The program would write outdated pages.
+        // The program was in a write transaction, and would write its outdated cached pages over
+        // the changes of the other process.
         if entry.lock == RangeLock::Write {
             return Err(Error::Incompatible(format!(
                 "cannot resume the program's transaction on {}, because that would destroy the \
@@ -328,7 +359,9 @@ impl Recovery {
         self.check_write_ahead_log(root, file)
     }
 
-    /// Warns of the changed files with which the program continues, and of a lost marker.
+    /// Warns of the differences from the checkpoint that do not stop the restore: lost hard links,
+    /// files that others have changed, and a missing marker file, which the job deletes when it
+    /// ends.
     fn warn_of_changes(&self, context: &Context<'_>, findings: &Findings) {
         let Context { root, host, .. } = *context;
         if let Some(file) = name_first(&findings.separated) {
@@ -350,7 +383,9 @@ impl Recovery {
         }
     }
 
-    /// Decides about one file, and reads its contents if the metadata does not suffice.
+    /// Decides what a restore does with one file of the checkpoint: keep, re-create or substitute
+    /// it, warn, or refuse to continue. Tries the special cases first, then the metadata, and reads
+    /// the contents only if that does not suffice.
     fn judge(
         &self,
         context: &Context<'_>,
@@ -359,6 +394,7 @@ impl Recovery {
     ) -> Result<Verdict> {
         let root = context.root;
         let Examined { file, entry, .. } = *examined;
+        // The user has named the path with `--shared`, and so expects others to change it.
         let is_shared = context.shared_paths.contains(file);
         let Some(present) = &examined.present else {
             if is_shared && entry.usage == Usage::Closed {
@@ -368,16 +404,21 @@ impl Recovery {
                 root.resolve(&file.parent()).is_dir()
             }));
         };
+        // Skip a file that was merely in `TMPDIR` at the job's start. Also skip one that the
+        // rollback's plan already reports as a conflict, unless the program had it locked.
         let is_unlocked = entry.lock == RangeLock::None;
         let is_reported_by_plan = is_unlocked && plan.conflicting.contains(file);
         if entry.is_only_staged() || is_reported_by_plan {
             return Ok(Verdict::Keep);
         }
-        if let Some(is_unchanged) = self.catalog.is_abandoned(file, &present.status) {
+        // The job has left this copy here in an earlier execution. It is outdated, and is replaced
+        // unless another process has modified it since.
+        if let Some(is_unchanged) = self.catalog.compare_abandoned(file, &present.status) {
             let is_stale = is_unchanged && entry.can_be_recreated();
             return Ok(if is_stale { Verdict::Recreate } else { FOREIGN });
         }
-        // A program reads such a file again when it takes its next lock.
+        // Changes to a database between transactions are harmless, because the program reads it
+        // again when it takes its next lock.
         let is_database = entry.uses_locks && present.status.id.is_same_inode(entry.status.id);
         if is_unlocked && (is_shared || is_database) {
             return Ok(Verdict::Keep);
@@ -404,7 +445,8 @@ impl Recovery {
     }
 }
 
-/// Returns the old names that the job has renamed or deleted with `changes`.
+/// Returns the paths from the checkpoint whose directory entries the job has since changed, by a
+/// rename or a deletion, according to `changes`.
 fn vacated_names(changes: &ChangeSet) -> BTreeSet<Location> {
     let mut names = BTreeSet::new();
     for (id, node) in changes.iter() {
@@ -417,7 +459,9 @@ fn vacated_names(changes: &ChangeSet) -> BTreeSet<Location> {
     names
 }
 
-/// Returns the number of unknown hard links of each file whose known names are all missing.
+/// Returns for each inode the number of hard links that re-creating it would cut off: its link
+/// count at the checkpoint, minus its names in `files`. The number is zero if one of these names
+/// still exists, because the missing ones are then linked to it.
 fn count_separated_links(files: &[Examined<'_>]) -> BTreeMap<FileId, u64> {
     let mut separated = BTreeMap::new();
     for Examined { entry, present, .. } in files {
@@ -432,7 +476,8 @@ fn count_separated_links(files: &[Examined<'_>]) -> BTreeMap<FileId, u64> {
     separated
 }
 
-/// Compares the checksums of `entry` with the contents that the rollback will leave.
+/// Compares the checkpoint's checksums in `entry` with the contents that the `present` file will
+/// have after the rollback. The file is not changed: its saved old bytes are overlaid in memory.
 pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<Likeness> {
     if present.status.kind() != libc::S_IFREG {
         return Ok(Likeness::Different);
@@ -444,14 +489,14 @@ pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Resu
     ) {
         Ok(file) => file,
         Err(_) if entry.status.size == 0 => return Ok(Likeness::Equal),
-        // An unreadable file is judged by its metadata.
+        // `SamplesEqual` means that no difference is known, so that the metadata decides.
         Err(_) => return Ok(Likeness::SamplesEqual),
     };
     let mut reader = crate::backup::Reader::new(root);
     let likeness = entry.checksums.compare(entry.status.size, |range| {
         let mut block = vec![0; (range.end - range.start) as usize];
         read_padded(&file, range.start, &mut block)?;
-        // Replace the bytes that the rollback will restore.
+        // The claim has the old bytes that the rollback will restore.
         if let Some(claim) = present.claim {
             for extent in claim.contents.within(range.clone()) {
                 let old = reader.read(&extent)?;

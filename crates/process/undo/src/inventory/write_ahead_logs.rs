@@ -36,7 +36,8 @@ struct OpenDatabase<'a> {
 }
 
 impl Catalog {
-    /// Iterates over the open databases that have a write-ahead log.
+    /// Iterates over the SQLite databases that the program had open in WAL mode at the checkpoint,
+    /// apart from scratch files. They are recognized by a read lock and an open file `NAME-wal`.
     fn open_databases(&self) -> impl Iterator<Item = OpenDatabase<'_>> {
         // A connection in WAL mode holds a read lock on its database until it is closed.
         let locked = self
@@ -59,8 +60,10 @@ impl Catalog {
 }
 
 impl OpenDatabase<'_> {
-    /// Returns the log if another process has copied it into the database and deleted it, and if
-    /// the database has had no other change since the checkpoint. `changes` are those of the job.
+    /// Detects the one harmless change to this SQLite database: another process has only queried
+    /// it, and on closing has merged the job's write-ahead log into it and deleted that log. In
+    /// that case, returns the log with the hard link to it that the checkpoint has made, from which
+    /// it can be put back. `changes` are the job's own changes since the checkpoint.
     fn find_applied_log(&self, root: &Root, changes: &ChangeSet) -> Option<AppliedLog> {
         let name = backup_name(self.log_status.id);
         let (backup, log_now) = changes
@@ -74,9 +77,10 @@ impl OpenDatabase<'_> {
         let database_now = Status::at(&root.resolve(self.database))?;
 
         let is_log_deleted = Status::at(&root.resolve(self.log)).is_none();
+        // A writer would have appended to the log.
         let is_log_unchanged =
             log_now.size == self.log_status.size && log_now.modified == self.log_status.modified;
-        // The deletion is the last change to the status of the log.
+        // Deleting the log has set its ctime, so a database with no later ctime is unchanged since.
         let is_database_unchanged_since = database_now.id.is_same_inode(self.database_id)
             && changes.get(self.database_id).is_none()
             && database_now.changed <= log_now.changed;
@@ -92,14 +96,17 @@ impl OpenDatabase<'_> {
 }
 
 impl Files {
-    /// Links the write-ahead logs of a checkpoint among the backups of the epoch that follows it.
+    /// Makes a hard link in a backup directory to the write-ahead log of each open SQLite database
+    /// in `catalog`. Another process that queries the database while the job is down deletes that
+    /// log, and a restore puts it back from this link.
     pub(crate) fn retain_write_ahead_logs(&self, catalog: &Catalog) -> Result<()> {
         for OpenDatabase {
             log, log_status, ..
         } in catalog.open_databases()
         {
             let name = backup_name(log_status.id);
-            // After an inner error, a query by another process is a conflict.
+            // A failed link is ignored. It only means that a restore reports such a query as a
+            // conflict.
             let _ = self
                 .recorder
                 .store_backup(log, log_status.id.device, |directory| {
@@ -111,8 +118,9 @@ impl Files {
 }
 
 impl Recovery {
-    /// Fails if `file`, which stays as another process has left it, is an open database in WAL mode
-    /// or its log.
+    /// Called for a `file` that would stay as another process has left it. Fails if the program had
+    /// it open as an SQLite database in WAL mode, or as the log of one. The program's outdated log
+    /// would override the other process's pages, so not even `--on-conflict` permits that.
     pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
         let mut databases = self.catalog.open_databases();
         let Some(open) = databases.find(|it| it.database == file || it.log == file) else {

@@ -20,12 +20,16 @@ pub(crate) enum Author {
 }
 
 impl ChangeSet {
-    /// Decides who has changed `node` from its recorded version to `now` (invariant 3).
+    /// Decides whether the job or another process has changed the object `node` from its recorded
+    /// version (size and times) to the version `now`. A rollback may discard only the job's own
+    /// data (invariant 3). The job may have failed in mid-change, or lost its last records.
     pub(crate) fn author(&self, node: &Node, now: Version) -> Author {
         let recorded = node.version;
-        // A power failure can return a file to an earlier version.
+        // A power failure can return a file to an earlier version, which implies no other writer.
         let is_earlier = (now.changed, now.size) <= (recorded.changed, recorded.size);
-        // It can also preserve a later rename, but lose data whose blocks were not allocated yet.
+
+        // It can also lose data whose blocks were not allocated yet, but preserve the job's later
+        // rename. The file is then shorter although its status change time is newer.
         let lacks_data = now.size < recorded.size
             && now.modified <= recorded.modified
             && now.changed <= node.renamed_until;
@@ -33,14 +37,19 @@ impl ChangeSet {
             return Author::Job;
         }
 
-        // The program can set the first time, and `ln` or `chmod` advance the second.
+        // Either timestamp may date the write: the program can set the modification time, and `ln`
+        // or `chmod` advance the status change time.
         let times = [now.modified, now.changed];
+
+        // Check whether the size and a timestamp fit a change that was announced but not confirmed.
         if let Some(change) = &node.change
             && (change.permits(now.size) || now.size <= change.size.max(recorded.size))
             && times.iter().any(|time| self.is_during_change(node, *time))
         {
             return author_of_unfinished_change(node);
         }
+
+        // No record explains the version. It can be the job's only if that record was lost.
         if times.iter().any(|time| self.may_be_unrecorded(node, *time)) {
             Author::Unknown
         } else {
@@ -81,14 +90,20 @@ impl ChangeSet {
     }
 }
 
-/// Decides who has written a version of `node` that fits the job's unfinished change.
+/// Decides who has written the file `node`, whose size and times fit a change that the job has
+/// announced but not confirmed. Another process could have caused the same version, so the answer
+/// depends on how likely other writers are.
 fn author_of_unfinished_change(node: &Node) -> Author {
+    // The job's use of locks suggests other writers. After the loss of the host, the record of the
+    // job's result may be missing, so a later write by another process would look the same.
     let may_have_other_writer = node.sharing.is_locked || node.is_result_lost;
     if node.sharing.is_contended {
+        // Another process is known to have changed the file recently.
         Author::Other
     } else if may_have_other_writer && node.access < Access::Mapped {
         Author::Unknown
     } else {
+        // This includes mapped files, whose change stays unfinished as long as stores can occur.
         Author::Job
     }
 }

@@ -140,9 +140,11 @@ impl ChangeSet {
         self.binding(place.directory, &place.name)
     }
 
-    /// Returns whether the job is changing the entry at `location`, or is creating a directory
-    /// above it.
+    /// Returns whether the job has announced a change to the directory entry at `location` whose
+    /// result is not recorded yet. That includes the creation of a directory above it.
     pub(crate) fn is_pending(&self, location: &Location) -> bool {
+        // Walk down the path. A binding notes which object an entry refers to. Relative paths start
+        // at the job's working directory.
         let mut binding = Binding {
             current: Some(NodeId::WORKING),
             ..Binding::default()
@@ -151,6 +153,7 @@ impl ChangeSet {
             match (component, binding.current) {
                 (Component::RootDir, _) => binding.current = Some(NodeId::ROOT),
                 (name, Some(directory)) => binding = self.binding(directory, name.as_os_str()),
+                // This ancestor does not exist as far as is known, so its own entry decides.
                 (_, None) => break,
             }
         }
@@ -183,7 +186,8 @@ impl ChangeSet {
         old_name.is_some_and(|it| self.binding_at(it).current != Some(node))
     }
 
-    /// Updates the state with the next `record` of the log.
+    /// Updates the change set with the next `record` of the undo log. The recorder calls this as it
+    /// writes records, and a rollback as it reads them.
     pub(crate) fn apply(&mut self, record: Record) {
         match record {
             Record::Found(id, kind, location) => self.on_found(id, kind, location),
@@ -195,7 +199,8 @@ impl ChangeSet {
                 });
                 self.identify(node, id);
             }
-            // The job can continue to write a new file after it has deleted the file.
+            // Ignore events of unknown objects. They occur if the job keeps writing a file that it
+            // has both created and deleted in this epoch, which no rollback needs.
             Record::Object(id, event) => {
                 if let Some(node) = self.find(id) {
                     self.on_event(node, event);
@@ -209,17 +214,22 @@ impl ChangeSet {
             Record::Lease(lease) => self.lease = Some(lease),
             Record::Released(time) => self.on_released(time),
             Record::Forfeited => self.is_forfeited = true,
+            // These records describe the log or the job, rather than changes to files.
             Record::RolledBack(..) | Record::Note(_) => {}
         }
     }
 
-    /// Ends the lease, and with it all unfinished changes. `time` is `None` if the lease was lost
-    /// with its host, so that it has lasted until it expired.
+    /// Applies the end of a lease, which is the period in which the job may change files. That end
+    /// becomes the deadline of all unfinished changes, so that later timestamps are not the job's.
+    ///
+    /// `time` is `None` if the host was lost. The job may then have run until the lease expired.
     fn on_released(&mut self, time: Option<Time>) {
         let Some(lease) = self.lease.take() else {
             return;
         };
         let is_lost = time.is_none();
+
+        // Under a lazy lease, changes precede the sync of their records, so these may be lost too.
         if is_lost && let Some(since) = lease.lazy_since {
             self.unrecorded.push(since..lease.until);
         }
@@ -230,12 +240,15 @@ impl ChangeSet {
         }
     }
 
-    /// Adds the old object `id` of the file type `kind`, or a further name of a known one.
+    /// Applies a record that the existing object `id`, of the file type `kind` (`S_IFREG` etc.),
+    /// was found at `location`. Adds a node for the object unless it has one, and gives it that
+    /// name.
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
+        // Convert the path to a place: the parent directory's node, and the name in it.
         let mut place = None;
         if let Some(location) = location {
             let Some(name) = location.path().file_name() else {
-                // This is the job's directory or the root of the file system.
+                // Only the working directory and `/` have no file name. Their nodes always exist.
                 let top = self.directory_at(&location);
                 return self.identify(top, id);
             };
@@ -245,8 +258,11 @@ impl ChangeSet {
             ));
         }
 
+        // Look for an existing node, first by identity, and then at the same place.
         let by_identity = self.find(id).filter(|node| self[*node].kind == kind);
-        // The device differs between hosts, and an overlay changes the time of creation.
+
+        // At the same place, the inode number suffices. The rest of an identity is unstable: the
+        // device differs between hosts, and overlayfs changes the time of creation.
         let has_same_inode = |node: &NodeId| {
             self[*node].kind == kind && self[*node].id.is_none_or(|it| it.inode == id.inode)
         };
@@ -260,7 +276,8 @@ impl ChangeSet {
         }
     }
 
-    /// Applies an `event` of the object `id`.
+    /// Applies a logged `event` to the file or directory `id`. Saved contents and listings are
+    /// added to the object's claim, which is its state before the job's first change.
     fn on_event(&mut self, id: NodeId, event: Event) {
         let node = &mut self.nodes[id.0];
         match event {
@@ -279,20 +296,26 @@ impl ChangeSet {
                     claim.listing.extend(hashes);
                 }
             }
+            // These two precede and follow a call that changes the entry `name` of this directory.
             Event::Binding(name, occupant) => self.on_binding(Place::new(id, name), occupant),
             Event::Bound(name, occupant) => self.on_bound(Place::new(id, name), occupant),
             Event::Changing(change) => self.on_changing(id, change),
             Event::Changed(version) => self.on_changed(id, version),
             Event::Foreign(version) => node.on_foreign_change(version),
             Event::Sharing(sharing) => node.sharing = sharing,
+            // The object has been replaced with a copy, which has another identity.
             Event::Copied(copy) => self.identify(id, copy),
+            // A rollback has found a change of the job to this entry that had no record.
             Event::Restoring(name) => node.entries.entry(name).or_default().is_changed = true,
             Event::Unattributed => node.is_unattributed = true,
         }
     }
 
-    /// Adds the claim of an old object. That of a later epoch only reveals the object's version.
+    /// Applies a claim: the `version` and `attributes` that object `id` had before the job's first
+    /// change in an epoch. A rollback restores that state.
     fn on_claimed(&mut self, id: NodeId, version: Version, attributes: Attributes) {
+        // A rollback can span several epochs, and must restore the earliest state. A later claim
+        // only shows whether another process has changed the object in between.
         if self[id].is_tracked() {
             match self.author(&self[id], version) {
                 Author::Other => self.nodes[id.0].on_foreign_change(version),
@@ -323,7 +346,8 @@ impl ChangeSet {
         }
     }
 
-    /// Notes that the job is about to change the entry at `place`, which refers to `occupant`.
+    /// Applies the announcement that the job is about to change the directory entry `place`, which
+    /// refers to `occupant` so far. The entry is pending until `on_bound` applies the result.
     fn on_binding(&mut self, place: Place, occupant: Option<FileId>) {
         let directory = place.directory;
         let occupant = occupant.and_then(|id| self.find(id));
@@ -333,6 +357,8 @@ impl ChangeSet {
         let binding = self.observe(place, occupant);
         binding.is_changed = true;
         binding.is_pending = true;
+
+        // The directory itself changes too. The recorded size of a directory is always zero.
         let change = Change {
             kind: ChangeKind::Write,
             size: 0,
@@ -361,18 +387,22 @@ impl ChangeSet {
         });
     }
 
-    /// Notes that the entry at `place` refers to `occupant` after the job's call.
+    /// Applies the result of a call that `on_binding` has announced: the directory entry `place`
+    /// now refers to `occupant`, or to nothing.
     fn on_bound(&mut self, place: Place, occupant: Option<FileId>) {
-        // Unlike `find`, this includes a new object that has no name yet.
+        // Do not use `find`, which skips an object that was just created and has no name yet.
         let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
         let previous = self.binding_at(&place).current;
-        // The version of a new object already includes its first name.
+
+        // A rename or link advances the object's status change time, which must not be blamed on
+        // another process. For a first name, the version at creation already includes that.
         if let Some(node) = occupant
             && !self[node].names.is_empty()
         {
             self.on_renaming(place.directory, node);
             if occupant != previous && self[node].is_new() {
-                // Creating the first name again would not find the object.
+                // A repeated `open` of the original name may no longer find this object, so a
+                // rollback must not treat it as a file that the program can simply reopen.
                 self.nodes[node.0].creation = Some(Creation::Other);
             }
         }
@@ -381,11 +411,17 @@ impl ChangeSet {
         binding.is_pending = false;
     }
 
-    /// Notes that the entry at `place` refers to `occupant` without the job having changed it.
+    /// Notes that the directory entry `place` was seen to refer to `occupant`, without the job
+    /// having caused that. Returns the entry's state, in which `old` is the object that a rollback
+    /// puts there.
     fn observe(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
         let Binding { old, current, .. } = self.binding_at(&place);
-        // Unless the job has displaced an old object, another process's change is the new baseline.
+        // A rollback must not undo another process's change, so an unexpected occupant becomes the
+        // state to restore. The exception is an entry from which the job has removed an object that
+        // the rollback has to put back.
         let is_baseline = current != occupant && (old == current || old.is_none());
+
+        // The first name under which a preexisting object is seen is the one to return it to.
         if is_baseline
             && let Some(node) = occupant
             && !self[node].is_new()
@@ -401,7 +437,8 @@ impl ChangeSet {
         binding
     }
 
-    /// Makes the entry at `place` refer to `occupant`, and updates the names of both objects.
+    /// Makes the directory entry `place` refer to `occupant`, and moves that name from the previous
+    /// object's list of names to the occupant's. Returns the entry's state, for further updates.
     fn bind(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
         let previous = self.binding_at(&place).current;
         if previous != occupant {
@@ -410,7 +447,7 @@ impl ChangeSet {
             }
             if let Some(node) = occupant {
                 let names = &mut self.nodes[node.0].names;
-                // Most objects have one name, and there can be millions.
+                // Avoid spare capacity: most objects have one name, and there can be millions.
                 names.reserve_exact(1);
                 names.push(place.clone());
             }
@@ -423,7 +460,8 @@ impl ChangeSet {
         binding
     }
 
-    /// Returns the directory at `location`. Adds the missing directories on the way.
+    /// Returns the node of the directory at `location`, which is absolute or relative to the job's
+    /// working directory. Adds a node for each directory on the path that is not known yet.
     fn directory_at(&mut self, location: &Location) -> NodeId {
         let mut directory = NodeId::WORKING;
         for component in location.path().components() {
@@ -455,13 +493,16 @@ impl ChangeSet {
     }
 }
 
-/// Returns the location of `node`, given the place of each object. Returns `None` if the object or
-/// a directory above it has no place.
+/// Builds the path of `node` by walking up its parents. `place_of` returns an object's parent
+/// directory and its name there, so the caller chooses between current and former names.
+///
+/// Returns `None` if the object or a directory above it has no name, or if the names form a cycle.
 pub(crate) fn location_by<'a>(
     mut node: NodeId,
     place_of: impl Fn(NodeId) -> Option<&'a Place>,
 ) -> Option<Location> {
     let mut names = Vec::new();
+    // The two lowest ids are where paths start: the job's working directory, and `/`.
     while node > NodeId::ROOT {
         let Place { directory, name } = place_of(node).filter(|_| names.len() < DEPTH_MAX)?;
         names.push(name.as_os_str());

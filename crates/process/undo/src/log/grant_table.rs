@@ -145,9 +145,11 @@ impl GrantTable {
         (root.history.job != 0).then(|| Path::new(DIRECTORY).join(name))
     }
 
-    /// Maps a `file` that has the size of a table.
+    /// Maps `file` as the shared table of write grants, followed by the ring of recent log records.
+    /// The file must already have the full size.
     fn map(file: File) -> io::Result<Arc<Self>> {
         let words = SharedWords::map(&file, (Self::BYTES + RING_BYTES) as usize / 8)?;
+        // This bitmap has one bit for each slot, and is private to this process.
         let occupied = (0..slot::COUNT.div_ceil(64))
             .map(|_| AtomicU64::new(0))
             .collect();
@@ -158,7 +160,10 @@ impl GrantTable {
         }))
     }
 
-    /// Replaces the job's table with an empty one. It has no name if `/dev/shm` is unusable.
+    /// Creates an empty table of write grants for the job, and deletes its previous one.
+    ///
+    /// The table is a file in `/dev/shm`, so that a rollback still finds it after the job has been
+    /// killed. If that fails, an anonymous memory file is used, which does not survive a kill.
     pub(super) fn create(root: &Root) -> io::Result<Arc<Self>> {
         Self::remove(root);
         remove_abandoned();
@@ -253,9 +258,11 @@ impl GrantTable {
         &self.words[(Self::BYTES + offset % RING_BYTES) as usize / 8]
     }
 
-    /// Adds `bytes` at `offset`, which is the end of the ring.
+    /// Appends `bytes` to the ring buffer of recent log records, in which they survive a kill of
+    /// this process. `offset` is the number of bytes appended so far; it wraps only when used as an
+    /// index.
     pub(super) fn write_ring(&self, mut offset: u64, mut bytes: &[u8]) {
-        // The ring consists of atomic words, so each step fills the rest of one word.
+        // The ring consists of atomic 8-byte words, so each iteration fills the rest of one word.
         while !bytes.is_empty() {
             let word = self.ring_word(offset);
             let start = offset as usize % 8;
@@ -266,6 +273,8 @@ impl GrantTable {
             offset += part.len() as u64;
             bytes = rest;
         }
+
+        // Publish the end last, so that a reader never sees a partial record.
         self.header(Header::RingEnd).store(offset, Release);
     }
 
@@ -288,7 +297,8 @@ fn open_own(path: &Path) -> Option<File> {
     inode.open(OFlags::RDWR).ok()
 }
 
-/// Deletes the user's old tables that no running job has locked.
+/// Deletes the grant tables that this user's killed jobs have left in `/dev/shm`. A table is kept
+/// for `RETENTION`, since a resumed job needs it, and for as long as a running job has it locked.
 fn remove_abandoned() {
     let entries = readable_entries(DIRECTORY);
     for path in entries.map(|it| it.path()) {
@@ -298,7 +308,7 @@ fn remove_abandoned() {
             && time.elapsed().is_ok_and(|it| it > RETENTION)
             && open_own(&path).is_some_and(|it| it.try_lock().is_ok())
         {
-            // Another job may have been faster.
+            // Ignore errors, since another job may have deleted the file first.
             let _ = fs::remove_file(path);
         }
     }
@@ -321,9 +331,12 @@ impl<'a> Slot<'a> {
         self.0[index].store(value, Release);
     }
 
-    /// Waits up to `timeout` for the lock.
+    /// Acquires the slot's spinlock, which the program's threads hold during a fast-path write.
+    /// Returns `None` if it is still taken after `timeout`.
     pub(crate) fn lock(self, timeout: Duration) -> Option<SlotGuard<'a>> {
+        // The clock is read only if the first attempt fails.
         let mut start = None;
+        // The lock word is zero if it is free, and otherwise identifies its holder.
         while self
             .word(slot::LOCK)
             .compare_exchange(0, RECORDER, Acquire, Relaxed)
@@ -337,8 +350,9 @@ impl<'a> Slot<'a> {
         Some(SlotGuard { slot: self })
     }
 
-    /// Returns the file that the grant is for.
+    /// Returns the identity of the file whose grant is in this slot.
     pub(crate) fn file(self) -> FileId {
+        // The key is the inode number, followed by the device numbers as `statx(2)` stores them.
         let numbers = self.get(slot::KEY + 1);
         let major = numbers as u32;
         let minor = (numbers >> 32) as u32;
@@ -384,12 +398,16 @@ impl<'a> Slot<'a> {
         self.set(slot::WRITTEN + 1, 0);
     }
 
-    /// Returns the progress of the granted writes. A thread may be writing.
+    /// Summarizes what the fast path has done under this grant as one unfinished change, for the
+    /// log. This needs no lock, so a thread may be writing meanwhile.
     pub(crate) fn change(self) -> Change {
+        // This word is the end of the written range. A grant that was used without writing any
+        // bytes was used to change the file's attributes.
         let has_written = self.get(slot::WRITTEN + 1) != 0;
         let kind = if !has_written {
             ChangeKind::Attributes
         } else if self.has_flag(slot::APPENDS) {
+            // The first bytes of the append are left out, since a thread may be changing them.
             ChangeKind::Append(Head::default())
         } else {
             ChangeKind::Write
@@ -401,20 +419,29 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Describes all granted writes. No thread may be writing.
+    /// Returns the log events for all that the fast path has done under this grant: the change, and
+    /// the resulting version if that is known. No thread may be writing.
+    ///
+    /// There are no events if the grant is unused, or if its file is never rolled back.
     pub(crate) fn events(self) -> Vec<Event> {
         if !self.is_used() || self.has_flag(slot::IS_UNTRACKED) {
             return Vec::new();
         }
         let mut change = self.change();
-        // This is zero if the version after the latest write is unknown.
+
+        // This is zero if the modification time after the latest write is unknown.
         let modified = self.get(slot::MODIFIED) as Time;
+
+        // Add the first bytes of the latest append, by which a rollback can find it in the file.
+        // They are in the words from `HEAD` up to `RANGES`.
         if let ChangeKind::Append(head) = &mut change.kind {
             let bytes = (slot::HEAD..slot::RANGES).flat_map(|it| self.get(it).to_le_bytes());
             head.bytes
                 .extend(bytes.take(self.get(slot::HEAD_LENGTH) as usize));
             head.offset = self.get(slot::HEAD_OFFSET);
         }
+
+        // A write sets both timestamps to the same value.
         let version = Version {
             size: change.size,
             modified,
@@ -435,7 +462,8 @@ pub(crate) struct SlotGuard<'a> {
 }
 
 impl SlotGuard<'_> {
-    /// Makes the slot a grant with `flags` for the `writable` ranges of the file with `stat`.
+    /// Fills this locked slot with a grant, which lets the program's threads write the `writable`
+    /// ranges of the file with `stat` without a request. `flags` tell which kinds of writes.
     pub(crate) fn issue(&self, stat: &Stat, flags: u64, writable: &[Range<u64>]) {
         let grant = self.slot;
         let [inode, device] = stat.id.key();
@@ -444,7 +472,10 @@ impl SlotGuard<'_> {
         grant.set(slot::BIRTH, stat.id.birth_word());
         grant.set(slot::SIZE, stat.version.size);
         grant.set(slot::NEXT_SIZE, stat.version.size);
-        // The size reveals any change to an empty file.
+
+        // The fast path detects other writers by comparing the size and this time. Zero disables
+        // the comparison of times, which is safe because the size reveals any write to an empty
+        // file.
         let modified = if stat.is_empty() {
             0
         } else {
@@ -454,6 +485,7 @@ impl SlotGuard<'_> {
         grant.set(slot::HEAD_LENGTH, 0);
         grant.clear_written();
 
+        // Each range takes two words. Unused ones become empty.
         for index in 0..RANGES_MAX {
             let range = writable.get(index).unwrap_or(&(0..0));
             grant.set(slot::RANGES + 2 * index, range.start);

@@ -103,10 +103,13 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Starts a journal. If the previous one was killed on this host, completes it first.
+    /// Starts the writer of the undo log for one execution of the job. If the previous execution
+    /// was killed on this host, first logs the records that it has left in shared memory.
     pub(crate) fn open(root: &Root, host: &Arc<dyn Host>) -> Result<Self> {
         let position = Self::recover(root, host)?.unwrap_or(root.history.log_end);
         let table = GrantTable::create(root).context("create the table of write grants")?;
+        // The table and each log entry carry this id, so that `recover` can tell whether they
+        // match.
         let id = random();
         table.header(Header::Journal).store(id, Release);
         Ok(Self {
@@ -118,22 +121,30 @@ impl Journal {
         })
     }
 
-    /// Logs the records and the granted writes that only the table of the previous journal has.
+    /// Completes the log after the previous execution was killed. Its last records and fast-path
+    /// writes exist only in its grant table, which survives in `/dev/shm`.
+    ///
     /// Returns the new end of the log, or `None` if this host has no table that continues the log.
     fn recover(root: &Root, host: &Arc<dyn Host>) -> Result<Option<u64>> {
         let table = GrantTable::find(root);
+        // The entry before `u64::MAX` is the last one of the log.
         let last_entry = host.entry_before(u64::MAX)?;
         let (Some(table), Some((_, entry))) = (table, last_entry) else {
             return Ok(None);
         };
         let last: Batch = FORMAT.decode(&entry)?;
+
+        // The table is stale if another execution has written the log's last entry.
         if table.header(Header::Journal).load(Acquire) != last.journal {
             return Ok(None);
         }
+
+        // The table's ring buffer has the records after that entry, unless they are overwritten.
         let Some(tail) = table.read_ring(last.end) else {
             return Ok(None);
         };
 
+        // Reconstruct the killed journal with these records queued, and let it finish its work.
         let queue = Queue {
             end: last.end + tail.len() as u64,
             batches: vec![tail],
@@ -149,17 +160,22 @@ impl Journal {
         previous.complete().map(Some)
     }
 
-    /// Records the granted writes and the end of the lease of a journal that was killed. Returns
-    /// the new end of the log.
+    /// Writes what a killed execution could not: its queued records, the fast-path writes that its
+    /// grants describe, and the end of its lease (the period in which it could change files).
+    /// Returns the new end of the log.
     fn complete(&self) -> Result<u64> {
         for index in 0..slot::COUNT {
             let grant = self.table.slot(index);
             for event in grant.events() {
                 self.append(&Record::Object(grant.file(), event));
+                // This syncs only if the ring buffer is filling up.
                 self.commit()?;
             }
+            // Mark the grant as unused, so that another recovery does not log it again.
             grant.set(slot::USE, 0);
         }
+
+        // The job cannot have changed files after its last heartbeat expired, or after now.
         let alive_until = self.table.header(Header::AliveUntil).load(Acquire) as Time;
         self.append(&Record::Released(Some(alive_until.min(now()))));
         self.sync()
@@ -170,8 +186,10 @@ impl Journal {
         self.append_to(&mut lock(&self.queue), record);
     }
 
-    /// Encodes `record` into the last batch of the locked `queue`, and copies it to the ring.
+    /// Adds `record` to the locked `queue` of records that wait to be written to the undo log. Also
+    /// copies it to the ring buffer in shared memory, where it survives a kill of this process.
     fn append_to(&self, queue: &mut Queue, record: &Record) {
+        // Continue the last batch, or start a new one if that is full.
         let batch = queue
             .batches
             .pop_if(|it| it.len() < BATCH_BYTES)
@@ -181,7 +199,9 @@ impl Journal {
         self.table.write_ring(queue.end, &batch[start..]);
         queue.end += (batch.len() - start) as u64;
         queue.batches.push(batch);
-        // The ring must retain everything that the host could lose.
+
+        // The ring must not wrap over records that are not durable yet. Once they fill half of it,
+        // make the next change wait for a sync.
         if queue.end > queue.synced.max(queue.required) + RING_BYTES / 2 {
             queue.required = queue.end;
         }
@@ -193,7 +213,8 @@ impl Journal {
         queue.required = queue.end;
     }
 
-    /// Waits until the [required](Self::require) records are durable.
+    /// Waits until the records that were marked with [`require`](Self::require) are durable, and
+    /// syncs the log if they are not. Fails if the journal has failed before.
     pub(crate) fn commit(&self) -> Result<()> {
         let queue = lock(&self.queue);
         queue.check()?;
@@ -239,9 +260,12 @@ impl Journal {
         self.write(0)
     }
 
-    /// Passes all records to the host, and ensures that the first `durable_bytes` are durable.
-    /// Returns the position of the host's next entry.
+    /// Sends all queued records to the host, which stores the undo log, and ensures that the first
+    /// `durable_bytes` of this journal's records are durable. With zero, they are only sent.
+    ///
+    /// Returns the position of the log's next entry.
     fn write(&self, durable_bytes: u64) -> Result<u64> {
+        // This lock serializes the writers, so that the threads that wait here share one sync.
         let mut position = lock(&self.position);
         let mut queue = lock(&self.queue);
         queue.check()?;
@@ -254,10 +278,13 @@ impl Journal {
         let total = queue.end;
         drop(queue);
 
-        // The host syncs only as part of an append.
+        // The host syncs only as part of an append, so send an empty batch if there is no other.
         if needs_sync && batches.is_empty() {
             batches.push(Vec::new());
         }
+
+        // Each batch carries the offset of its end among all records, from which a recovery
+        // continues.
         let unwritten: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
         let mut end = total - unwritten;
         let start = Instant::now();
@@ -268,6 +295,7 @@ impl Journal {
                 end,
                 records: records.into(),
             };
+            // A sync of the last batch covers the earlier ones too.
             let is_last = end == total;
             let appended = self
                 .host
@@ -309,16 +337,22 @@ impl Journal {
         self.renew_in(&mut lock(&self.queue), lazy_since);
     }
 
-    /// Like [`renew`](Self::renew), for the locked `queue`.
+    /// Adds a new lease to the locked `queue`: a record that the job may change files until a
+    /// certain time. With `lazy_since`, the lease is lazy: changes from that time on may precede
+    /// the sync of their records. The lease takes effect once its own record is durable.
     fn renew_in(&self, queue: &mut Queue, lazy_since: Option<Time>) {
         let term = if lazy_since.is_some() {
             LAZY_TERM
         } else {
             TERM
         };
+
+        // Add time for some syncs, so that a slow disk does not use up the lease before it is
+        // durable.
         let until = now() + term + SYNCS_PER_TERM * queue.latest_sync_time.as_nanos() as Time;
         let lease = Lease { lazy_since, until };
 
+        // The recorded lease differs only if a test has enabled this deliberate bug.
         let mut recorded = lease;
         if Mutant::UnannouncedLaziness.is_active() {
             recorded.lazy_since = None;
@@ -328,8 +362,11 @@ impl Journal {
         queue.lease_end = queue.end;
     }
 
-    /// Waits until a change may start: its required records and a current lease are durable, and
-    /// the job has not moved to another host.
+    /// Waits until the job may start a change to a file. The required records must be durable, and
+    /// so must a lease (the logged period in which the job may change files) with enough time left.
+    /// Renews the lease if necessary, and extends the fast path's write grants.
+    ///
+    /// Fails if the job may be running on another host by now.
     pub(crate) fn admit(&self) -> Result<()> {
         loop {
             self.commit()?;
@@ -337,8 +374,10 @@ impl Journal {
             let mut queue = lock(&self.queue);
             let lazy_since = queue.lease.and_then(|it| it.lazy_since);
             if let Some(durable) = queue.durable_lease.filter(is_current) {
+                // Note that the job is alive, with no extra delay until the next heartbeat.
                 self.heartbeat(0);
-                // Grants are valid only under a lease that is lazy both now and in the durable log.
+                // Fast-path writes precede their records. They are therefore allowed only if the
+                // lease is lazy, which permits that, both now and in the durable log.
                 if durable.lazy_since.is_some() && lazy_since.is_some() {
                     let expiry = arch::cycles() + GRANT_CYCLES;
                     self.table.header(Header::Expiry).store(expiry, Release);
@@ -346,7 +385,8 @@ impl Journal {
                 return Ok(());
             }
 
-            // The next iteration makes a current lease durable.
+            // No current lease is durable. Queue one unless that has happened, and let the `commit`
+            // of the next iteration sync it.
             if !queue.lease.as_ref().is_some_and(is_current) {
                 self.renew_in(&mut queue, lazy_since);
             }
@@ -383,12 +423,13 @@ impl Journal {
 /// Returns the last entry of the log before a position, as [`Host::entry_before`] does.
 pub(crate) type EntryBefore<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
-/// Passes all records of the log to `visit` in their order, each with the position of its entry.
+/// Passes all records of the undo log to `visit`, oldest first, each with the position of the log
+/// entry that contains it. `entry_before` fetches the last entry before a position.
 pub(crate) fn read(
     entry_before: &mut EntryBefore<'_>,
     mut visit: impl FnMut(u64, Record),
 ) -> Result<()> {
-    // The host can only read the log backward.
+    // The host can only read the log backward, so collect all entries, starting with the last.
     let mut entries = Vec::new();
     let mut end = u64::MAX;
     while let Some((position, entry)) = entry_before(end)? {

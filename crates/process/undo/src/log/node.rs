@@ -115,13 +115,17 @@ impl Node {
         self.is_new() || self.claim.as_ref().is_some_and(|it| it.is_listed)
     }
 
-    /// Returns whether the job could repeat its changes to this file without a rollback, and
-    /// without harming the data of others, if its repeated appends are dropped.
+    /// Returns whether a rollback can leave this file as it is, like a log that other processes
+    /// append to as well. The program then repeats its work, and its repeated appends are dropped.
+    ///
+    /// That requires that the job has at most appended, and that repeating its `open` neither fails
+    /// nor truncates the file. The job's redirected output can always stay.
     pub(crate) fn can_stay(&self) -> bool {
         if self.sharing.is_output {
             return true;
         }
         let can_open_again = match self.creation {
+            // The file existed before the epoch.
             None => true,
             Some(Creation::Open(flags)) => flags & (libc::O_EXCL | libc::O_TRUNC) == 0,
             Some(Creation::Directory | Creation::Other) => false,
@@ -159,7 +163,8 @@ impl Node {
         self.change = (self.access == Access::Mapped).then(|| Change::mapping(version.size));
     }
 
-    /// Notes that the job begins or continues `change`.
+    /// Notes that the job begins or continues `change`, whose resulting version is not known yet.
+    /// Also accumulates how the job has used the object, which decides what a rollback restores.
     pub(super) fn on_changing(&mut self, change: Change) {
         self.has_new_attributes |= change.kind == ChangeKind::Attributes;
         self.access = self.access.max(match change.kind {
@@ -168,10 +173,13 @@ impl Node {
             ChangeKind::Write => Access::Written,
             ChangeKind::Map => Access::Mapped,
         });
+
+        // Remember the bytes of the first append, by which a rollback detects a rotated log.
         if let ChangeKind::Append(head) = &change.kind
             && self.first_append.is_none()
         {
-            // A grant reports only the latest of its appends.
+            // The fast path reports only the latest of its appends. If others have preceded it, the
+            // bytes of the first one are unknown.
             let is_first = head.offset == self.size();
             self.first_append = Some(if is_first {
                 head.bytes.clone()
@@ -181,6 +189,8 @@ impl Node {
         }
         self.extend_to(change.size);
         self.change = Some(change);
+
+        // The change has no time limit until the current lease ends.
         self.deadline = None;
     }
 
@@ -205,9 +215,11 @@ pub(crate) struct FoundAppend {
 }
 
 impl Change {
-    /// Searches the file at `location`, which has `size` bytes, for the latest append. Other
-    /// processes may have appended first. Returns `None` if this is no append, or if it cannot be
-    /// found.
+    /// Finds out where this change, if it is an append, has really put its bytes. Other processes
+    /// may have appended first, so this searches for its first bytes from the intended offset on.
+    /// The file is at `location`, and now has `size` bytes.
+    ///
+    /// Returns `None` for other changes, or if the first bytes are unknown or not found.
     pub(crate) fn find_append(
         &self,
         root: &Root,

@@ -50,16 +50,26 @@ impl State {
 }
 
 impl Recorder {
-    /// Reserves `file`, revokes its grant, and claims it unless it is exempt from rollbacks.
-    pub(super) fn target<'a>(
+    /// Prepares the open `file` for a change to its contents or attributes. No other thread of the
+    /// job can change the file until the result is dropped.
+    ///
+    /// If the file is subject to rollbacks, this also claims it, that is, records its original
+    /// state.
+    pub(super) fn prepare_target<'a>(
         &'a self,
         caller: &mut dyn Caller,
         file: &'a File,
     ) -> Result<Target<'a>> {
         let id = Stat::identify(file).context(INSPECT)?.id;
+        // Exclude other threads' operations, and then fast-path writes, by revoking the grant that
+        // permits them.
         let reservation = self.reservations.reserve(id);
         let slot = self.revoke(id)?;
+
+        // Fail if this is the job's redirected output, and another process has truncated it.
         self.check_output(id)?;
+
+        // Read the metadata again, now that the job can no longer change it.
         let stat = Stat::of(file).context(INSPECT)?;
         let node = self
             .introduce(caller, file, &stat)?
@@ -78,13 +88,15 @@ impl Recorder {
         })
     }
 
-    /// Announces a change that leaves `next_size` bytes in `target`, and waits until it may start.
+    /// Records that the job is about to change `target`, which will then have `next_size` bytes.
+    /// Waits until the log is durable enough for the change to start. Call `end_change` afterward.
     pub(super) fn begin_change(
         &self,
         target: &Target<'_>,
         kind: ChangeKind,
         next_size: u64,
     ) -> Result<()> {
+        // A file without a node is never rolled back, so it needs no record.
         if target.node.is_some() {
             let change = Change {
                 kind,
@@ -96,18 +108,25 @@ impl Recorder {
         self.journal.admit()
     }
 
-    /// Records the version of `target` after the job's call.
+    /// Finishes the change that `begin_change` has announced: reads the new version (size and
+    /// times) of `target`, stores it there, and records it. A version that the announced change
+    /// cannot explain is recorded as the work of another process.
     pub(super) fn end_change(&self, target: &mut Target<'_>) {
         let id = target.stat.id;
         let before = target.stat.version;
-        // On NFS, another client can delete an open file.
+        // This can fail on NFS, where another client can delete an open file. The change then
+        // remains recorded as unfinished.
         let Ok(Stat { version: after, .. }) = Stat::of(target.file) else {
             return;
         };
         target.stat.version = after;
+
+        // Track the size of redirected output, so that a truncation by others is noticed.
         if let Some(output) = self.root.output(id) {
             output.on_changed(after.size);
         }
+
+        // A file without a node is never rolled back, so it needs no record.
         let Some(node) = target.node else {
             return;
         };
@@ -135,26 +154,31 @@ impl Recorder {
         self.check_space(result)
     }
 
-    /// Records and performs a truncation or an extension to `size` bytes.
+    /// Records and performs a truncation or an extension of `file` to `size` bytes. Afterward, lets
+    /// the fast path write from the new end of the file on, if possible.
     pub(super) fn resize(
         &self,
         caller: &mut dyn Caller,
         file: &File,
         size: u64,
     ) -> Result<Outcome> {
-        let mut target = self.target(caller, file)?;
+        let mut target = self.prepare_target(caller, file)?;
         let old_size = target.stat.version.size;
         if size < old_size {
-            // The bytes that an earlier execution has appended disappear.
+            // The truncation removes appends from before a rollback, so stop dropping the program's
+            // repetitions of them.
             self.state().shared_logs.forget(target.stat.id);
         }
+
+        // These bytes are cut off, or added as zeros.
         let replaced = size.min(old_size)..size.max(old_size);
         let outcome = self.replace_range(caller, &mut target, replaced, size)?;
         self.grant_writes(target, Pattern::Extend, size)?;
         Ok(outcome)
     }
 
-    /// Records and performs `fallocate(2)`. The modes that shift contents are refused.
+    /// Records and performs `fallocate(2)`, after saving the bytes that the call destroys. The
+    /// modes that shift contents are refused, because the log cannot describe bytes that move.
     pub(super) fn allocate(
         &self,
         caller: &mut dyn Caller,
@@ -168,13 +192,15 @@ impl Recorder {
         let keeps_size = mode & FALLOC_FL_KEEP_SIZE != 0;
         let only_allocates = mode & !FALLOC_FL_KEEP_SIZE == 0;
 
-        let mut target = self.target(caller, file)?;
+        let mut target = self.prepare_target(caller, file)?;
         let size = target.stat.version.size;
         let next_size = if keeps_size {
             size
         } else {
             size.max(range.end)
         };
+
+        // A plain allocation only adds zeros at the end. Other modes can zero all of `range`.
         let replaced = if only_allocates {
             size..next_size
         } else {
@@ -183,10 +209,12 @@ impl Recorder {
         self.replace_range(caller, &mut target, replaced, next_size)
     }
 
-    /// Records and performs a change of the mode, owner, times or extended attributes.
+    /// Records and performs a change of the mode, owner, times or extended attributes of `file`.
+    /// The old values need no separate copy, because preparing the target has recorded them.
     pub(super) fn set_attributes(&self, caller: &mut dyn Caller, file: &File) -> Result<Outcome> {
-        let mut target = self.target(caller, file)?;
+        let mut target = self.prepare_target(caller, file)?;
         self.begin_change(&target, ChangeKind::Attributes, target.stat.version.size)?;
+        // The next checkpoint must read the file's metadata again.
         self.state()
             .inventory_changes
             .on_metadata_changed(target.stat.id);
@@ -197,17 +225,22 @@ impl Recorder {
 
     /// Saves a whole file, because stores to its mapping are not observed.
     pub(super) fn map(&self, caller: &mut dyn Caller, file: &File) -> Result<Outcome> {
-        let target = self.target(caller, file)?;
+        let target = self.prepare_target(caller, file)?;
         self.before_stores(&target)?;
         self.journal.admit()?;
         Ok(Outcome::Proceed)
     }
 
-    /// Prepares `target` for stores, which may start once the journal admits them.
+    /// Prepares `target` for stores through a shared mapping. Stores are not observed, so the whole
+    /// file is saved, and counts as being changed until the epoch ends.
+    ///
+    /// The caller must wait for `Journal::admit` before it lets a new mapping be created.
     pub(super) fn before_stores(&self, target: &Target<'_>) -> Result<()> {
         let id = target.stat.id;
         let size = target.stat.version.size;
         self.state().on_written(id, 0..size);
+
+        // A file without a node is never rolled back, so it needs no records.
         if target.node.is_some() {
             self.save_mapped(target)?;
             self.state().load.has_mappings = true;

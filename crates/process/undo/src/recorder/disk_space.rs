@@ -118,20 +118,30 @@ pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
 }
 
 impl Recorder {
-    /// Returns whether `operation` must wait for a checkpoint that frees space.
+    /// Returns whether `operation` must wait for a checkpoint, which frees disk space by releasing
+    /// the backups of old file contents. Requests that checkpoint if space is short.
+    ///
+    /// Free space is examined only once per `CHECK_BYTES` of writes, to keep most calls cheap.
     pub(super) fn must_wait_for_space(&self, operation: &Operation) -> bool {
         let wanted = match operation {
             Operation::Write(write) => write.length,
-            // A store to a mapping cannot be repeated.
+            // A store that fails for lack of space cannot be retried, so count the whole file.
             Operation::Map(file) => file.metadata().map_or(0, |it| it.len()),
             _ => 0,
         };
         let mut state = self.state();
         let space = &mut state.space;
+
+        // Every call counts, so that operations without data also lead to a check.
         space.on_written(CALL_BYTES);
+
+        // A checkpoint has already been requested.
         if space.reclaiming.is_some() {
             return true;
         }
+
+        // `is_declined` means that no checkpoint was possible earlier in this epoch, so the program
+        // is not made to wait for another.
         if space.is_declined || space.unchecked_bytes.saturating_add(wanted) < CHECK_BYTES {
             return false;
         }
@@ -144,8 +154,11 @@ impl Recorder {
         is_short
     }
 
-    /// Returns whether the backups on some disk would exceed its free space or inodes after the
-    /// program has written `wanted` bytes. Also updates [`Space::tight_devices`].
+    /// Returns whether, on some disk, the backups would occupy more space or inodes than remain
+    /// free after the program has written `wanted` bytes. A checkpoint should then release them.
+    ///
+    /// Also notes which disks with backups are nearly full. Writes to those get no fast path, so
+    /// that they can be retried if they fail.
     fn is_short_of_space(&self, wanted: u64) -> bool {
         let mut directories = self.backups.all();
         directories.sort_by_key(|it| it.device);
@@ -201,7 +214,12 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
-    /// Fails if backups may have cut a write with `result` short, or made a file server reject it.
+    /// Decides whether the `result` of a write may be passed to the program. Returns a
+    /// `StorageFull` error if the write has run out of space, and Plurix can free some by releasing
+    /// backups of old file contents. The caller can then retry the write.
+    ///
+    /// NFS and SMB report a lack of space only when data is flushed. If there are backups to
+    /// release, this therefore flushes the write, and returns any error of that flush.
     pub(super) fn check_write(
         &self,
         target: &Target<'_>,
@@ -213,11 +231,15 @@ impl Recorder {
         if (result == length && !may_fail_later) || !self.can_free_space() {
             return Ok(());
         }
-        // A write is also short if a part of its buffer is inaccessible.
+
+        // A short write does not imply a full disk if a part of the program's buffer is
+        // inaccessible. A dry run, which only reads the buffer, rules that out.
         let is_readable = || {
             let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
             dry_run.is_ok_and(|count| count == length)
         };
+
+        // A transfer, such as `sendfile`, is also short if its source has too few bytes.
         let is_short = !write.is_transfer && (0..length).contains(&result);
         if is_full_result(result) || (is_short && is_readable()) {
             return Err(ErrorKind::StorageFull.into());
@@ -229,15 +251,22 @@ impl Recorder {
         Ok(())
     }
 
-    /// Flushes a `file` on a server, which has been open since before the granted writes. If the
-    /// server rejects them, the execution fails, and the next one is cautious.
+    /// Checks that a file server has accepted the fast-path writes to `file`, by flushing them.
+    /// `file` must have been opened before those writes, so that it reports their errors.
+    ///
+    /// The program has already seen the writes succeed, so a rejection makes the job roll back.
     pub(super) fn confirm_writes(&self, file: &File) -> Result<()> {
         let Err(error) = file.sync_data() else {
             return Ok(());
         };
+
+        // This note survives the rollback. It makes the next execution flush each write while
+        // backups exist, so that a rejected write can be retried.
         self.journal.append(&Record::Note(Note::WritesLost));
         self.journal.sync()?;
-        // The table describes writes that the files lack, as after the loss of the host.
+
+        // The table of grants describes writes that the files lack. Without it, the rollback
+        // proceeds as after the loss of the host, where writes can be missing too.
         GrantTable::remove(&self.root);
         self.host.warn(format!(
             "a file server has rejected the program's writes: {error}; rolling back to repeat \
@@ -268,12 +297,19 @@ impl Recorder {
         self.host.request_space();
     }
 
-    /// Lets changes to files continue after [`request_space`](crate::Host::request_space).
-    /// `has_checkpoint` is `false` if no checkpoint was possible.
+    /// Lets changes to files continue after they have waited for the checkpoint that
+    /// [`request_space`](crate::Host::request_space) asked for.
+    ///
+    /// `has_checkpoint` is `false` if no checkpoint was possible. If a call of the program has
+    /// failed for lack of space, the backups are then deleted anyway. The job cannot roll back
+    /// until its next checkpoint in that case.
     pub fn end_reclaim(&self, has_checkpoint: bool) -> Result<()> {
         let mut state = self.state();
-        // An earlier checkpoint may have released backups since the request.
+        // `reclaiming` has the number of backup directories at the time of the request. If there
+        // are fewer now, an earlier checkpoint has freed space meanwhile.
         let has_released = state.space.reclaiming > Some(self.backups.all().len());
+
+        // Whether a call has actually failed, as opposed to space merely being low.
         let is_starved = std::mem::take(&mut state.space.is_starved);
         state.space.is_declined = !has_checkpoint;
         drop(state);
@@ -294,11 +330,15 @@ impl Recorder {
         !state.changes.is_forfeited && state.space.has_released_within(SHORTAGE_PERIOD)
     }
 
-    /// Bounds the log and the change set of an epoch that no checkpoint ends.
+    /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
+    /// If the epoch's log exceeds its limit, *forfeits* the epoch: gives up the ability to roll
+    /// back until the next checkpoint.
     pub(super) fn enforce_budget(&self) -> Result<()> {
+        // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
         let _collecting = crate::lock(&self.collecting);
         let mut state = self.state();
-        // No rollback needs the change set of a forfeited epoch, but requests refer to its nodes.
+        // No rollback needs the change set of a forfeited epoch, so a large one is replaced with an
+        // empty one. That must wait until no request is in progress, since requests index it.
         if state.changes.is_forfeited
             && state.load.requests == 0
             && state.changes.len() > FORFEITED_NODES_MAX
@@ -322,12 +362,15 @@ impl Recorder {
         Ok(())
     }
 
-    /// Deletes all backups, and makes a rollback to an existing checkpoint fail.
+    /// Gives up the ability to roll back until the next checkpoint, so that the program can
+    /// continue despite a lack of space. Deletes all backups, and warns the user.
     pub(super) fn forfeit(&self) -> Result<()> {
         let mut state = self.state();
         if state.changes.is_forfeited {
             return Ok(());
         }
+
+        // This record makes a rollback fail. It must be durable before the backups disappear.
         self.record(&mut state, Record::Forfeited);
         self.journal.require();
         drop(state);
@@ -336,6 +379,8 @@ impl Recorder {
                     cannot recover from a failure until its next checkpoint; provide more disk \
                     space, or remove what prevents checkpoints";
         self.host.warn(text.to_owned());
+
+        // No position in the log is later than `u64::MAX`, so this covers all epochs.
         Files::delete_backups(self.take_backups(u64::MAX));
         Ok(())
     }

@@ -96,14 +96,20 @@ impl Recorder {
             .is_some_and(|it| it.lazy_since.is_some())
     }
 
-    /// Takes a lease if there is none, and makes it lazy if requests are frequent.
+    /// Registers a file operation as in progress until the result is dropped, and ensures that the
+    /// log has a *lease*: a record of the period in which the job may change files.
+    ///
+    /// Once operations are frequent, switches to a lazy lease, under which changes share periodic
+    /// syncs instead of waiting for one each.
     pub(super) fn begin_request(&self) -> Request<'_> {
         let load = &mut self.state().load;
         if !self.is_lazy() {
             let becomes_lazy = load.add_request(self.journal.sync_time());
             if becomes_lazy || self.journal.lease().is_none() {
+                // A lazy lease has the time from which changes may precede their syncs.
                 self.journal.renew(becomes_lazy.then(now));
                 self.journal.require();
+                // The flusher thread maintains the lease, and is parked while there is none.
                 if let Some(flusher) = self.flusher.get() {
                     flusher.unpark();
                 }
@@ -124,7 +130,9 @@ impl Recorder {
         Ok(())
     }
 
-    /// Maintains the lease until an error, which makes all further changes fail.
+    /// Runs the background thread that syncs the log and renews the lease, which is the logged
+    /// period in which the job may change files. Returns only after an error, which makes all
+    /// further changes fail.
     fn run_flusher(&self) {
         loop {
             if let Err(error) = self.maintain_lease() {
@@ -132,39 +140,55 @@ impl Recorder {
                 return;
             }
             match self.journal.lease() {
+                // The job is idle. `begin_request` unparks this thread when it takes a lease.
                 None => std::thread::park(),
+                // Under a lazy lease, the fast path's grants expire unless they are extended often.
                 Some(lease) if lease.lazy_since.is_some() => std::thread::sleep(GRANT_PERIOD),
+                // `begin_request` ends this wait early if the lease becomes lazy.
                 Some(_) => std::thread::park_timeout(FLUSH_PERIOD),
             }
         }
     }
 
-    /// Flushes the records when that is due, and extends the lease and the grants.
+    /// Performs one iteration of the flusher thread: syncs the log if that is due, and extends the
+    /// lease (the period in which the job may change files) and the fast path's write grants.
     fn maintain_lease(&self) -> Result<()> {
         if self.journal.lease().is_none() {
             return Ok(());
         }
+
+        // The heartbeat shows a rollback when the job was last alive. Allow for a slow sync.
         self.journal.heartbeat(SYNC_DELAY_MAX);
+
+        // On a slow disk, sync less often, so that syncs take a bounded share of the time.
         let period = FLUSH_PERIOD.max(self.journal.sync_time() * SYNC_SHARE / 2);
         let is_due = self.state().load.flushed_at.elapsed() >= period;
         if is_due {
             self.flush()?;
             self.enforce_budget()?;
         }
-        // The flush may have ended the lease.
+
+        // Unless the flush has ended the lease, `admit` renews it if needed, and extends the
+        // grants.
         if self.journal.lease().is_some() {
             self.journal.admit()?;
         }
         Ok(())
     }
 
-    /// Makes the records of all changes so far durable, and renews or ends the lease.
+    /// Makes the records of all changes so far durable, including the writes that the fast path has
+    /// made under its grants.
+    ///
+    /// Also updates the lease, which is the logged period in which the job may change files. An
+    /// idle job releases it, so that a rollback attributes later changes to other processes. A busy
+    /// job renews its lazy lease, so that only changes after this flush can lack records.
     pub(crate) fn flush(&self) -> Result<()> {
         let collecting = lock(&self.collecting);
         let started_at = now();
         let seems_idle = self.state().load.is_quiet();
         if seems_idle {
-            // No granted write may start between the collection and the end of the lease.
+            // The lease may end below. A fast-path write between the collection of the grants and
+            // that end would have no record, so prevent new ones.
             self.journal.suspend_grants();
         }
         let are_grants_used = self.is_lazy() && self.collect_grants()?;
@@ -175,30 +199,39 @@ impl Recorder {
         if are_grants_used {
             load.changed_at = load.flushed_at;
         }
+
+        // Check again, because the grants or a request may have shown a change meanwhile.
         let is_idle = seems_idle && load.requests == 0 && load.is_quiet();
         if is_idle && !load.has_mappings {
             self.journal.release();
         } else if self.is_lazy() {
-            // An idle job with mappings keeps an ordinary lease.
+            // Stores to a mapping can happen at any time, so an idle job with mappings still needs
+            // a lease. `None` makes it an ordinary one.
             let lazy_since = (!is_idle).then_some(started_at);
             self.journal.renew(lazy_since);
         }
         drop(state);
         drop(collecting);
 
+        // Sync without the locks, and then note the log's new position in the marker file.
         self.journal.sync()?;
         self.marker.refresh(&self.root, &self.journal)
     }
 
-    /// Ends the epoch of a job that has no request in progress. Returns the position of the next
-    /// epoch in the log, the files to sync, and the changes.
+    /// Ends the current epoch for a checkpoint, and starts the next. No request may be in progress.
+    ///
+    /// Returns the log position at which the next epoch starts, the files that must be synced
+    /// before the checkpoint commits, and the change set of the ended epoch.
     pub(crate) fn end_epoch(self: &Arc<Self>) -> Result<(u64, Unsynced, ChangeSet)> {
+        // Record the fast path's writes. Its grants rely on bytes saved for this epoch.
         self.revoke_grants()?;
         self.check_outputs()?;
         let _collecting = lock(&self.collecting);
         self.journal.release();
         let position = self.journal.flush()?;
         self.backups.begin_epoch(position);
+
+        // Reset everything that describes only one epoch.
         let mut state = self.state();
         let changes = std::mem::take(&mut state.changes);
         state.neighbors.end_epoch(&changes);
@@ -207,31 +240,40 @@ impl Recorder {
         state.load.has_mappings = false;
         let file_systems = state.file_systems.clone();
         drop(state);
-        Ok((position, self.unsynced(&changes, &file_systems), changes))
+        let unsynced = self.files_to_sync(&changes, &file_systems);
+        Ok((position, unsynced, changes))
     }
 
-    /// Returns the files to sync for a program that has ended. If it has crashed, its descendants
-    /// may still be making requests.
+    /// Records the last writes of a program that has ended, and returns the files that must be
+    /// synced to make its results durable. Fails if any writes or records may have been lost.
     pub(crate) fn finish(self: &Arc<Self>) -> Result<Unsynced> {
         match self.revoke_grants() {
+            // If the program has crashed, its descendants may still be writing. Do not wait.
             Err(crate::Error::Busy) => {}
             result => result?,
         }
         self.check_outputs()?;
         self.journal.check()?;
+
+        // The file that marks the log's position will be removed. Keep late requests from creating
+        // it again.
         self.marker.freeze();
         let state = self.state();
-        Ok(self.unsynced(&state.changes, &state.file_systems))
+        Ok(self.files_to_sync(&state.changes, &state.file_systems))
     }
 
-    /// Returns the files that `changes` concern. For many files, it has their file systems instead.
-    fn unsynced(
+    /// Returns what must be synced to make `changes` durable: usually each changed file and
+    /// directory. That takes a descriptor for each, so whole file systems are listed instead if
+    /// there are too many. The same applies to a forfeited epoch, whose change set may be
+    /// incomplete.
+    fn files_to_sync(
         self: &Arc<Self>,
         changes: &ChangeSet,
         file_systems: &BTreeMap<u64, FileSystem>,
     ) -> Unsynced {
         let mut unsynced = Unsynced::of(Arc::clone(self));
         let needs_sync = |device| self.needs_sync(file_systems.get(&device).copied());
+        // Yields `None` for an object that needs no sync, is already covered, or has no name.
         let path_to_sync = |unsynced: &Unsynced, node, device| {
             if !needs_sync(device) || unsynced.has_file_system(device) {
                 return None;
@@ -240,7 +282,8 @@ impl Recorder {
         };
 
         if changes.is_forfeited || changes.len() > Unsynced::capacity() {
-            // A new object is on the file system of an old directory, which is claimed.
+            // The claimed objects are the changed ones that predate the epoch. They cover all file
+            // systems, because creating an object changes a directory on the same one.
             for (id, node) in changes.claimed() {
                 if let Some(path) = path_to_sync(&unsynced, id, node.device()) {
                     unsynced.add_file_system(node.device(), &path);

@@ -51,16 +51,24 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns `None` if each write needs a request.
+    /// Decides which bytes of the file the program's threads may write on the fast path, without a
+    /// request to the recorder. Returns `None` if the recorder must see each write.
     fn coverage(self) -> Option<Coverage> {
+        // A file without a node is never rolled back.
         let Some(node) = self.node else {
             return Some(Coverage::Untracked);
         };
+
+        // Requests are needed in three cases. Other processes write a contended file, so each
+        // record must be durable first. Appends to a filtered file may be repetitions after a
+        // rollback, which must be dropped. A file written under a lock needs timestamps to tell its
+        // writers apart, and the fast path notes none when it extends a file.
         let extends_locked_file = node.sharing.is_locked && self.pattern == Pattern::Extend;
         if node.sharing.is_contended || self.is_filtered || extends_locked_file {
             return None;
         }
         Some(match &node.claim {
+            // Only a file that predates the epoch has a claim, that is, old contents to protect.
             None => Coverage::New,
             Some(_) if self.is_forfeited => Coverage::Forfeited,
             Some(claim) => Coverage::Saved(best_ranges(&claim.contents.writable, self.offset)),
@@ -76,11 +84,15 @@ fn best_ranges(writable: &RangeSet, offset: u64) -> Vec<Range<u64>> {
     ranges
 }
 
-/// Returns the [`slot::FLAGS`] of a grant for writes with `pattern`.
+/// Returns the [`slot::FLAGS`] of a grant, which tell the fast path what kinds of writes it may
+/// make without a request. `pattern` is that of the write that has led to the grant.
 fn grant_flags(coverage: &Coverage, pattern: Pattern, file_system: FileSystem) -> u64 {
+    // An overwrite leaves the size unchanged, so only the modification time reveals other writers.
+    // The fast path tracks that time for local files that can be rolled back.
     let is_timed = file_system == FileSystem::Local && *coverage != Coverage::Untracked;
     let pattern_flags = match pattern {
         Pattern::Append => slot::APPENDS,
+        // Writes at the end of the file need no flag.
         Pattern::Extend => 0,
         Pattern::Seek if is_timed => slot::MAY_SEEK | slot::IS_TIMED,
         Pattern::Seek => slot::MAY_SEEK,
@@ -117,7 +129,11 @@ impl Recorder {
         file_system == FileSystem::Caching && self.has_backups_on(device)
     }
 
-    /// Grants further writes with `pattern` to `target` if possible, at least around `offset`.
+    /// Tries to issue a *grant* for `target`: an entry in shared memory that lets the program's
+    /// threads make further writes like the latest one without a request. That write had `pattern`,
+    /// and started at `offset`.
+    ///
+    /// Grants are only an optimization. Without one, the next write makes a request again.
     pub(super) fn grant_writes(
         &self,
         mut target: Target<'_>,
@@ -142,7 +158,8 @@ impl Recorder {
         drop(state);
 
         if self.needs_confirmation(id.device, target.file_system) {
-            // Each open file description reports an error once, so the program's own may miss it.
+            // The file server may reject the writes later. Each open file description reports such
+            // an error only once, so open a separate one, which the program cannot consume.
             let Ok(file) = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY) else {
                 return Ok(());
             };
@@ -152,8 +169,12 @@ impl Recorder {
         self.grant(target.slot.take(), &target.stat, flags, &coverage)
     }
 
-    /// Issues a grant with the [`slot::FLAGS`] in `flags` for a reserved file, unless no slot is
-    /// available. `previous` is the result of [`revoke`](Self::revoke).
+    /// Writes a grant for the file with `stat` into the shared table, so that the fast path may
+    /// write the bytes in `coverage`, as the [`slot::FLAGS`] in `flags` permit. The file must be
+    /// reserved.
+    ///
+    /// `previous` is the still locked slot of the file's revoked grant, which is reused. If there
+    /// is none and no other slot is available, nothing is granted, and writes keep making requests.
     pub(super) fn grant(
         &self,
         previous: Option<SlotGuard<'_>>,
@@ -177,8 +198,11 @@ impl Recorder {
         Ok(())
     }
 
-    /// Ends the grant of a reserved file, and records its writes. Other threads wait for the
-    /// returned slot instead of making requests of their own.
+    /// Ends the grant that lets the fast path write the reserved file `id`, and records the writes
+    /// made under it. Returns the grant's table slot, or `None` if the file has no grant.
+    ///
+    /// The slot is still locked, so that other threads wait for a new grant in it instead of making
+    /// requests of their own.
     ///
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
@@ -186,9 +210,13 @@ impl Recorder {
         let Some(grant) = self.journal.table.slots_of(id).next() else {
             return Ok(None);
         };
+
+        // Prevent new writes, and then wait for the one in progress, which holds the lock.
         grant.disable();
         let guard = grant.lock(LOCK_TIMEOUT).ok_or(Error::Busy)?;
-        // A grant without unrecorded writes can be evicted at any time.
+
+        // The slot may have been given to another file before it was locked. An eviction leaves no
+        // unrecorded writes, so nothing remains to be done.
         if !grant.belongs_to(id) {
             return Ok(None);
         }
@@ -196,9 +224,12 @@ impl Recorder {
         Ok(Some(guard))
     }
 
-    /// Evicts a grant to make room for that of file `id`. Returns `None` if the victim is busy.
+    /// Returns a locked slot of the table of fast-path write grants for file `id`, evicting another
+    /// file's grant if necessary. Returns `None` instead of waiting if that grant or its file is in
+    /// use.
     fn allocate_slot(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
         let table = &self.journal.table;
+        // Prefer a slot without unrecorded writes, then a disabled one, then a pseudorandom one.
         let eviction_cost = |index: &usize| {
             let grant = table.slot(*index);
             let tie_breaker = arch::cycles().wrapping_mul(slot::HASH);
@@ -214,6 +245,8 @@ impl Recorder {
         let Some(guard) = table.slot(index).lock(Duration::ZERO) else {
             return Ok(None);
         };
+
+        // Record the evicted grant's writes, which requires the reservation of its file.
         if guard.slot.is_used() {
             let Some(_reservation) = self.reservations.try_reserve(guard.slot.file()) else {
                 return Ok(None);
@@ -224,7 +257,8 @@ impl Recorder {
         Ok(Some(guard))
     }
 
-    /// Moves the writes of a grant to the log, and reports them to the inventory.
+    /// Moves the fast-path writes that a locked grant has accumulated to the log, notes their byte
+    /// ranges for the next checkpoint, and resets the grant to unused.
     fn record_writes(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
@@ -243,6 +277,8 @@ impl Recorder {
         let unconfirmed = state.unconfirmed.remove(&id);
         drop(state);
 
+        // A file server may still reject the writes, so flush them to find out. That uses up the
+        // descriptor that reports such errors, so the grant must not permit further writes.
         if let Some(file) = unconfirmed {
             grant.disable();
             self.confirm_writes(&file)?;
@@ -252,12 +288,16 @@ impl Recorder {
         Ok(())
     }
 
-    /// Records the writes of a grant together with the version that they have led to. The next
-    /// write checks that version.
+    /// Records the fast-path writes of a locked grant (a permission to write one file without
+    /// calling the recorder), and the size and times that they have left. The grant gets the file's
+    /// modification time, so that the next write notices if another process has changed the file in
+    /// between.
     fn settle(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
         self.record_writes(guard)?;
+
+        // `MODIFIED` is nonzero if the grant already has that time.
         let has_version = grant.get(slot::MODIFIED) != 0;
         if has_version {
             return Ok(());
@@ -266,11 +306,14 @@ impl Recorder {
         let location = self.state().changes.location_of_file(id);
         let stat = location.and_then(|it| self.root.stat(&it).ok()?);
         let Some(stat) = stat.filter(|it| it.id == id) else {
-            // The file has lost its name, and another file could reuse the inode.
+            // The file has lost its name, and another file could reuse the inode. Clearing the
+            // flags disables the grant.
             grant.set(slot::FLAGS, 0);
             return Ok(());
         };
         self.verify(&stat);
+
+        // If other processes write the file too, disable the grant, so that each write is examined.
         if self.state().neighbors.is_contended(id) {
             grant.set(slot::FLAGS, 0);
         }
@@ -278,11 +321,12 @@ impl Recorder {
         Ok(())
     }
 
-    /// Records the progress of all grants, and settles those that have become idle. Returns whether
-    /// any is in use.
+    /// Records what the fast path has written under each grant, as part of a periodic flush.
+    /// Returns whether any grant is in use, in which case the job is not idle.
     pub(super) fn collect_grants(&self) -> Result<bool> {
         let mut is_any_used = false;
         for grant in self.journal.table.occupied() {
+            // A locked grant may have a write in progress that has not marked it as used yet.
             if grant.get(slot::LOCK) != 0 || grant.is_used() {
                 is_any_used = true;
                 self.collect_grant(grant)?;
@@ -291,21 +335,28 @@ impl Recorder {
         Ok(is_any_used)
     }
 
-    /// Records the progress of `grant` without blocking its writers, or settles it if no thread has
-    /// written since the previous call.
+    /// Records what the fast path has written under `grant`, as part of a periodic flush.
+    ///
+    /// Each write sets the `USE` word to `USED`, and this function changes that to `SEEN`. If the
+    /// word is still `SEEN` at the next call, the file has become idle, and its final version is
+    /// recorded. A grant that is busy is left to the next call.
     fn collect_grant(&self, grant: Slot<'_>) -> Result<()> {
         let id = grant.file();
         let Some(_reservation) = self.reservations.try_reserve(id) else {
             return Ok(());
         };
+
+        // The slot may have been given to another file before the reservation.
         let is_evicted = grant.file() != id;
         if is_evicted {
             return Ok(());
         }
         let usage = grant.word(slot::USE);
         match usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed) {
+            // Threads are still writing. Record their progress without blocking them.
             Ok(_) if !grant.has_flag(slot::IS_UNTRACKED) => {
                 self.record_event(id, Event::Changing(grant.change()));
+                // Find out whether a file server has accepted the writes so far.
                 let unconfirmed = self.state().unconfirmed.get(&id).cloned();
                 if let Some(file) = unconfirmed {
                     self.confirm_writes(&file)?;
@@ -316,12 +367,14 @@ impl Recorder {
                     self.settle(&guard)?;
                 }
             }
+            // The file is never rolled back, or the grant has no unrecorded writes.
             Ok(_) | Err(_) => {}
         }
         Ok(())
     }
 
-    /// Ends all grants of a job that is paused or has ended.
+    /// Ends all grants, which let the program write without a request, and records the writes made
+    /// under them. The job must be paused or have ended.
     ///
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
@@ -332,6 +385,7 @@ impl Recorder {
             if grant.is_used() {
                 self.settle(&guard)?;
             }
+            // Disable the grant, and mark its slot as free.
             grant.set(slot::FLAGS, 0);
             grant.set(slot::KEY, 0);
         }

@@ -17,13 +17,16 @@ pub(crate) struct HardLinks {
 }
 
 impl HardLinks {
-    /// Updates the names after `moved` has been renamed from `from` to `to`.
+    /// Updates the remembered paths of hard links after `moved` has been renamed from `from` to
+    /// `to`. Those are each file's latest link, and its anchor (a link outside scratch space).
     pub(super) fn on_renamed(&mut self, moved: &Stat, from: &Location, to: &Location) {
         if moved.is_directory() {
+            // Any of the paths may be below the directory.
             for name in self.latest.values_mut().chain(self.anchors.values_mut()) {
                 name.on_rename(from, to);
             }
         } else {
+            // Only the paths of this file can be affected.
             let latest = self.latest.get_mut(&moved.id.inode);
             let anchor = self.anchors.get_mut(&moved.id.inode);
             for name in latest.into_iter().chain(anchor) {

@@ -11,8 +11,12 @@ use crate::mutant::Mutant;
 use crate::{Error, Location, Result, Stat, procfs};
 
 impl Recorder {
-    /// Returns whether the entry `name` of `directory` is hidden from the job: it belongs to Plurix
-    /// (invariant 9), or the job has yet to create it again.
+    /// Returns whether the entry `name` of `directory` must be hidden from the program. That
+    /// applies to Plurix's backups, to the job's `--dir` (invariant 9), and to *retained*
+    /// directories.
+    ///
+    /// A retained directory is one that the program created after the checkpoint, and that a
+    /// rollback had to leave in place. It stays hidden until the program creates it again.
     pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
         if is_hidden_name(name) {
             return true;
@@ -48,13 +52,17 @@ impl Recorder {
             .is_some_and(|it| it.contains(location))
     }
 
-    /// Fails with [`Error::Protected`] if `location` belongs to Plurix (invariant 9).
+    /// Fails with [`Error::Protected`] if the program must not change `location`, because it is in
+    /// the job's `--dir` or among Plurix's hidden files (invariant 9).
     pub(super) fn check_unprotected(&self, location: &Location) -> Result<()> {
         let is_in_job_directory = self.is_in_job_directory(location);
+        // The user has chosen the `--dir`, and can resolve the clash by choosing another.
         if is_in_job_directory {
             self.warn_of_protection(location);
         }
         let is_protected = is_in_job_directory || location.is_hidden();
+
+        // A `Mutant` is a deliberate bug that only tests enable.
         if is_protected && !Mutant::UnprotectedBackups.is_active() {
             return Err(Error::Protected);
         }

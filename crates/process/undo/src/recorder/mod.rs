@@ -108,7 +108,8 @@ pub(crate) struct UnnamedFile {
 }
 
 impl Recorder {
-    /// Creates the recorder of one execution of the job, and starts its first epoch.
+    /// Creates the recorder of one execution of the job, and starts its first epoch (the time until
+    /// the next checkpoint) at the current end of the log.
     pub(crate) fn new(
         root: Root,
         host: Arc<dyn Host>,
@@ -136,8 +137,8 @@ impl Recorder {
         Ok(recorder)
     }
 
-    /// Records how to undo `operation`, usually lets `caller` perform it, and returns how the
-    /// thread continues.
+    /// Handles one file operation of the waiting thread `caller`: records how to undo it, usually
+    /// has it executed, and returns how the thread continues. This is the recorder's entry point.
     ///
     /// # Errors
     /// After any error, the program must not continue.
@@ -146,6 +147,8 @@ impl Recorder {
         if self.must_wait_for_space(operation) {
             return Ok(Outcome::Retry);
         }
+
+        // Keeps the lease, under which the job may change files, from ending during the operation.
         let _request = self.begin_request();
         let outcome = match operation {
             Operation::Write(write) => self.write(caller, write),
@@ -163,7 +166,9 @@ impl Recorder {
         };
         match outcome {
             Err(Error::Busy) => Ok(Outcome::Retry),
+            // Plurix's own files appear not to exist.
             Err(Error::Protected) => Ok(Outcome::failure(libc::ENOENT)),
+            // Backups may have filled the disk. Retry after a checkpoint has released them.
             Err(Error::System { source, .. }) if is_full(&source) && self.can_free_space() => {
                 self.wait_for_space();
                 Ok(Outcome::Retry)

@@ -49,8 +49,9 @@ struct Backup {
 }
 
 impl Backup {
-    /// Appends the `data` ranges of `source`, each at a page boundary. Returns the open backup, and
-    /// where the ranges are in it.
+    /// Copies the `data` ranges of `source` to the end of this backup file, each to a page
+    /// boundary. Returns the open backup, for the caller to sync, and one extent for each range,
+    /// which notes where the backup has its bytes.
     fn append(&self, source: &File, data: &RangeSet) -> io::Result<(File, Vec<Extent>)> {
         let name = self.location.path().file_name().unwrap_or_default();
         let file = open(&self.directory.path(name), OFlags::WRONLY)?;
@@ -112,16 +113,19 @@ impl Recorder {
         }
     }
 
-    /// Saves at least the old bytes in `range`.
+    /// Saves the bytes that `target` had in `range` at the start of the epoch, before the job
+    /// destroys them (invariant 1). Often saves more than `range`, so that later writes nearby are
+    /// cheap.
     pub(super) fn save(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
         let size = target.stat.version.size;
+        // `with_image` returns the default, `false`, if no rollback needs the file's old contents.
         let needs_old_contents = || self.with_image(target, |_| true);
         if range.start >= size || !needs_old_contents() {
             return Ok(());
         }
 
-        // A grant holds only a few ranges, so a file with many gaps keeps causing requests.
-        // It is saved whole once these have cost as much as that.
+        // The fast path can be granted only a few saved ranges, so scattered overwrites keep
+        // causing requests. Save the whole file once those have cost as much as copying it.
         let mut state = self.state();
         let saved = state.saved.entry(target.stat.id).or_default();
         saved.requests += 1;
@@ -134,6 +138,8 @@ impl Recorder {
         };
 
         let start = Instant::now();
+
+        // Account for the disk space that the next checkpoint will free.
         if let Some(directory) = self.save_ranges(target, &ranges)? {
             directory.bytes.fetch_add(ranges.len(), Relaxed);
         }
@@ -149,8 +155,11 @@ impl Recorder {
         self.save_ranges(target, &ranges).map(drop)
     }
 
-    /// Saves `ranges` in a backup or in the log. Returns the directory of the backup, if it is
-    /// used.
+    /// Saves the current bytes of `target` in `ranges`, for a rollback. Holes are only noted, small
+    /// amounts of data go into the log, and larger ones into a backup file.
+    ///
+    /// Returns the directory of the backup file if one was used, so that the caller can account for
+    /// the space.
     fn save_ranges(
         &self,
         target: &Target<'_>,
@@ -185,11 +194,13 @@ impl Recorder {
                 Err(error) if is_full(&error) && self.can_free_space() => {
                     return Err(error).context(action);
                 }
+                // The data is too large for the log, so give up rolling back this epoch.
                 Err(_) if data.len() > LOGGED_BYTES_MAX => {
                     self.forfeit_until_checkpoint()?;
                     return Ok(None);
                 }
-                // Bytes from a failed write or sync must not be reused.
+                // Fall back to the log. Forget the backup file, so that it is not used again after
+                // a failed write or sync.
                 Err(_) => _ = self.state().saved.remove(&target.stat.id),
             }
         }
@@ -197,7 +208,8 @@ impl Recorder {
         Ok(None)
     }
 
-    /// Puts the `data` ranges of `source` into records. `action` describes this in an error.
+    /// Saves the `data` ranges of `source`, a readable descriptor of `target`, inside log records.
+    /// `action` completes the message "cannot ..." if a read fails.
     fn copy_to_log(
         &self,
         target: &Target<'_>,
@@ -209,7 +221,8 @@ impl Recorder {
         for range in chunks.iter().flat_map(RangeSet::iter) {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             match source.read_exact_at(&mut bytes, range.start) {
-                // Another process has truncated the file, which the version reveals.
+                // Another process has truncated the file. Save zeros for the missing bytes; the
+                // file's changed size reveals the conflict later.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 read => read.context(action)?,
             }
@@ -219,11 +232,14 @@ impl Recorder {
         Ok(())
     }
 
-    /// Records saved `extents`, which must be durable before the next change (invariant 1).
+    /// Records where the old bytes of `target` in `extents` have been saved. The next change to any
+    /// file waits until these records are durable (invariant 1).
     fn record_extents(&self, target: &Target<'_>, extents: &[Extent]) -> Result<()> {
+        // Each record must fit into the journal's ring buffer.
         for chunk in extents.chunks(EXTENTS_MAX) {
             self.journal.make_room()?;
             self.record_event(target.stat.id, Event::Saved(chunk.to_vec()));
+            // A `Mutant` is a deliberate bug that only tests enable.
             if !Mutant::UnsyncedBeforeImage.is_active() {
                 self.journal.require();
             }
@@ -231,8 +247,11 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns this epoch's backup of `target`. If there is none, `create` makes it at a path near
-    /// `location`. The inner error is the reason why there is no backup.
+    /// Returns the hidden file that holds this epoch's old contents of `target`. On first use,
+    /// calls `create` with a path for that file in a backup directory near `location`.
+    ///
+    /// The outer error is a failure of the log. The inner error shows why no backup could be
+    /// created, which the caller may be able to work around.
     fn backup_of(
         &self,
         target: &Target<'_>,
@@ -246,6 +265,7 @@ impl Recorder {
         let name = format!("contents-{:x}", random());
         let created = self.store_backup(location, id.device, |directory| {
             create(directory.path(name.as_ref()))?;
+            // Records will refer to the file by name, so its directory entry must be durable.
             if self.needs_sync(Some(target.file_system)) {
                 crate::sync::sync_file(&directory.handle)?;
             }
@@ -270,8 +290,11 @@ impl Recorder {
             .store(&self.root, &self.journal, file, device, store)
     }
 
-    /// Copies the `data` ranges of `source` to the backup of `target`, and records them. Returns
-    /// the backup's directory. After an inner error, the caller can save the bytes in another way.
+    /// Copies the `data` ranges of `source`, a readable descriptor of `target`, to the file's
+    /// backup near `location`, and records where they are. Returns the backup's directory.
+    ///
+    /// The outer error is a failure of the log. After an inner error, which concerns only the
+    /// backup, the caller can save the bytes in another way.
     fn copy_to_backup(
         &self,
         target: &Target<'_>,
@@ -285,6 +308,7 @@ impl Recorder {
         let backup = self.backup_of(target, location, |path| create_private(&path).map(drop))?;
         let copied = backup.and_then(|backup| {
             let (file, extents) = backup.append(source, data)?;
+            // The bytes must be durable before a record refers to them.
             if self.needs_sync(Some(target.file_system)) {
                 file.sync_data()?;
             }
@@ -299,38 +323,48 @@ impl Recorder {
         }
     }
 
-    /// Saves a `file` that stays mapped for writing at the start of an epoch. `previous` has its
-    /// contents from the previous epoch, and the bytes that are known to be unchanged since.
+    /// Saves the whole contents of a `file` that is still mapped for writing when a new epoch
+    /// starts, because stores to the mapping are not observed.
+    ///
+    /// `previous` has the contents that were saved in the previous epoch, and the ranges known to
+    /// be unchanged since. With it, only the modified pages need to be copied.
     pub(crate) fn keep_mapped(
         &self,
         file: &File,
         previous: Option<(&BeforeImage, &RangeSet)>,
     ) -> Result<()> {
         let _request = self.begin_request();
-        let target = self.target(&mut MappingOwner, file)?;
+        // No thread is making a call, so `MappingOwner` stands in for one.
+        let target = self.prepare_target(&mut MappingOwner, file)?;
         if let Some((image, unchanged)) = previous
             && self.with_image(&target, |it| !it.all_unsaved().is_empty())
         {
             self.reuse(&target, image, unchanged)?;
         }
         match self.before_stores(&target) {
-            // The program continues to store, so it cannot wait for space.
+            // Stores cannot be made to wait for space, so give up rolling back this epoch.
             Err(crate::Error::System { source, .. }) if is_full(&source) => self.forfeit(),
             result => result,
         }
     }
 
-    /// Links the backup of an earlier `image` into this epoch, and records the parts that still
-    /// equal the file. The `unchanged` bytes need no comparison.
+    /// Avoids copying a mapped file again, by reusing the backup of `image`, which has its contents
+    /// from an earlier epoch. Records the parts that still equal `target` as saved in this epoch.
+    /// The `unchanged` ranges are known to be equal.
+    ///
+    /// Does nothing if reuse is impossible or wasteful. The caller saves whatever remains unsaved.
     fn reuse(&self, target: &Target<'_>, image: &BeforeImage, unchanged: &RangeSet) -> Result<()> {
         let Some((old_backup, equal)) = self.find_reusable(target, image, unchanged) else {
             return Ok(());
         };
+
+        // A hard link in this epoch's directory keeps the backup alive when its own epoch expires.
         let link = |path| fs::hard_link(self.root.resolve(&old_backup), path);
         let Ok(new_backup) = self.backup_of(target, &old_backup.parent(), link)? else {
             return Ok(());
         };
 
+        // Refer to the same offsets, but through the new link.
         let mut extents = Vec::new();
         for Extent { range, source } in equal.iter().flat_map(|range| image.within(range)) {
             if let Source::Backup(file, offset) = source
@@ -343,8 +377,11 @@ impl Recorder {
         self.record_extents(target, &extents)
     }
 
-    /// Returns the backup of an earlier `image` if it is worth reusing, and the bytes of `target`
-    /// that do not differ from the image.
+    /// Decides whether the backup file of `image`, the saved contents of `target` from an earlier
+    /// epoch, can serve this epoch too. If so, returns its location, and the ranges in which
+    /// `target` has not changed. The `unchanged` ranges are trusted without a comparison.
+    ///
+    /// Returns `None` if there is no backup file, it has grown too large, or the comparison fails.
     fn find_reusable(
         &self,
         target: &Target<'_>,
@@ -363,7 +400,8 @@ impl Recorder {
         let candidates = whole_file.difference(unchanged);
         let changed = image.differences(&self.root, &file, &candidates).ok()?;
 
-        // A new backup is better than one that consists mostly of outdated pages.
+        // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new
+        // backup once it would exceed 1.5 times the size of the file.
         let backup_size = self.root.stat(&backup).ok()??.version.size;
         if backup_size + changed.len() > size * 3 / 2 {
             return None;

@@ -63,17 +63,23 @@ impl SharedLogs {
 }
 
 impl Recorder {
-    /// Returns the part of `bytes` that an earlier execution has not appended to file `id`, or
-    /// `None` if that is all of them. `is_alone` is set if the job has only one thread.
+    /// Filters an append of `bytes` to file `id`, which a rollback may have left in place because
+    /// others write to it too. The program then repeats appends that the file already has.
+    ///
+    /// Returns the bytes that are really new, or `None` if `bytes` must be written unfiltered.
+    /// `is_alone` means that the job has only one thread, so that their order is reproducible.
     pub(super) fn drop_repeated(
         &self,
         id: FileId,
         bytes: &[u8],
         is_alone: bool,
     ) -> Option<Vec<u8>> {
-        // The file is reserved, so no other request misses the filter meanwhile.
+        // Take the filter out, so that it runs without the lock of the state. The file is reserved,
+        // so no other request looks for the filter meanwhile.
         let mut log = self.state().shared_logs.logs.remove(&id)?;
         let mut new = Vec::new();
+
+        // If the program has diverged from its earlier output, discard the filter for good.
         if log.filter.filter(bytes, is_alone, &mut new).is_err() {
             self.warn_of_different_appends(&log.location);
             return None;
@@ -81,13 +87,16 @@ impl Recorder {
         if log.filter.take_difference() {
             self.warn_of_different_appends(&log.location);
         }
+
+        // Keep the filter until the program has caught up with its earlier output.
         if !log.filter.is_idle() {
             self.state().shared_logs.logs.insert(id, log);
         }
         Some(new)
     }
 
-    /// Appends the unterminated lines that the filters hold back when the program has ended.
+    /// Flushes the filters that drop repeated appends after a rollback, once the program has ended.
+    /// A filter holds back an unterminated last line, which is now appended to its file.
     pub(crate) fn finish_shared_logs(&self) -> Result<()> {
         let logs = std::mem::take(&mut self.state().shared_logs.logs);
         for SharedLog {
@@ -110,7 +119,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Warns of the first `file` to which the program does not repeat its earlier appends.
+    /// Warns that, after a rollback, the program has appended other data to `file` than before.
+    /// Only the first such warning of this execution is shown.
     fn warn_of_different_appends(&self, file: &Location) {
         if !self.warnings.different_appends.is_first() {
             return;

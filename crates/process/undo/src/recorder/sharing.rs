@@ -61,8 +61,10 @@ impl Neighbors {
         self.contended.contains_key(&id)
     }
 
-    /// Returns whether `changes` include a finished transaction on a database that other processes
-    /// may use, or the release of a lock file.
+    /// Returns whether other processes may already build on the job's `changes`, so that a
+    /// checkpoint should make them permanent soon. That is assumed after the release of a lock
+    /// file, and after a transaction on a database, recognized as a file overwritten under an
+    /// `fcntl` lock.
     fn has_published_changes(&mut self, changes: &ChangeSet) -> bool {
         let mut has_published = self.needs_checkpoint;
         for (id, locked) in &mut self.locked {
@@ -70,17 +72,20 @@ impl Neighbors {
                 && let Some(node) = changes.get(*id)
                 && node.access == Access::Written
             {
+                // A write is still unfinished, so restart the quiet period.
                 if node.change.is_some() {
                     locked.seen_at = Instant::now();
                 }
                 let is_between_transactions = locked.seen_at.elapsed() >= QUIET_AFTER;
+                // If other processes are known to write the file, do not wait for a quiet period.
                 has_published |= node.sharing.is_contended || is_between_transactions;
             }
         }
         has_published
     }
 
-    /// Returns the next nodes to search for conflicts, round-robin.
+    /// Returns the next `EXAMINED_FILES` objects of `changes` to search for conflicts, and advances
+    /// the cursor. It starts over after the last object, so that repeated calls cover all of them.
     fn next_to_examine<'a>(
         &mut self,
         changes: &'a ChangeSet,
@@ -95,8 +100,11 @@ impl Neighbors {
         nodes.skip(first).take(EXAMINED_FILES)
     }
 
-    /// Returns the files with foreign changes that a rollback could not leave in place.
+    /// Returns the paths of the files that would make a rollback fail. These are the known
+    /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
+        // A changed log or lock file can be left as it is, and the job's redirected output is
+        // expected to have other writers.
         let blocks_rollback = |node: &Node| {
             let can_stay = node.has_foreign_changes && (node.can_stay() || node.is_lock_file());
             !can_stay && !node.sharing.is_output
@@ -108,12 +116,18 @@ impl Neighbors {
         blocking.filter_map(|id| changes.location(*id)).collect()
     }
 
-    /// Retains what the next epoch needs to know, given the `changes` of the one that ends.
+    /// Resets the knowledge about other processes for a new epoch, given the `changes` of the one
+    /// that ends. Conflicts are forgotten. Which files the job writes under a lock, and which ones
+    /// other processes write too (contended files), remains known.
     pub(super) fn end_epoch(&mut self, changes: &ChangeSet) {
+        // Bound the memory by forgetting the files that this epoch has not touched.
         if self.locked.len() + self.contended.len() > REMEMBERED_MAX {
             self.locked.retain(|id, _| changes.get(*id).is_some());
             self.contended.retain(|id, _| changes.get(*id).is_some());
         }
+
+        // Remember how the job has left each locked file, so that the next epoch notices if another
+        // process changes it in between.
         for (id, locked) in &mut self.locked {
             if let Some(node) = changes.get(*id).filter(|it| it.is_tracked()) {
                 locked.version = node.version;
@@ -135,7 +149,9 @@ impl Recorder {
                 .is_some_and(|it| self.shared_paths.contains(&it))
     }
 
-    /// Records what is known about the other users of object `id`, if that has changed.
+    /// Logs whether other processes are likely to use object `id`, if that differs from what is
+    /// recorded. A rollback needs this to decide who has made a change, so the record must be
+    /// durable before the job's next change.
     fn record_sharing(&self, state: &mut State, id: FileId) {
         let sharing = Sharing {
             is_locked: state.neighbors.uses_locks(id),
@@ -158,13 +174,16 @@ impl Recorder {
         self.record_sharing(state, stat.id);
     }
 
-    /// Notes that another process has changed object `id` after the job did.
+    /// Notes that another process has changed object `id` after the job did. The object becomes
+    /// *contended*, so that each further change to it waits for a durable record.
     pub(super) fn on_foreign_change(&self, state: &mut State, id: FileId) {
         let Some(node) = state.changes.find(id) else {
             return;
         };
         state.neighbors.mark_contended(id);
         self.record_sharing(state, id);
+
+        // Only files count as conflicts, since processes commonly share a directory.
         if !state.changes[node].is_directory() {
             state.neighbors.conflicts.insert(node);
         }
@@ -181,9 +200,11 @@ impl Recorder {
         }
     }
 
-    /// Returns the lock under which the job overwrites `target`.
+    /// Returns the kind of file lock under which the thread `caller` overwrites `target`, if any. A
+    /// lock suggests that other processes use the file, so this also remembers and logs it.
     pub(super) fn note_lock(&self, caller: &mut dyn Caller, target: &Target<'_>) -> Option<Lock> {
         let Stat { id, version, .. } = target.stat;
+        // Once a file was written under a lock, assume the same lock instead of querying it again.
         let known = self.state().neighbors.locked.get(&id).map(|it| it.lock);
         let lock = known.or_else(|| caller.lock())?;
         let state = &mut *self.state();
@@ -198,9 +219,14 @@ impl Recorder {
     }
 
     /// Notes that the job has released its exclusive lock on `id`, which was empty when locked.
+    ///
+    /// Such a lock file protects other files, which other processes may use next. If the job has
+    /// changed any file with data, this requests a checkpoint, so that no rollback undoes that
+    /// change.
     pub fn on_unlocked(&self, id: FileId) {
         let state = &mut *self.state();
-        // Libraries such as HDF5 lock the file that they are about to write.
+        // A file that has data by now is no lock file: libraries such as HDF5 lock the file that
+        // they are about to write.
         let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
         let has_data =
             |node: &Node| node.is_tracked() && node.size() > 0 && !node.sharing.is_output;
@@ -216,8 +242,10 @@ impl Recorder {
         state.neighbors.has_published_changes(&state.changes)
     }
 
-    /// Examines some more of the files that the job has written. Returns the names of all that are
-    /// known to prevent a rollback, because another process has changed or removed them.
+    /// Searches for files that would prevent a rollback, because another process has changed or
+    /// removed them. Each call examines only a batch of the files that the job has written.
+    ///
+    /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
     pub fn find_conflicts(&self) -> Option<String> {
         for id in self.files_to_examine() {
             self.examine(id);
@@ -229,10 +257,12 @@ impl Recorder {
         (!names.is_empty()).then(|| policy::summarize(&names))
     }
 
-    /// Returns some of the files that the job has written, and is not writing now.
+    /// Returns the next batch of files to check for changes by other processes: regular files that
+    /// the job has written in this epoch, and is not writing now.
     fn files_to_examine(&self) -> Vec<FileId> {
         let state = &mut *self.state();
-        // A job that is creating files should not compete with this for its file server.
+        // A lazy lease means that the job is busy. Skip the files that it has created, so that
+        // these checks do not compete with it for the file server.
         let skips_new_files = self.is_lazy();
         let is_worth_examining = |node: &&Node| {
             node.kind == libc::S_IFREG
@@ -247,9 +277,10 @@ impl Recorder {
             .collect()
     }
 
-    /// Notes a conflict if another process has changed or removed file `id`. Returns `None` if the
-    /// file cannot be examined at present.
+    /// Checks whether another process has changed or removed file `id`, and notes a conflict if so.
+    /// Returns `None` if the file is busy or cannot be examined; a later search tries again.
     fn examine(&self, id: FileId) -> Option<()> {
+        // Keep the epoch from ending, and requests and fast-path writes from changing the file.
         let _collecting = crate::lock(&self.collecting);
         let _reservation = self.reservations.try_reserve(id)?;
         let _slot = self.revoke(id).ok()?;
@@ -257,11 +288,13 @@ impl Recorder {
         let location = self.state().changes.location(node)?;
         match self.root.stat(&location).ok()? {
             Some(stat) if stat.id.inode == id.inode => self.verify(&stat),
+            // The path is gone, or refers to another file.
             _ => {
                 let state = &mut *self.state();
-                // A request of the job itself may have renamed the file meanwhile.
+                // The job itself may be renaming the file, or may just have done so.
                 let is_unmoved =
                     state.load.requests == 0 && state.changes.location(node) == Some(location);
+                // A missing file of this epoch is no conflict, because a rollback would delete it.
                 if is_unmoved && !state.changes[node].is_new() {
                     state.neighbors.conflicts.insert(node);
                 }

@@ -69,7 +69,9 @@ struct WritePlan {
 }
 
 impl WritePlan {
-    /// Decides where `write` puts its bytes in `file`, and which process writes them.
+    /// Decides where `write` puts its bytes in `file`, and which process writes them. This process
+    /// *emulates* small writes, that is, makes them for the thread, which saves a second ptrace
+    /// stop. It also makes appends of any size to files that are rolled back, to see their bytes.
     fn new(write: &Write, file: OpenFile) -> Self {
         let offset = write.offset.unwrap_or(file.position);
         let (pattern, start) = if requests_append(write, file.flags) || file.continues_output {
@@ -81,8 +83,10 @@ impl WritePlan {
         };
         let range = start..start.saturating_add(write.length);
 
-        // This process has neither the alignment for direct I/O nor the program's size limit, and
-        // may have the right to keep the set-user-ID bit.
+        // Emulation must have the same effect as the thread's call. This process cannot read the
+        // source of a transfer such as `sendfile`, passes no `pwritev2` flags, has no aligned
+        // buffer for direct I/O, lacks the program's `RLIMIT_FSIZE`, and may be privileged enough
+        // to keep a set-user-ID bit that the write should clear.
         let can_emulate = !write.is_transfer
             && write.flags == 0
             && !file.flags.contains(OFlags::DIRECT)
@@ -104,19 +108,24 @@ impl WritePlan {
 }
 
 impl Recorder {
-    /// Records and performs a write, and grants similar ones.
+    /// Records and performs a call of the `write` family, after saving the bytes that it
+    /// overwrites. Then tries to issue a grant, which lets the program make similar writes without
+    /// a request.
     pub(super) fn write(&self, caller: &mut dyn Caller, write: &Write) -> Result<Outcome> {
         let flags = fcntl_getfl(&write.file).context(INSPECT)?;
+        // These calls fail or write nothing.
         if flags & OFlags::RWMODE == OFlags::RDONLY || write.length == 0 {
             return Ok(Outcome::Proceed);
         }
-        let mut target = self.target(caller, &write.file)?;
+        let mut target = self.prepare_target(caller, &write.file)?;
         if target.file_system == FileSystem::Virtual {
             return Ok(Outcome::Proceed);
         }
         let is_output = self.root.output(target.stat.id).is_some();
         if write.is_transfer && is_output && self.state().shared_logs.contains(target.stat.id) {
-            // As with `O_APPEND`, the program must pass the bytes, which may be repeated ones.
+            // After a rollback, repeated output must be dropped, which requires its bytes. Refuse
+            // calls such as `sendfile`, as the kernel does with `O_APPEND`, so that the program
+            // falls back to `write`.
             return Ok(Outcome::failure(EINVAL));
         }
 
@@ -130,14 +139,17 @@ impl Recorder {
         };
         let result = self.execute_write(caller, &mut target, write, &plan)?;
 
+        // Find out whether backups have made the write run out of space. A write beyond the
+        // program's `RLIMIT_FSIZE` is short for another reason.
         if plan.range.end <= write.size_limit
             && let Err(error) = self.check_write(&target, write, result)
         {
             if !is_full(&error) {
                 return Ok(Outcome::Return(error_result(&error)));
             }
-            if self.withdraw(&mut target, write, &plan, result)? {
-                // The call is repeated once a checkpoint has freed the backups.
+            if self.prepare_retry(&mut target, write, &plan, result)? {
+                // Restore the file offset. The error makes the thread repeat the call once a
+                // checkpoint has freed the backups.
                 (&write.file)
                     .seek(SeekFrom::Start(before.position))
                     .context(INSPECT)?;
@@ -145,7 +157,9 @@ impl Recorder {
             }
         }
 
-        // Only a request learns the server's timestamp, and others wait for the lock.
+        // An overwrite under an `fcntl` lock is a database transaction, and other processes may
+        // write next. To tell their changes from the job's, the log needs the file server's
+        // timestamp after each write. Only a request reads it, so there is no grant.
         let is_remote_transaction =
             lock == Some(Lock::Range) && target.file_system != FileSystem::Local;
         if !is_remote_transaction {
@@ -154,10 +168,13 @@ impl Recorder {
         Ok(Outcome::Return(result))
     }
 
-    /// Collects the facts for a [`WritePlan`]. `flags` are the status flags of the open file.
+    /// Collects the state of the open file that a [`WritePlan`] for `write` depends on. `flags` are
+    /// the file's status flags, from `F_GETFL`.
     fn examine_open_file(&self, target: &Target<'_>, write: &Write, flags: OFlags) -> OpenFile {
         let size = target.stat.version.size;
         let position = (&write.file).stream_position().unwrap_or(0);
+        // Other processes also write to the job's redirected standard output or error. A plain
+        // write at the end of such a file therefore counts as an append, even without `O_APPEND`.
         let continues_output = self.root.output(target.stat.id).is_some()
             && write.offset.is_none()
             && !requests_append(write, flags)
@@ -172,7 +189,9 @@ impl Recorder {
         }
     }
 
-    /// Makes the write between its records. Returns the result of the system call.
+    /// Carries out `write` according to `plan`: saves the bytes that it overwrites, records the
+    /// change, has it made, and records the new version. Returns a byte count or a negated error
+    /// number.
     fn execute_write(
         &self,
         caller: &mut dyn Caller,
@@ -182,13 +201,15 @@ impl Recorder {
     ) -> Result<i64> {
         if plan.method == Method::FilteredAppend {
             let is_alone = caller.is_alone();
+            // `append` makes its own records, for each part of the program's buffer.
             return write.emulate(|bytes| self.append(target, write, bytes, is_alone));
         }
         let size = target.stat.version.size;
         self.save(target, plan.range.clone())?;
         self.begin_change(target, ChangeKind::Write, size.max(plan.range.end))?;
 
-        // A write beyond the end of the file also adds the hole before it.
+        // Note the changed bytes for the next checkpoint. A write beyond the end of the file also
+        // adds the hole before it.
         let changed = plan.range.start.min(size)..plan.range.end;
         if plan.pattern == Pattern::Append {
             self.state().on_appended(target.stat.id, changed);
@@ -199,29 +220,33 @@ impl Recorder {
         let result = if plan.method == Method::Emulate {
             write.emulate(|bytes| Ok(write_once(write, bytes)))?
         } else {
+            // There is no result if the thread has died, and then no thread receives this value.
             caller.execute().unwrap_or(0)
         };
         self.end_change(target);
         Ok(result)
     }
 
-    /// Takes back a write with `result` that has run out of space, as far as repeating it would do
-    /// harm. Returns whether it can be repeated.
-    fn withdraw(
+    /// Prepares to repeat a write that has run out of space with `result`. Returns whether it can
+    /// be repeated safely. The bytes of a partial append are truncated, or they would appear twice.
+    fn prepare_retry(
         &self,
         target: &mut Target<'_>,
         write: &Write,
         plan: &WritePlan,
         result: i64,
     ) -> Result<bool> {
+        // A call that has written nothing can always be repeated.
         let Ok(count @ 1..) = u64::try_from(result) else {
             return Ok(true);
         };
         if plan.pattern != Pattern::Append {
-            // A transfer has consumed its source.
+            // The repetition overwrites the same bytes. However, a transfer such as `splice` has
+            // already consumed them from its source.
             return Ok(!write.is_transfer);
         }
-        // Another process may be appending as well.
+
+        // Do not truncate a file to which another process may have appended as well.
         let old_size = plan.range.start;
         let is_private = target
             .node
@@ -235,8 +260,10 @@ impl Recorder {
         Ok(true)
     }
 
-    /// Appends `bytes`, except for those that the file still has from before a rollback. The inner
-    /// result is the one for the program, in which the dropped bytes count as written.
+    /// Records and performs an append of `bytes` for the program, but drops those that the file
+    /// still has from before a rollback. `is_alone` means that the job has only one thread.
+    ///
+    /// The inner result is the program's, in which the dropped bytes count as written.
     fn append(
         &self,
         target: &mut Target<'_>,
@@ -252,6 +279,7 @@ impl Recorder {
             return Ok(Ok(bytes.len()));
         }
 
+        // Record the first bytes, by which a rollback can find this append among those of others.
         let head = Head {
             offset: size,
             bytes: new[..new.len().min(HEAD_BYTES)].to_vec(),
@@ -261,13 +289,16 @@ impl Recorder {
         if let Ok(count) = result {
             let appended = appended_range(write, size, count as u64);
             if appended.start != size {
-                // Another process has changed the file since it was examined.
+                // Another process has changed the size since it was read. Record that first, so
+                // that only `appended` is attributed to the job.
                 let version = target.stat.version.with_size(appended.start);
                 self.record_event(id, Event::Foreign(version));
             }
             self.confirm_append(id, appended);
         }
         self.end_change(target);
+
+        // Report all bytes as written, except for those that a short write has left out.
         Ok(result.map(|count| bytes.len().saturating_sub(new.len() - count)))
     }
 

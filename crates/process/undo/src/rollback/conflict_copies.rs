@@ -43,13 +43,17 @@ impl<'a> ConflictCopies<'a> {
         }
     }
 
-    /// Copies `ranges` of `file` to the salvage directory, under the path `name` if that is free.
+    /// Saves `ranges` of `file`, which the rollback is about to discard although another process
+    /// may have written them. The copy goes into a directory for the user, which the first call
+    /// creates. There it has the file's own path `name`, or a random suffix if that path is not
+    /// available.
     pub(super) fn salvage(
         &mut self,
         file: &File,
         name: &Location,
         ranges: &RangeSet,
     ) -> io::Result<()> {
+        // `Mutant::NoSalvage` is a deliberate bug that only tests enable.
         if ranges.is_empty() || Mutant::NoSalvage.is_active() {
             return Ok(());
         }
@@ -67,7 +71,9 @@ impl<'a> ConflictCopies<'a> {
         copy_sparse(file, ranges, &path)
     }
 
-    /// Preserves the object at `location` by letting `save` create it at a path next to it.
+    /// Preserves another process's data at `location` as `NAME.conflict-ID` in the same directory.
+    /// `save` receives that path, and must copy or move the object there. `warn` later shows the
+    /// new name to the user.
     pub(super) fn set_aside(
         &mut self,
         location: &Location,
@@ -76,6 +82,7 @@ impl<'a> ConflictCopies<'a> {
         let root = self.context.root;
         let copy = conflict_name(location);
         let name = root.describe(location);
+        // Check that this host may still change the job's files.
         self.context.journal.admit()?;
         save(&root.resolve(&copy)).context(format_args!("preserve {name}"))?;
         self.set_aside
@@ -91,8 +98,9 @@ impl<'a> ConflictCopies<'a> {
     }
 }
 
-/// Returns the bytes of `file` that the rollback of `node` discards, and that another process may
-/// have written. The file has `size` bytes.
+/// Returns the byte ranges to copy for the user before `file` is rolled back, because another
+/// process may have written them. `node` is what the undo log records about the file, and `size` is
+/// its present size.
 pub(super) fn unattributed_bytes(
     root: &Root,
     node: &Node,
@@ -100,9 +108,11 @@ pub(super) fn unattributed_bytes(
     size: u64,
 ) -> io::Result<RangeSet> {
     let whole_file = RangeSet::from(0..size);
+    // The bytes beyond the size that the job's last recorded write has left.
     let unrecorded_tail = node.size()..size;
     let Some(claim) = &node.claim else {
-        // The rollback deletes a new file.
+        // Without a claim (a saved old state), the file is new and will be deleted. The tail
+        // suffices if the job has certainly created the file, and has not shared it under locks.
         let is_only_tail_unknown =
             !unrecorded_tail.is_empty() && !node.is_unattributed && !node.sharing.is_locked;
         return Ok(if is_only_tail_unknown {
@@ -113,11 +123,14 @@ pub(super) fn unattributed_bytes(
     };
 
     let file = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
+    // The bytes that the rollback overwrites with their old contents.
     let mut ranges = claim.contents.differences(root, &file, &whole_file)?;
     if node.sharing.is_locked && node.access < Access::Mapped {
-        // A part of a database is useless.
+        // A file that is written under locks is usually a database, of which a part is useless.
         return Ok(whole_file);
     }
+    // The rollback also truncates the file. If an unrecorded tail is the only unexplained change,
+    // that tail suffices. Otherwise, all bytes added since the checkpoint are in doubt.
     if ranges.is_empty() && !unrecorded_tail.is_empty() {
         ranges.insert(unrecorded_tail);
     } else {
@@ -126,8 +139,8 @@ pub(super) fn unattributed_bytes(
     Ok(ranges)
 }
 
-/// Creates a private directory for salvaged data, preferably in the job's `--dir`, and shows a
-/// warning with its path.
+/// Creates a private directory for copies of discarded data whose author is unknown, and shows its
+/// path in a warning. Tries the job's `--dir`, its working directory and `TMPDIR`, in this order.
 fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
     let name = format!("plurix-unattributed-{:08x}", random() as u32);
     let parents = [

@@ -18,11 +18,14 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Reads the log of `host` for a rollback to the checkpoint at position `start`.
+    /// Reads the undo log that `host` stores, and collects the changes that a rollback to the
+    /// checkpoint at log position `start` must undo.
     pub(super) fn read(host: &dyn Host, start: u64) -> Result<Self> {
         let mut log = Self::default();
         let mut to_undo = Vec::<(u64, Record)>::new();
         journal::read(&mut |end| host.entry_before(end), |position, record| {
+            // Backup directories from before `start` are collected too, because older checkpoints
+            // need them.
             if let Record::BackupDirectory(location) = &record {
                 log.backups.push((position, location.clone()));
             }
@@ -30,8 +33,10 @@ impl Log {
                 return;
             }
             match record {
+                // Notes are facts that remain true after a rollback.
                 Record::Note(note) => log.notes.push(note),
                 Record::RolledBack(first_undone, leftovers) => {
+                    // An earlier rollback has already undone the records from `first_undone` on.
                     let count = to_undo.partition_point(|(position, _)| *position < first_undone);
                     to_undo.truncate(count);
                     log.leftovers.push(leftovers);
@@ -45,7 +50,9 @@ impl Log {
         Ok(log)
     }
 
-    /// Adds the present names of the job's output files, which the user may have renamed.
+    /// Adds the present names of the files on the job's standard output and standard error to the
+    /// changes to undo. The user may have renamed such a file, and the scan, which searches by
+    /// name, would then miss it.
     pub(super) fn follow_outputs(&mut self, root: &Root) {
         for output in root.outputs.iter().flatten() {
             let recorded = self
@@ -54,6 +61,8 @@ impl Log {
                 .filter(|(_, node)| node.sharing.is_output)
                 .filter_map(|(_, node)| node.id)
                 .find(|id| id.is_same_inode(output.id));
+            // If the job was changing this very name when it failed, the log's records about the
+            // name must stand.
             if let Some(id) = recorded
                 && let Some(location) = output.location(root)
                 && !self.changes.is_pending(&location)

@@ -67,8 +67,9 @@ pub(crate) struct Context<'a> {
 }
 
 impl Files {
-    /// Returns the files to their state at `checkpoint`, or at the start of the job.
-    /// `environment` is that of the program.
+    /// Returns the job's files to their state at `checkpoint`, or at the start of the job if that
+    /// is `None`, and starts to record changes again. `environment` is that of the program, and
+    /// names its temporary directories.
     ///
     /// # Errors
     /// [`Error::Incompatible`] if this host does not see the files, or if other processes have
@@ -91,7 +92,8 @@ impl Files {
             },
         };
 
-        // This host may have cached a state from before the job's changes on another host.
+        // This host's NFS cache may predate the job's changes on another host, so refresh it. The
+        // marker is a hidden file that reveals whether the undo log is an outdated copy.
         let marker = root.history.marker();
         let used_files = open.iter().copied().chain(snapshot.catalog.files());
         nfs::revalidate_all(&root, used_files.chain([&marker]));
@@ -107,6 +109,7 @@ impl Files {
             shared_paths: &shared_paths,
             snapshot,
         };
+        // Undo the logged changes, and then restore the files whose contents the checkpoint has.
         let old_root_path = root.path();
         let (log, mut recovery) = undo_with_retries(&context, open)?;
         let mut restored_root = root.clone();
@@ -115,10 +118,11 @@ impl Files {
             restored_root.substitutes = recovery.restore_missing(&context, checkpoint.pages)?;
         }
 
-        // Start the first epoch of this execution.
+        // Start recording, with the state that the checkpoint and the log have preserved.
         let scratch_space = snapshot.catalog.scratch_space.clone();
         let recorder = Recorder::new(restored_root, host, journal, policy, scratch_space)?;
         let mut files = Self::new(recorder);
+        // If the rollback has moved the job's directory, `publish_root` reports the new path.
         files.root_path = old_root_path;
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);
@@ -126,8 +130,11 @@ impl Files {
         files.adopt_log(log, snapshot.log_position)?;
         files.retain_write_ahead_logs(&snapshot.catalog)?;
         if is_job_start {
+            // Add the files that are already in `TMPDIR`, so that they move with the job.
             files.add_staged()?;
         }
+        // Stores to a mapping are not intercepted, so save those files before the program runs.
+        // There are no earlier backups to reuse, hence the empty arguments.
         files.save_mapped(
             writable.iter().copied(),
             &ChangeSet::default(),
@@ -136,22 +143,28 @@ impl Files {
         Ok(files)
     }
 
-    /// Takes over the state that a checkpoint has stored in `snapshot`.
+    /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
+    /// been rolled back to that checkpoint.
     fn adopt_snapshot(&mut self, snapshot: &Snapshot) {
         self.has_protected_mapping = snapshot.has_protected_mapping;
+        // The program may remember paths that the job's directory no longer has.
         if let Some(current) = &self.root_path {
             self.former_paths = snapshot.paths.iter().map(Into::into).collect();
             self.former_paths.retain(|path| path != current);
         }
 
         let state = &mut *self.recorder.state();
+        // An earlier rollback could not delete these directories. They count as absent until the
+        // program repeats its `mkdir`.
         state.retained_directories = snapshot.retained_directories.clone();
-        // The files may have other inodes than at the checkpoint.
+        // An anchor is a hard link outside scratch space to a file inside it. The files may have
+        // new inodes, so they are looked up by name.
         for anchor in &snapshot.anchors {
             if let Some(id) = identify(&self.root, anchor) {
                 state.hard_links.anchors.insert(id.inode, anchor.clone());
             }
         }
+        // These filters drop the lines that the program appends to a shared log a second time.
         for (location, filter) in &snapshot.replays {
             if let Some(id) = identify(&self.root, location) {
                 state
@@ -161,8 +174,10 @@ impl Files {
         }
     }
 
-    /// Takes over what the rollbacks to the checkpoint at `position` have left in place, and the
-    /// backups that earlier checkpoints need. Deletes all later backups.
+    /// Prepares the recorder after a rollback to the checkpoint at log position `position`. It
+    /// takes over the backup directories that older checkpoints need, and deletes the later ones.
+    /// It also learns which of the job's changes have stayed because other processes depend on
+    /// them, since the program is about to repeat these changes.
     fn adopt_log(&self, log: Log, position: u64) -> Result<()> {
         for (recorded_at, location) in log.backups {
             if recorded_at < position {
@@ -175,10 +190,13 @@ impl Files {
         }
 
         let state = &mut *self.recorder.state();
+        // If a file server has rejected writes before, possibly for lack of space, expect that
+        // again.
         state.space.is_cautious = log
             .notes
             .iter()
             .any(|note| matches!(note, Note::WritesLost));
+        // The program's repeated `mkdir` must succeed, and its repeated appends must be dropped.
         for Leftovers {
             appends,
             directories,
@@ -193,15 +211,26 @@ impl Files {
                 }
             }
         }
+        // A `--shared` directory is never rolled back, so the program sees it as it is.
         let shared_paths = &self.recorder.shared_paths;
         state
             .retained_directories
             .retain(|directory| !shared_paths.contains(directory));
+        // Other processes are known to write to these files.
         for id in state.shared_logs.ids() {
             state.neighbors.mark_contended(id);
         }
         Ok(())
     }
+}
+
+/// Returns the error for a backup that a rollback needs.
+fn missing_backup(root: &Root, backup: &Location) -> Error {
+    Error::Incompatible(format!(
+        "cannot roll back the program's files, because the backup {} was deleted or replaced; put \
+         it back, or start over with a new --dir",
+        root.describe(backup)
+    ))
 }
 
 /// Returns the identity of the object at `location`, if there is one.
@@ -225,7 +254,8 @@ fn read_append(
     Ok(is_intact.then_some(bytes))
 }
 
-/// Calls [`undo_once`] until no other process interferes.
+/// Undoes the job's changes since the checkpoint, at which the program had the `open` files. Starts
+/// over, up to `RETRIES_MAX` times, if another process changes or uses a file meanwhile.
 fn undo_with_retries(context: &Context<'_>, open: &[&Location]) -> Result<(Log, Recovery)> {
     let started_at = Instant::now();
     for _ in 0..=RETRIES_MAX {
@@ -239,8 +269,9 @@ fn undo_with_retries(context: &Context<'_>, open: &[&Location]) -> Result<(Log, 
     Err(Error::Incompatible(text.to_owned()))
 }
 
-/// Undoes the changes since the checkpoint, at which the program had the `open` files. The first
-/// attempt began at `started_at`.
+/// Makes one attempt to undo the job's changes since the checkpoint: reads the undo log, finds the
+/// files on disk, plans, checks for conflicts with other processes, and applies the plan. `open`
+/// are the files that the program had open, and `started_at` is the time of the first attempt.
 ///
 /// # Errors
 /// [`Error::Busy`] if another process has interfered, and the next attempt may succeed.
@@ -257,7 +288,8 @@ fn undo_once(
         snapshot,
         ..
     } = *context;
-    // The log must include the records of the previous attempt.
+    // End the previous attempt's period of changes and write out its records, so that they are read
+    // below.
     journal.release();
     journal.flush()?;
     let mut log = Log::read(host, snapshot.log_position)?;
@@ -268,16 +300,18 @@ fn undo_once(
     }
     log.follow_outputs(root);
 
-    // Examine everything before the first change (invariant 4).
+    // Examine everything before the first change, so that a conflict leaves all files as they are.
     let mut recovery = Recovery::new(context, &log)?;
     let mut scan = Scan::new(root, std::mem::take(&mut log.changes), &recovery, snapshot)?;
     let plan = Plan::new(context, &scan, &recovery)?;
+    // Another process has a file open. Retry for a while, because it may close the file.
     if plan.may_improve && started_at.elapsed() < IN_USE_TIMEOUT {
         return Err(Error::Busy);
     }
     let mut conflicts = plan.conflicts.clone();
     conflicts.extend(recovery.check(context, &scan, &plan, open)?);
     let must_stop = !conflicts.is_empty() && policy.on_conflict == OnConflict::Stop;
+    // Stop before any change. `Mutant::LateConflict` is a deliberate bug that only tests enable.
     if must_stop && !Mutant::LateConflict.is_active() {
         return Err(policy.refusal(&conflicts));
     }
@@ -294,12 +328,14 @@ fn undo_once(
         ));
     }
 
-    // A host that refuses the job must not declare the records of another host lost, so the
-    // findings are logged only now.
+    // The findings replace records that the scan assumes lost with the previous host. They are
+    // logged only now, because after a refusal that host could still supply the real ones.
     for finding in std::mem::take(&mut scan.findings) {
         journal.append(&finding);
     }
+    // Delete outdated scratch files on this host, and log those that remain on the previous one.
     recovery.change_host(context, &scan)?;
+    // A node without an identity is only a directory on some path.
     let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
     if has_changes {
         apply_and_record(context, scan, plan, &mut log)?;
@@ -311,13 +347,15 @@ fn undo_once(
     Ok((log, recovery))
 }
 
-/// Applies `plan`, and records durably that the changes since the checkpoint are undone. Adds what
-/// remains of the rollback to `log`.
+/// Applies `plan`, and logs durably that the changes since the checkpoint are undone, so that no
+/// later rollback undoes them again. Adds to `log` the changes that have stayed in place, and the
+/// rollback's own temporary directories, for `adopt_log` to process.
 fn apply_and_record(context: &Context<'_>, scan: Scan, plan: Plan, log: &mut Log) -> Result<()> {
     let Context {
         journal, snapshot, ..
     } = *context;
     let applied = apply::apply(context, scan, plan)?;
+    // Log that this process has stopped changing files.
     journal.release();
     journal.append(&Record::RolledBack(
         snapshot.log_position,
@@ -325,12 +363,13 @@ fn apply_and_record(context: &Context<'_>, scan: Scan, plan: Plan, log: &mut Log
     ));
     journal.sync()?;
     log.leftovers.push(applied.leftovers);
-    // With a position after every checkpoint, these directories are deleted.
+    // `adopt_log` deletes the directories whose log position follows the checkpoint, which
+    // `u64::MAX` always does.
     log.backups.extend(
         applied
             .staging_directories
             .into_iter()
-            .map(|it| (u64::MAX, it)),
+            .map(|directory| (u64::MAX, directory)),
     );
     Ok(())
 }

@@ -21,12 +21,16 @@ pub(super) enum Users {
 }
 
 impl Users {
-    /// Examines a file that only `file` has open in this process, by trying to take a lease. If
-    /// there are no other users, new ones must wait until `file` is closed.
+    /// Finds out whether other processes on this host have `file` open, by trying to take leases
+    /// (`F_SETLEASE`). The kernel refuses a write lease if the file is open elsewhere, and a read
+    /// lease if it is open for writing. This process must have no other descriptor of the file.
+    ///
+    /// A granted lease lasts until `file` is closed, and makes conflicting `open` calls wait.
     pub(super) fn of(file: &File) -> Self {
         let is_refused =
             |kind| sys::lease(file, kind).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
-        // The client of a file server refuses leases even if there are no other users.
+        // An NFS or SMB client refuses leases even without other users, so assume that there are
+        // none.
         if nfs::is_remote(file) || !is_refused(LeaseKind::Write) {
             Self::None
         } else if is_refused(LeaseKind::Read) {
@@ -45,6 +49,7 @@ pub(super) fn lock_out_others(file: &File) -> bool {
         if !nfs::is_remote(file) || start.elapsed() > REMOTE_LOCK_TIMEOUT {
             return false;
         }
+        // Exponential backoff: each pause is as long as the wait so far, up to a limit.
         std::thread::sleep(LOCK_PAUSE_MAX.min(start.elapsed()));
     }
     true

@@ -26,7 +26,9 @@ pub(super) struct OwnAppends {
 }
 
 impl AppendedFile<'_> {
-    /// Returns the bytes that the job has appended, including those of a write without a result.
+    /// Returns the byte ranges that the job has appended to this file since the checkpoint, as
+    /// opposed to the lines of other processes. Returns no ranges if the file has been rotated
+    /// since.
     pub(super) fn own_appends(&self) -> OwnAppends {
         let Self {
             root,
@@ -36,6 +38,8 @@ impl AppendedFile<'_> {
             ..
         } = *self;
         let mut bytes = node.appended.clone();
+        // The job may have failed during its last append. Other processes may have appended first,
+        // so search for where its bytes have really landed.
         if let Some(change) = &node.change
             && let Some(last) = change.find_append(root, location, size)
         {
@@ -46,7 +50,7 @@ impl AppendedFile<'_> {
             return OwnAppends::default();
         };
 
-        // If the first append has other bytes by now, the log has been rotated.
+        // If the job's first append no longer has its recorded bytes, the file has been rotated.
         let expected = node.first_append.as_deref().unwrap_or_default();
         let compared = first.start..first.end.min(first.start + expected.len() as u64);
         let present = root.read(location, compared);
@@ -54,9 +58,12 @@ impl AppendedFile<'_> {
             return OwnAppends::default();
         }
 
+        // A failed host may have lost the records of the last appends. That cannot happen if other
+        // writers were known (`is_contended`), because each record is then synced first.
         let may_lack_records = !node.sharing.is_contended && !self.changes.unrecorded.is_empty();
         if may_lack_records && node.sharing.is_output {
-            // Only the lines of the job's next start can follow its unrecorded ones.
+            // On standard output or standard error, count everything up to the end as the job's:
+            // only the lines of the job's next start can follow its unrecorded ones.
             bytes.insert(first.start..size);
         }
         OwnAppends {
@@ -67,10 +74,14 @@ impl AppendedFile<'_> {
         }
     }
 
-    /// Returns the messages that Plurix has added to this output file since the checkpoint. Returns
-    /// `None` if there are none, or if other processes have added bytes too.
+    /// Returns the `plurix: ` lines that were added since the checkpoint to this file, which is on
+    /// the job's standard output or standard error. The rollback can then truncate the file and
+    /// append these lines again.
+    ///
+    /// Returns `None` if there are none or too many, or if another process has added other text.
     pub(super) fn find_messages(&self) -> Option<Vec<u8>> {
         let added = RangeSet::from(self.node.claim.as_ref()?.version.size..self.size);
+        // The added bytes that the program itself has not written.
         let foreign = added.difference(&self.own_appends().bytes);
         if foreign.is_empty() || foreign.len() > MESSAGE_BYTES_MAX {
             return None;

@@ -8,11 +8,11 @@ use std::fs::File;
 
 use rustix::fs::OFlags;
 
-use super::Context;
 use super::other_users::{Users, lock_out_others};
 use super::own_appends::AppendedFile;
-use super::scan::{Occupant, Scan, missing_backup};
+use super::scan::{Occupant, Scan};
 use super::verdict::{Verdict, judge};
+use super::{Context, missing_backup};
 use crate::access::open;
 use crate::backup::Source;
 use crate::inventory::Recovery;
@@ -63,7 +63,10 @@ struct Planner<'a> {
 }
 
 impl Plan {
-    /// Plans the rollback of the objects that `scan` has found.
+    /// Decides what the rollback does with each file and directory that the job has changed,
+    /// without changing any. The plan lists the exceptions to undoing everything, and the conflicts
+    /// with other processes. `scan` has the present state of these objects, and `recovery` knows
+    /// which files the checkpoint can re-create.
     pub(super) fn new(context: &Context<'_>, scan: &Scan, recovery: &Recovery) -> Result<Self> {
         let mut planner = Planner {
             context,
@@ -78,6 +81,8 @@ impl Plan {
                 None => planner.plan_missing(id),
             }
         }
+        // Decide about names: those that other processes have taken, those of `--shared` or
+        // conflicting paths, and finally those that must stay as a consequence.
         planner.plan_entries();
         planner.keep_exempt();
         planner.keep_dependents();
@@ -111,10 +116,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports a conflict if the rollback needs the object `id`, which no longer exists.
+    /// Handles an object `id` that the undo log mentions, but that no longer exists. That is a
+    /// conflict if the rollback would have to undo a rename, deletion or write, unless the
+    /// checkpoint has its own way to restore the file (`can_replace`).
     fn plan_missing(&mut self, id: NodeId) {
         let changes = &self.scan.changes;
         let node = &changes[id];
+        // Writes to a file on standard output or standard error never cause a conflict.
         let was_written =
             !node.is_directory() && node.access > Access::None && !node.sharing.is_output;
         if (changes.was_moved(id) || was_written)
@@ -128,19 +136,24 @@ impl Planner<'_> {
         }
     }
 
-    /// Decides about the contents of the object `id`, which is at `location`.
+    /// Decides whether the rollback undoes the job's writes to the regular file `id` at `location`,
+    /// leaves the file as it is, or reports a conflict. A file that is not added to any set of the
+    /// plan is undone.
     fn plan_contents(&mut self, id: NodeId, location: &Location) -> Result<()> {
         let Self { context, scan, .. } = *self;
         let node = &scan.changes[id];
         let Some(found) = scan.found.get(&id).filter(|found| found.stat.is_file()) else {
             return Ok(());
         };
-        // The job may have deleted or moved a file that another process has created meanwhile.
+        // The file is neither the job's own nor known from the checkpoint: another process has
+        // created it meanwhile, and the job has only moved or deleted it. It has no old contents to
+        // restore.
         let appeared_after_checkpoint = !node.is_new() && node.old_name.is_none();
         if self.exempt.contains(location) || appeared_after_checkpoint {
             self.plan.unrestored.insert(id);
             return Ok(());
         }
+        // The job has neither created nor modified the file.
         if !node.is_tracked() {
             return Ok(());
         }
@@ -158,6 +171,8 @@ impl Planner<'_> {
             size,
         };
         let is_output = node.sharing.is_output && context.root.output(found.stat.id).is_some();
+        // If only Plurix's messages are mixed with the job's standard output, the file is undone
+        // and the messages are appended again.
         if is_output && let Some(messages) = file.find_messages() {
             self.plan.messages.insert(id, messages);
             return Ok(());
@@ -172,6 +187,7 @@ impl Planner<'_> {
                 "another process has changed it after the job did",
             ),
             Verdict::InUse => {
+                // The caller retries for a while, in case the other process closes the file.
                 self.plan.may_improve = true;
                 self.plan_conflict(id, location, "another process has it open");
             }
@@ -179,11 +195,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns who has given the file `id` its present contents.
+    /// Like `Scan::author`, which infers from size and timestamps who has last written the file
+    /// `id`, but more cautious for a file that the job has mapped for writing and has not created.
     fn author(&self, id: NodeId) -> Author {
         let changes = &self.scan.changes;
         let author = self.scan.author(id);
-        // Nothing reveals the stores of another process to a mapped input file.
+        // Another process may have mapped the file too, and its stores look like those of the job.
+        // With an unknown author, the rollback copies the data before it discards it.
         if author == Author::Job
             && changes[id].access == Access::Mapped
             && let Some(old_location) = changes.old_location(id)
@@ -194,8 +212,9 @@ impl Planner<'_> {
         author
     }
 
-    /// Leaves the contents of `file` as they are, and notes the appends that the program will
-    /// repeat.
+    /// Exempts the contents of `file` from the rollback, because other processes use it too, as
+    /// with a shared log. Records the ranges that the job has appended, with checksums, so that
+    /// these bytes can be dropped when the restored program appends them again.
     fn leave_in_place(&mut self, id: NodeId, file: &AppendedFile<'_>) {
         let AppendedFile {
             root,
@@ -204,7 +223,8 @@ impl Planner<'_> {
             location,
             ..
         } = *file;
-        // The rollback undoes the job's renames, but not the user's rename of an output file.
+        // Find the name that the file has after the rollback. That undoes the job's renames, but
+        // not the user's rename of a file on standard output or standard error.
         let keeps_present_name = node.sharing.is_output && !changes.was_moved(id);
         let final_name = match changes.old_location(id) {
             Some(old_location) if !keeps_present_name => old_location,
@@ -225,16 +245,19 @@ impl Planner<'_> {
             }
         }
         self.plan.unrestored.insert(id);
+        // The rollback would otherwise delete a file that the job has created after the checkpoint.
         if node.is_new() {
             self.plan.unmoved.insert(id);
         }
     }
 
-    /// Reports a conflict for the contents of the file `id` at `location`, and follows the user's
-    /// choice of rolling it back or leaving it alone.
+    /// Reports that the file `id` at `location` cannot be rolled back safely because of `problem`.
+    /// Also plans for the case that the user continues anyway: `--on-conflict roll-back` copies the
+    /// file and rolls it back, and `keep` leaves its contents and its name alone.
     fn plan_conflict(&mut self, id: NodeId, location: &Location, problem: &str) {
-        // The user knows the file by its present name, and the inventory by its old one.
         self.report_conflict(&self.scan.name_for_user(id, location), problem);
+        // The check of the checkpoint's file list uses the names from the checkpoint. Add that name
+        // too, so that it does not report the conflict again.
         let old_location = self.scan.changes.old_location(id);
         self.plan
             .conflicting
@@ -247,10 +270,14 @@ impl Planner<'_> {
         }
     }
 
-    /// Finds the other users of the file `id` at `location`, and locks the file if the job did.
+    /// Returns how other processes use the file `id` at `location`. If the job has written it under
+    /// locks, as with a database, and it is unused, also locks it until the rollback is complete,
+    /// so that no transaction starts meanwhile.
     fn find_users(&mut self, id: NodeId, location: &Location) -> Users {
         let sharing = self.scan.changes[id].sharing;
         if sharing.is_output {
+            // The job's caller always has standard output and standard error open, which does not
+            // count.
             return Users::None;
         }
         let path = self.context.root.resolve(location);
@@ -260,7 +287,8 @@ impl Planner<'_> {
             && users == Users::None
             && let Ok(file) = open(OFlags::RDWR)
         {
-            // A transaction may have ended between the scan and the lock.
+            // Another process may have completed a transaction between the scan and the lock.
+            // Reporting it as a writer keeps the rollback from acting on the outdated scan.
             let scanned = self.scan.found[&id].stat.version;
             let is_unchanged =
                 || Stat::of(&file).is_ok_and(|now| now.version.has_same_contents(scanned));
@@ -272,7 +300,9 @@ impl Planner<'_> {
         users
     }
 
-    /// Decides about the entries that other processes have created, or may have.
+    /// Decides about the directory entries that other processes have created (`Foreign`). In the
+    /// directories that have such entries, also checks those that are only presumed to be the
+    /// job's.
     fn plan_entries(&mut self) {
         let scan = self.scan;
         let mut shared_directories = BTreeSet::new();
@@ -292,22 +322,27 @@ impl Planner<'_> {
         }
     }
 
-    /// Decides about the object of the file type `kind` that another process has put at `place`.
+    /// Decides about the directory entry `place`, at which another process has put an object of the
+    /// file type `kind`. The object stays, and is a conflict if the job needs the name.
     fn plan_foreign_entry(&mut self, place: &Place, kind: u32) {
         let changes = &self.scan.changes;
+        // What the name referred to at the checkpoint (`old`), and after the job's changes
+        // (`current`).
         let binding = changes.binding_at(place);
         let is_new_directory = |id: NodeId| changes[id].is_directory() && changes[id].is_new();
         if kind == libc::S_IFDIR
             && binding.old.is_none()
             && binding.current.is_some_and(is_new_directory)
         {
-            // The program's repeated `mkdir` can adopt the other process's directory.
+            // The job has created a directory of this name too. When the restored program repeats
+            // its `mkdir`, it can use the other process's directory.
             self.plan.kept_directories.push(place.clone());
             self.plan.kept_entries.insert(place.clone());
             return;
         }
 
-        // The repeated work would overwrite the object.
+        // The job has changed this name, so the rollback or the program's repeated call would
+        // replace the other process's object.
         let is_in_the_way = binding.is_changed
             && (binding.old.is_some() || binding.current.is_some())
             && !self
@@ -320,8 +355,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports a conflict if the object `id` at `place` has no record of its creation, and is on a
-    /// file server. The processes of other hosts have survived, and may depend on the object.
+    /// Checks the object `id` at the entry `place` of a directory that other processes also write
+    /// to.
+    ///
+    /// If a failed host has lost the record of its creation, only timestamps suggest that the
+    /// object is the job's. On a file server, deleting it is then a conflict, because its real
+    /// creator may still be running on another host. On a local disk, that process has failed with
+    /// the host.
     fn plan_entry_in_shared_directory(&mut self, place: &Place, id: NodeId) {
         let node = &self.scan.changes[id];
         if !node.is_unattributed
@@ -342,7 +382,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Keeps the entries with an exempt path, and the contents of the objects in all kept entries.
+    /// Excludes the exempt paths, which are those named with `--shared` and those with a conflict,
+    /// from the rollback: their directory entries stay as they are. If there are such paths, the
+    /// objects in all entries that stay keep their present contents too.
     fn keep_exempt(&mut self) {
         if self.exempt.is_empty() {
             return;
@@ -371,12 +413,15 @@ impl Planner<'_> {
         }
     }
 
-    /// Extends the kept objects and entries by those that depend on them, until there are no more.
+    /// Propagates the decisions to leave objects and directory entries in place, up to a fixed
+    /// point. An entry that stays keeps its directory from being deleted, and keeps the object that
+    /// formerly had its name from returning, which can in turn force further entries to stay.
     fn keep_dependents(&mut self) {
         let kept_count = |plan: &Plan| plan.unmoved.len() + plan.kept_entries.len();
         loop {
             let count_before = kept_count(&self.plan);
-            // An entry precedes its directory in this order.
+            // In reverse order, an entry precedes its directory, so that one pass covers nested
+            // ones.
             for (place, occupant) in self.scan.entries.iter().rev() {
                 self.keep_dependents_of_entry(place, *occupant);
             }
@@ -387,7 +432,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Keeps the entry at `place` if its `occupant` stays, and a new directory if the entry stays.
+    /// Draws two conclusions for the directory entry `place`, which now refers to `occupant`. If
+    /// that object must keep its present name (`unmoved`), the entry stays. If the entry exists
+    /// after the rollback, its directory cannot be deleted, even if the job has created it.
     fn keep_dependents_of_entry(&mut self, place: &Place, occupant: Occupant) {
         let old_occupant = self.scan.changes.binding_at(place).old;
         let is_decided =
@@ -396,6 +443,8 @@ impl Planner<'_> {
             && self.plan.unmoved.contains(&id)
             && !is_decided(&self.plan)
         {
+            // It is a conflict if another object had this name at the checkpoint, and needs it
+            // back.
             if old_occupant.is_some_and(|old| old != id) {
                 self.displace_or_keep(
                     place,
@@ -407,6 +456,7 @@ impl Planner<'_> {
         }
 
         let remains = old_occupant.is_some() || is_decided(&self.plan);
+        // `insert` is true only the first time, so each directory is handled once.
         if remains
             && self.scan.changes[place.directory].is_new()
             && self.plan.unmoved.insert(place.directory)
@@ -415,8 +465,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans for a new `directory` that does not become empty. It can stay if the program has only
-    /// used its name for a `mkdir`, and is a conflict otherwise.
+    /// Plans for a `directory` that the job has created after the checkpoint, but that cannot be
+    /// deleted because some of its entries stay. That is harmless if the program's repeated `mkdir`
+    /// can adopt it. It is a conflict if the program has renamed it, or first used its name for
+    /// something else.
     fn keep_directory(&mut self, directory: NodeId) {
         let scan = self.scan;
         let Some(place) = scan.found[&directory].names.first() else {
@@ -428,10 +480,11 @@ impl Planner<'_> {
             return;
         }
 
+        // The directory will not be adopted, so its subdirectories cannot be adopted either.
         let location = scan.location_of(place).unwrap_or_default();
         let is_inside = |inner: &Place| {
             scan.location_of(inner)
-                .is_some_and(|it| it.is_within(&location))
+                .is_some_and(|path| path.is_within(&location))
         };
         self.plan.kept_directories.retain(|kept| !is_inside(kept));
         if !self.exempt.contains(&location) {
@@ -445,8 +498,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Leaves each old object that cannot return to its old name where it is, unless the inventory
-    /// re-creates it there.
+    /// Marks each object from the checkpoint that cannot return to its old name as `unmoved`, so
+    /// that it stays where it is. The way back is blocked if the old name is unknown or stays as it
+    /// is, or if the old directory is gone. A file is not marked if the checkpoint can re-create it
+    /// under that name.
     fn keep_objects_without_way_back(&mut self) {
         let Self {
             context,
@@ -455,6 +510,7 @@ impl Planner<'_> {
             ..
         } = *self;
         for (id, node) in scan.changes.iter() {
+            // The ids up to `ROOT` are the job's directory and `/`, which never move.
             if node.is_new() || id <= NodeId::ROOT || !scan.found.contains_key(&id) {
                 continue;
             }
@@ -463,7 +519,7 @@ impl Planner<'_> {
             });
             let is_replaceable = || {
                 let old_location = scan.changes.old_location(id);
-                old_location.is_some_and(|it| recovery.can_replace(context.root, &it))
+                old_location.is_some_and(|old| recovery.can_replace(context.root, &old))
             };
             if !has_way_back && (node.is_directory() || !is_replaceable()) {
                 self.plan.unmoved.insert(id);
@@ -472,7 +528,8 @@ impl Planner<'_> {
     }
 }
 
-/// Fails if a backup with old contents of `claim` is missing or too short.
+/// Checks that the backup files with the old contents of one file, which `claim` lists, exist and
+/// are long enough. Otherwise the rollback would fail halfway, after it has changed other files.
 fn check_backups(root: &Root, claim: &Claim) -> Result<()> {
     let mut required_sizes = BTreeMap::<_, u64>::new();
     for extent in claim.contents.extents() {

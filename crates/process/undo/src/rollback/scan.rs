@@ -10,6 +10,7 @@ use std::fs;
 use rustc_hash::FxHashMap;
 
 use super::identify::{Likelihood, Sighting};
+use super::missing_backup;
 use crate::backup::{BackupName, keeping_time};
 use crate::error::Context as _;
 use crate::inventory::{Recovery, is_own};
@@ -71,8 +72,10 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    /// Searches the job's directory, the rest of the file system and the backups for the objects of
-    /// `changes`.
+    /// Finds out where the files and directories that the job has changed (`changes`) are now.
+    /// After a crash or an interrupted rollback, each may be under any name that it has had, or in
+    /// a backup directory. Also reconstructs lost records from what is on disk, and collects them
+    /// in `findings`.
     pub(super) fn new(
         root: &Root,
         changes: ChangeSet,
@@ -88,7 +91,8 @@ impl Scan {
             is_copied: false,
             unvisited: Vec::new(),
         };
-        // A lease without an end has been lost with its host.
+        // A lease is a logged period in which the job may change files. If the log lacks its end,
+        // the host has failed, and records from that period may be missing.
         if scan.changes.lease.is_some() {
             scan.conclude(Record::Released(None));
         }
@@ -99,9 +103,11 @@ impl Scan {
             }
         }
 
+        // Search the visible names first, and then the backups.
         scan.add_top_directories(root)?;
         scan.visit_all(root, recovery)?;
-        // A copy among the backups is needed only if the original is lost.
+        // `add` retains the first object that it sees for a node. Originals therefore come first,
+        // and a backup that is a copy is used only if the original is lost.
         let (copies, originals): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .partition(|backup| scan.is_copy(backup.node, &backup.stat));
@@ -119,6 +125,7 @@ impl Scan {
         }
 
         delete_hidden_names(root, snapshot);
+        // Record the new identities of copied objects, so that later records can refer to them.
         for (id, found) in scan.found.iter().rev().filter(|(_, found)| found.is_copy) {
             let original = scan.changes[*id].id.unwrap_or_default();
             scan.findings
@@ -127,14 +134,15 @@ impl Scan {
         Ok(scan)
     }
 
-    /// Returns where the object `id` is at present. That may be among the backups.
+    /// Returns the present path of the object `id`: a name that the program can see if it has one,
+    /// and otherwise a path in a backup directory. Returns `None` if the scan has not found it.
     pub(crate) fn location(&self, id: NodeId) -> Option<Location> {
-        if let Some(visible) = location_by(id, |it| self.found.get(&it)?.names.first()) {
+        if let Some(visible) = location_by(id, |node| self.found.get(&node)?.names.first()) {
             return Some(visible);
         }
         let found = self.found.get(&id)?;
         match found.names.first() {
-            // A directory above the object is among the backups.
+            // The object has a name, but a directory above it has been moved to a backup directory.
             Some(place) => self.location_of(place),
             None => found.backups.first().cloned(),
         }
@@ -154,7 +162,10 @@ impl Scan {
         }
     }
 
-    /// Follows the object that was at `location` at the checkpoint through the job's renames.
+    /// Returns where the object that had the path `location` at the checkpoint is now, and its node
+    /// if the undo log mentions it. Resolves the path one component at a time, with the entries
+    /// that each directory had at the checkpoint (`binding.old`), so that the job's later renames
+    /// are followed.
     pub(crate) fn follow(&self, location: &Location) -> Followed {
         let path = location.path();
         let mut node = if path.has_root() {
@@ -174,9 +185,10 @@ impl Scan {
             let binding = self.changes.binding(node, name);
             match binding.old {
                 Some(old) => node = old,
-                // The name did not exist before the job's change.
+                // The job has created this name later, so nothing had the path at the checkpoint.
                 None if binding.is_changed => return Followed::default(),
-                // The job has not touched the rest of the path.
+                // The log does not mention the rest of the path, which is therefore unchanged below
+                // the present location of `node`.
                 None => {
                     let location = self
                         .location(node)
@@ -200,18 +212,21 @@ impl Scan {
         self.by_inode.get(&id.inode)?.iter().copied().find(has_id)
     }
 
-    /// Returns who has given the existing object `id` its present contents.
+    /// Infers from its size and timestamps who has last written the existing object `id`: the job,
+    /// another process, or an unknown author. A rollback may discard only the job's own data.
     pub(super) fn author(&self, id: NodeId) -> Author {
         let node = &self.changes[id];
         let found = &self.found[&id];
         if node.has_foreign_changes {
             return Author::Other;
         }
-        // The timestamps of a copy reveal nothing. It is trusted if it is a backup, or has the
-        // recorded size.
+        // Copying changes timestamps, so they prove nothing for a copy. It counts as the job's if
+        // it is a backup (which has no visible names), or has the recorded size.
         if found.is_copy && (found.names.is_empty() || found.stat.version.size == node.size()) {
             return Author::Job;
         }
+        // An unexplained ctime can mean that another process has written the file and reset its
+        // mtime.
         let is_status_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
         match self.changes.author(node, found.stat.version) {
             Author::Job if node.is_unattributed || !is_status_explained => Author::Unknown,
@@ -232,7 +247,8 @@ impl Scan {
             .is_some_and(|recorded| recorded.inode != stat.id.inode)
     }
 
-    /// Notes that the object `id` exists with `stat`, unless it has been found before.
+    /// Returns what is known about the present state of the object `id`. The first call for an
+    /// object records `stat`, and queues a directory for `visit_all`. Later calls ignore `stat`.
     fn add(&mut self, id: NodeId, stat: Stat) -> &mut Found {
         let is_copy = self.is_copy(id, &stat);
         self.found.entry(id).or_insert_with(|| {
@@ -248,7 +264,9 @@ impl Scan {
         })
     }
 
-    /// Adds the job's directory and `/`, and notices whether the user has copied the former.
+    /// Adds the job's working directory and `/`, where the search starts. Sets `is_copied` if the
+    /// user has replaced the working directory with a copy, in which inode numbers identify
+    /// nothing.
     fn add_top_directories(&mut self, root: &Root) -> Result<()> {
         for id in [NodeId::WORKING, NodeId::ROOT] {
             if let Some(stat) = stat(root, &self.changes.location(id).unwrap_or_default())? {
@@ -260,7 +278,12 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the backups of old objects, and adds the deletions that only their names record.
+    /// Lists the backup directories, and returns the objects in them that existed at the
+    /// checkpoint.
+    ///
+    /// The job deletes a file by moving it there, under a name that encodes its identity and its
+    /// former directory entry. If the record of the deletion is lost, it is reconstructed from that
+    /// name.
     fn read_backups(&mut self, root: &Root) -> Result<Vec<FoundBackup>> {
         let mut backups = Vec::new();
         for directory in self.changes.backup_directories.clone() {
@@ -312,13 +335,17 @@ impl Scan {
         Ok(())
     }
 
-    /// Examines the entries of `directory` that the job has changed, or may have created.
+    /// Examines the entries of `directory` that the job has changed or may have created, and adds
+    /// the existing ones to the scan.
     fn visit(&mut self, root: &Root, recovery: &Recovery, directory: NodeId) -> Result<()> {
         let Some(parent) = self.location(directory) else {
             return Ok(());
         };
         let path = root.resolve(&parent);
         let is_local = nfs::is_local(&path);
+        // On NFS, this host's cache may predate the job's changes. A failed host also leaves
+        // `.nfsXXXX` names of the job's deleted files, which would keep the directory from being
+        // removed.
         if !is_local && self.changes[directory].is_tracked() {
             nfs::revalidate(&path);
             nfs::delete_silly_renamed(&path, |inode| self.by_inode.contains_key(&inode));
@@ -329,6 +356,8 @@ impl Scan {
             if !is_local {
                 nfs::revalidate(&root.resolve(&location));
             }
+            // Ignore an outdated scratch file from an earlier execution here. `change_host` deletes
+            // it.
             if let Some(stat) = stat(root, &location)?
                 && !recovery.is_stale(root, &location)
             {
@@ -338,8 +367,9 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the recorded names of `directory`, which is at `location`. If the job may have
-    /// created names without a record, adds all that are not known to be old.
+    /// Returns the names to look up in `directory`, which is at `location`: those that the undo log
+    /// mentions, and possibly those that have appeared since the checkpoint. Omits Plurix's hidden
+    /// files.
     fn names_to_examine(
         &self,
         root: &Root,
@@ -348,6 +378,9 @@ impl Scan {
     ) -> Result<BTreeSet<OsString>> {
         let node = &self.changes[directory];
         let mut names = BTreeSet::from_iter(node.entries.keys().cloned());
+        // A failed host may have lost records of created entries. The log then has hashes of the
+        // directory's earlier names (`listing`), so the new ones can be found by reading it. All
+        // entries of a new directory matter, because they decide whether it can be deleted.
         let may_lack_records = node.is_listed() && !self.changes.unrecorded.is_empty();
         if node.is_new() || may_lack_records {
             let is_old = |name: &OsStr| {
@@ -365,7 +398,9 @@ impl Scan {
         Ok(names)
     }
 
-    /// Adds the entry at `place` and `location`, which refers to an object with `stat`.
+    /// Adds the existing directory entry `place`, whose path is `location` and whose object has
+    /// `stat`, to the scan. Classifies it as one of the objects in the undo log, or as another
+    /// process's.
     fn add_entry(
         &mut self,
         root: &Root,
@@ -374,6 +409,8 @@ impl Scan {
         mut stat: Stat,
     ) -> Result<()> {
         let binding = self.changes.binding_at(&place);
+        // If the job has not touched this directory's name and it is now a symbolic link, the user
+        // has moved the directory. Examine the link's target instead.
         let should_be_directory = !binding.is_changed
             && binding
                 .old
@@ -385,7 +422,7 @@ impl Scan {
 
         let node = match self.recognize(&place, location, &stat) {
             Some(id) if binding.is_changed || binding.old == Some(id) => Some(id),
-            // The log does not explain how the object has got this name.
+            // The log does not explain how the object has got this name, so the record may be lost.
             known => self.find_unrecorded(&place, &stat, known),
         };
         match node {
@@ -408,13 +445,16 @@ impl Scan {
         }
     }
 
-    /// Returns the recorded object that the one with `stat` at `place` and `location` is, or is a
-    /// copy of.
+    /// Returns the object of the undo log that the directory entry `place` refers to, or to a copy
+    /// of which it refers. `location` is the entry's path, and `stat` describes its present object.
     fn recognize(&self, place: &Place, location: &Location, stat: &Stat) -> Option<NodeId> {
         let sighting = self.sighting(place, stat);
+        // In a copy of the job's directory, all inode numbers are different, so only the name
+        // counts.
         if self.is_copied && location.path().is_relative() {
             return sighting.expected_object();
         }
+        // Several recorded objects can have had this inode number. Prefer the latest.
         if let Some(candidates) = self.by_inode.get(&stat.id.inode)
             && let Some(id) = candidates.iter().rfind(|id| sighting.is_object(**id))
         {
@@ -425,15 +465,19 @@ impl Scan {
             .filter(|id| sighting.is_copy_of(*id))
     }
 
-    /// Returns the node of the object with `stat` if the job may have put it at `place` with a call
-    /// whose record is missing, and adds that record. The object may be `known` by another name.
+    /// Handles a directory entry `place` that the undo log does not explain. If the timestamps in
+    /// `stat` suggest that the job has made it and the record is lost, reconstructs the records,
+    /// and returns the object's node. Returns `None` if the entry is another process's.
+    ///
+    /// `known` is set if the log has the object under another name.
     fn find_unrecorded(
         &mut self,
         place: &Place,
         stat: &Stat,
         known: Option<NodeId>,
     ) -> Option<NodeId> {
-        // A copy preserves only the modification time. A known object is older than its new name.
+        // The creation time dates the entry only if the object was created under this name, and has
+        // not been copied. A copy of the job's directory preserves only the modification time.
         let has_birth = stat.id.created.is_some() && known.is_none() && !self.is_copied;
         let birth = has_birth.then(|| stat.id.birth_word() as Time);
         let changed = if self.is_copied {
@@ -445,7 +489,7 @@ impl Scan {
 
         let user = rustix::process::geteuid();
         let has_other_owner = stat.owner != user.as_raw() && !user.is_root();
-        // Moving or linking an old object always has a durable record.
+        // The job never moves or links an object from the checkpoint without a durable record.
         let is_old = known.is_some_and(|id| !self.changes[id].is_new());
         if likelihood == Likelihood::No || has_other_owner || is_old {
             return None;
@@ -456,6 +500,7 @@ impl Scan {
             Some(node) => self.changes[node].id?,
             None => self.conclude_creation(stat, directory.device),
         };
+        // Record that the job has changed the entry, and which object it refers to.
         self.conclude(Record::Object(
             directory,
             Event::Restoring(place.name.clone()),
@@ -464,17 +509,21 @@ impl Scan {
             directory,
             Event::Bound(place.name.clone(), Some(id)),
         ));
+        // If the object is only possibly the job's, the rollback copies its data before deleting
+        // it.
         if known.is_none() && likelihood == Likelihood::Possibly {
             self.conclude(Record::Object(id, Event::Unattributed));
         }
         self.changes.find(id)
     }
 
-    /// Concludes that the job has created the object with `stat`. Returns its identity on the
-    /// job's former host, where its file system had the number `device`.
+    /// Reconstructs the lost record that the job has created the object with `stat`, and returns
+    /// the identity in that record. It has the number `device` that the file system had on the
+    /// job's former host, so that it matches the other records.
     fn conclude_creation(&mut self, stat: &Stat, device: u64) -> FileId {
         let id = FileId { device, ..stat.id };
-        // The rename of a directory always has a durable record, so a directory is from `mkdir`.
+        // A rename of a directory always has a durable record, so this directory comes from
+        // `mkdir`.
         let creation = if stat.is_directory() {
             Creation::Directory
         } else {
@@ -485,29 +534,31 @@ impl Scan {
     }
 }
 
-/// Deletes the hidden names that NFS has given to the files which the program had deleted, but
-/// still open, at the checkpoint of `snapshot`.
+/// Deletes the `.nfsXXXX` names of the files that the program had deleted, but still had open, at
+/// the checkpoint of `snapshot`. An NFS client removes such a name when the file is closed, which a
+/// failed host never does.
 fn delete_hidden_names(root: &Root, snapshot: &Snapshot) {
     for (inode, location) in &snapshot.hidden {
         let directory = location.parent();
         let path = root.resolve(&directory);
-        nfs::delete_silly_renamed(&path, |it| it == *inode);
+        nfs::delete_silly_renamed(&path, |found| found == *inode);
         if directory.is_hidden() {
-            // The open file may have kept an expired backup directory from being deleted.
+            // The file was in a backup directory, and may have kept it from being deleted when it
+            // expired. The call fails harmlessly if the directory still has backups.
             let _ = keeping_time(&path, || fs::remove_dir(&path));
         }
     }
 }
 
-/// Returns the names in a backup `directory`, which need not exist. Fails if another user may have
-/// planted it.
+/// Returns the names in the backup `directory`, or none if it does not exist. Fails if it is not
+/// the user's own directory, because another user could then supply the contents to restore.
 fn list_backups(root: &Root, directory: &Location) -> Result<Vec<OsString>> {
     nfs::revalidate_all(root, [directory].into_iter());
     let Some(stat) = stat(root, directory)? else {
         return Ok(Vec::new());
     };
     let path = root.resolve(directory);
-    // A file server may map the superuser to another user.
+    // With root squashing, root's own directory on a file server has another owner.
     if !stat.is_directory() || !(is_own(&path) || nfs::is_squashed(&path)) {
         return Err(missing_backup(root, directory));
     }
@@ -528,7 +579,9 @@ fn list(root: &Root, directory: &Location) -> Result<Vec<OsString>> {
     names.or_else(|error| Err(error).context(format_args!("list {}", root.describe(directory))))
 }
 
-/// Follows a symbolic link that has replaced a directory, as the user or an administrator may do.
+/// Returns the metadata of the target of `link`, a symbolic link that is where the job had a
+/// directory. Users leave such links when they move a directory. Fails if another user may have
+/// planted it to redirect the rollback. `parent` is the directory that contains the link.
 fn follow_moved_directory(root: &Root, link: &Location, parent: &Stat) -> Result<Option<Stat>> {
     let others_can_plant_links = parent.mode & (libc::S_IWGRP | libc::S_IWOTH) != 0;
     if others_can_plant_links && !is_own(&root.resolve(link)) {
@@ -538,14 +591,6 @@ fn follow_moved_directory(root: &Root, link: &Location, parent: &Stat) -> Result
             root.describe(link)
         )));
     }
+    // `stat` does not follow a final symbolic link, but resolves `link/.`.
     stat(root, &link.child(".".as_ref()))
-}
-
-/// Returns the error for a backup that a rollback needs.
-pub(super) fn missing_backup(root: &Root, backup: &Location) -> Error {
-    Error::Incompatible(format!(
-        "cannot roll back the program's files, because the backup {} was deleted or replaced; put \
-         it back, or start over with a new --dir",
-        root.describe(backup)
-    ))
 }

@@ -17,11 +17,13 @@ pub(super) enum Verdict {
     InUse,
 }
 
-/// Decides about the file that the log describes as `node`. At present it has `size` bytes, its
-/// latest change is by `author`, and `users` have it open.
+/// Decides whether the rollback undoes the job's changes to one file, leaves it as it is, or
+/// reports a conflict. `node` is what the undo log records about the file, and its `claim` is the
+/// state at the checkpoint. At present the file has `size` bytes, its latest change is by `author`,
+/// and `users` are the other processes that have it open.
 pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
-    // A reader keeps a deleted file, and one that follows a log expects it to be truncated. Only
-    // restoring overwritten bytes disturbs it.
+    // Readers matter only if overwritten bytes are restored. Deletion does not affect an open
+    // descriptor, and a reader that follows a log expects truncation.
     let restores_bytes = node
         .claim
         .as_ref()
@@ -29,8 +31,9 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     let is_in_use = users == Users::Writers || (users == Users::Readers && restores_bytes);
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
 
-    // A shell truncates an output file, even within the period of the job's last write. Restoring
-    // its size would pad it with zeros before it is refilled.
+    // The shell's `>` truncates the file on standard output when the job is resumed, possibly so
+    // soon that it looks like the job's own write. Restoring the size would pad the file with
+    // zeros, so it stays, and is refilled from the checkpoint later.
     let has_shrunk = node
         .claim
         .as_ref()
@@ -42,7 +45,8 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) {
         return Verdict::Stay;
     }
-    // A shared log can stay, unless another process has cut off the job's lines.
+    // A shared file that the job has only appended to can stay, because the program's repeated
+    // appends are dropped. That would lose lines if another process has cut them off.
     let lacks_appended_bytes = node.appended.overlaps(size..u64::MAX);
     let was_truncated_by_other = lacks_appended_bytes && author == Author::Other;
     if is_shared && node.can_stay() && !was_truncated_by_other {

@@ -29,6 +29,7 @@ use crate::member::Failure;
 use crate::protocol::{Reply, Request, StationList};
 use crate::random;
 use crate::threads::{Sink, sink};
+pub(crate) use shutdown::FinalBackup;
 
 /// Lower bound for the time without a heartbeat after which a host is reported as lost.
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,7 +153,9 @@ impl Connections {
         (self.dir.as_deref()).filter(|it| up > 1 && crate::lease::holders(it) >= up)
     }
 
-    /// Creates the connections to the hosts of `config`, which are all closed.
+    /// Creates the launcher's table of the hosts in `config`, without connecting to them yet. `dir`
+    /// is the job's data directory, and `failure_timeout` determines when a silent host counts as
+    /// lost.
     pub(crate) fn new(
         config: Hosts,
         dir: Option<&Path>,
@@ -161,7 +164,9 @@ impl Connections {
         let dir = dir.map(std::path::absolute).transpose();
         let dir = dir.context("cannot resolve --dir against the working directory")?;
         let dir = dir.map(|it| PathBuf::from_iter(it.components()));
-        // A later launcher finds the same agents by this hash.
+        // The hash of the normalized path becomes part of the daemons' names, so that a later
+        // launcher with the same `--dir` finds the same daemons. Without `--dir`, the name is
+        // random.
         let hash = |dir: &PathBuf| crc32fast::hash(dir.as_os_str().as_bytes()).into();
         let (sender, inbox) = channel();
         Ok(Self {
@@ -193,7 +198,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Starts the agent of a local run. It needs no heartbeats, because it cannot be lost.
+    /// Starts the agent of a run on this machine as a thread, and registers it as the only host,
+    /// with the index 0. Its replies arrive as if they came from a remote host.
     pub(crate) fn start_local(&mut self, job: Job, site: Site) -> Result<()> {
         let inputs = self.inputs.clone();
         let replies = Arc::new(move |reply| inputs(Input::Link(0, LinkEvent::Reply(reply))));
@@ -206,6 +212,7 @@ impl Connections {
         });
         self.job = Some(job);
         self.is_owner = true;
+        // A thread cannot be lost, so it sends no heartbeats.
         self.heartbeat_timeout = Duration::MAX;
         Ok(())
     }
@@ -222,7 +229,9 @@ impl Connections {
         }
     }
 
-    /// Decides whether a stop signal on one host stops the job, or only removes that host.
+    /// Handles the report that a process on host number `index` has received a stop signal. If the
+    /// host's agent `is_leaving` (the host is probably shutting down) and the other hosts keep a
+    /// quorum, the job continues without that host. Otherwise the whole run is asked to stop.
     fn on_signaled(&mut self, index: usize, is_leaving: bool) {
         self.hosts[index].is_leaving = is_leaving;
         let remains = |name: &str| {
@@ -231,11 +240,15 @@ impl Connections {
         };
         let name = self.hosts[index].name.clone();
         let has_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
+        // `is_holding` means that this launcher is already stopping the job.
         if is_leaving && !self.is_holding && has_quorum {
             let text = format!("host {name} has received a stop signal");
             self.pending.push(notice(text));
             return;
         }
+
+        // If the job can be resumed, and this launcher owns it or is still starting it, ask the
+        // agents to keep running until this launcher has taken the final checkpoint.
         if self.dir.is_some() && (self.is_owner || self.job.is_none()) {
             self.hold();
         }
@@ -243,16 +256,21 @@ impl Connections {
         self.pending.push((Instant::now(), Input::Stop(cause)));
     }
 
-    /// Starts a remote shell to a host, and closes any earlier one.
+    /// Starts a remote shell (`ssh` or `srun`) that connects to the agent on host number `index`,
+    /// and closes any earlier one. The shell's events arrive later in `poll`. If the shell cannot
+    /// be started, only records the problem, and the host stays disconnected.
     fn open(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         if let Some(link) = host.link.take() {
             link.close();
         }
         host.last_seen = self.clock.now();
+
         let is_slurm = self.config.is_slurm();
         let in_step = if is_slurm { " --in-step" } else { "" };
         let inputs = self.inputs.clone();
+        // The daemon's name identifies the run and the host, so a reconnection finds the same
+        // daemon.
         let hash = crc32fast::hash(host.name.as_bytes());
         let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
         let events = move |event| inputs(Input::Link(index, event));
@@ -267,7 +285,9 @@ impl Connections {
         }
     }
 
-    /// Handles the events that have arrived, after waiting up to `wait` for the first.
+    /// Handles the inputs that have arrived, after waiting up to `wait` for the first, and then
+    /// applies the hosts' timeouts. Inputs that do not concern a connection are left in `pending`
+    /// for the caller.
     ///
     /// # Errors
     /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
@@ -286,7 +306,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Handles an event of the link to host number `index`. Any event is a sign of life.
+    /// Handles an `event` of the link (the remote shell) to host number `index`, which has arrived
+    /// `at` that instant. Any event is a sign of life. Fails if the job cannot continue.
     fn handle(&mut self, index: usize, at: Instant, event: LinkEvent) -> Result<()> {
         let host = &mut self.hosts[index];
         host.last_seen = self.clock.now();
@@ -298,6 +319,7 @@ impl Connections {
                 return Ok(());
             }
             LinkEvent::Opened(requests) => host.requests = Some(requests),
+            // The host was excluded from the run before its agent answered, so stop that agent now.
             LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
                 host.send(Request::Stop);
             }
@@ -314,8 +336,9 @@ impl Connections {
         Ok(())
     }
 
-    /// Returns the observer's event for a reply that is only presented.
-    fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
+    /// Converts a `reply` from host number `index` into an event for the user, if the reply is
+    /// purely informational. Returns `None` for a reply that the launcher must act on.
+    fn display_event(&self, index: usize, reply: &Reply) -> Option<Event> {
         let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
         let prefix = host.as_ref().map(|name| format!("host {name}: "));
         let prefix = prefix.unwrap_or_default();
@@ -328,9 +351,10 @@ impl Connections {
         })
     }
 
-    /// Handles a message of the agent on host number `index`. Fails if the job cannot continue.
+    /// Handles a `reply` of the agent on host number `index`: updates the launcher's view of that
+    /// host, and queues any events for the run in `pending`. Fails if the job cannot continue.
     fn handle_reply(&mut self, index: usize, at: Instant, reply: Reply) -> Result<()> {
-        if let Some(event) = self.present(index, &reply) {
+        if let Some(event) = self.display_event(index, &reply) {
             self.pending.push((at, Input::Event(event)));
             return Ok(());
         }
@@ -339,6 +363,7 @@ impl Connections {
         let events = &mut self.pending;
         let name = host.name.clone();
         match reply {
+            // The first message of each connection, so forget the state of an earlier one.
             Reply::Hello(running_job) => {
                 host.state = State::Up;
                 host.running_job = running_job;
@@ -355,13 +380,21 @@ impl Connections {
             }
             Reply::Layout(layout) => self.adopt(*layout),
             // Only an agent that runs the job sends this, so any reconnection has succeeded.
-            Reply::Stations(stations) => (host.stations, host.reconnects) = (Some(stations), 0),
+            Reply::Stations(stations) => {
+                host.stations = Some(stations);
+                host.reconnects = 0;
+            }
             Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
-            Reply::Stopped => (host.has_left, host.is_linked) = (true, !is_local),
+            Reply::Stopped => {
+                host.has_left = true;
+                // A local agent has no remote shell whose end would still be reported.
+                host.is_linked = !is_local;
+            }
             Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
             Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
             Reply::Failed(failure) if is_local => return Err(failure.into()),
             Reply::Failed(problem) => self.on_host_failed(index, &problem)?,
+            // The host can no longer run stations.
             Reply::Retired(reason) => {
                 host.is_retired = true;
                 let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
@@ -371,18 +404,21 @@ impl Connections {
                 let text = format!("moving the stations of host {name} to other hosts: {reason}");
                 events.push(warning(text));
             }
+            // Another launcher has stopped the job before this one could attach to it.
             Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
                 bail!(Refused: "the job on host {name} has ended");
             }
             Reply::Stopping => {
                 bail!(Refused: "another plurix run with the same --dir has stopped the job")
             }
+            // Any other reply answers a request, and the code that has sent the request takes it.
             answer => host.answer = Some(answer),
         }
         Ok(())
     }
 
-    /// Excludes a host whose agent has failed. Fails if the other hosts have no quorum.
+    /// Excludes host number `index` from the run, because its agent has failed with `problem`.
+    /// Fails if the remaining hosts have no quorum of the job's page servers.
     fn on_host_failed(&mut self, index: usize, problem: &Failure) -> Result<()> {
         self.mark_lost(index, State::Excluded, problem.to_string());
         let is_usable = |name: &str| {
@@ -404,7 +440,9 @@ impl Connections {
         }
     }
 
-    /// Stops using the hosts that have been drained, and connects to those that have been added.
+    /// Updates the connections after the job's list of hosts has changed: stops using the hosts
+    /// that have been drained (removed from the job), and prepares those that have been added.
+    /// `apply_timeouts` later connects to each host whose state is `Closed`.
     pub(crate) fn follow_layout(&mut self) {
         let Some(job) = &self.job else {
             return;
@@ -419,12 +457,14 @@ impl Connections {
             };
             let is_excluded = host.state == State::Excluded;
             if is_drained && !is_excluded {
-                // The agent exits automatically. Close the link in case it runs no job.
+                // A drained agent exits automatically. Dropping `requests` closes the connection,
+                // in case the agent runs no job and so never learns of the drain.
                 host.state = State::Excluded;
                 host.requests = None;
                 let text = format!("host {name} has been drained");
                 self.pending.push(notice(text));
             } else if !is_drained && is_excluded {
+                // The job includes a host that this launcher had excluded, so use it again.
                 host.reconnects = 0;
                 host.state = if host.is_linked {
                     State::Connecting
@@ -435,12 +475,14 @@ impl Connections {
         }
     }
 
-    /// Sends the job, if its cluster has fully started, to a host so that the host starts its
-    /// members.
+    /// Sends the job to host number `index`, so that its agent runs its part of the job. Excludes
+    /// the host instead if it is not part of the job. Does nothing while the cluster is still
+    /// forming, because `self.job` is set only afterwards.
     pub(crate) fn send_job(&mut self, index: usize) {
         let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
             return;
         };
+        // The host's position in the job can differ from its index among the connections.
         match (job.host_index(&host.name)).filter(|_| !job.is_drained(&host.name)) {
             Some(position) => host.send(Request::Start {
                 job: Box::new(job.clone()),
@@ -450,13 +492,15 @@ impl Connections {
         }
     }
 
-    /// Puts a host into `state` because of `problem`, and warns unless that is already known.
+    /// Records that host number `index` is unusable because of `problem`, and puts it into `state`.
+    /// Warns the user if the host was up until now, or is now excluded, but not after each failed
+    /// reconnection.
     fn mark_lost(&mut self, index: usize, state: State, problem: String) {
         let host = &mut self.hosts[index];
         if host.state == State::Excluded {
             return;
         }
-        // Problems during start-up are reported when the host is excluded.
+        // Without a job, the run is still starting, and the start-up reports the problem itself.
         if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
             let text = format!("lost host {}: {problem}", host.name);
             self.pending.push(warning(text));
@@ -465,19 +509,23 @@ impl Connections {
         host.problem = problem;
     }
 
-    /// Applies the timeouts of one host.
+    /// Applies the timeouts of host number `index`: marks it as silent if its heartbeats are
+    /// missing, kills a remote shell that hangs, and reconnects with an exponential back-off once
+    /// the job runs.
     fn apply_timeouts(&mut self, index: usize) {
         let host = &mut self.hosts[index];
-        let silent = self.clock.now() - host.last_seen;
-        let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
+        let silence = self.clock.now() - host.last_seen;
+        let reconnect_delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
         match host.state {
-            State::Up if silent > self.heartbeat_timeout => {
+            State::Up if silence > self.heartbeat_timeout => {
                 let timeout = format_duration(self.heartbeat_timeout);
                 self.mark_lost(index, State::Silent, format!("no response for {timeout}"));
             }
-            // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
+            // Killing the shell leads to `Closed`, and so to a reconnection. `srun` is spared,
+            // because killing it would cancel the job step. Slurm ends the step itself if the node
+            // is down.
             State::Connecting | State::Silent
-                if silent > LINK_TIMEOUT.max(self.heartbeat_timeout)
+                if silence > LINK_TIMEOUT.max(self.heartbeat_timeout)
                     && self.config.shell != Shell::Slurm =>
             {
                 if let Some(link) = &host.link {
@@ -492,7 +540,7 @@ impl Connections {
                 )));
                 host.state = State::Excluded;
             }
-            State::Closed if self.job.is_some() && silent >= delay => {
+            State::Closed if self.job.is_some() && silence >= reconnect_delay => {
                 host.reconnects += 1;
                 self.open(index);
             }

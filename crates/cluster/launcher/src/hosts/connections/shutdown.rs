@@ -18,22 +18,33 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
+/// Whether the page servers write a backup when they stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FinalBackup {
+    None,
+    /// The shutdown waits for the backup, and reports a missing one.
+    Expected,
+}
+
 impl Connections {
-    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. If the job
-    /// `has_backup`, also waits for the page servers' final backups.
-    pub(crate) fn shut_down(&mut self, has_backup: bool, emit: impl Fn(Instant, Event)) {
-        let mut unconfirmed = self.request_stop();
+    /// Stops the job on all hosts, waits for the agents and any final `backup`, and closes the
+    /// remote shells. Reports to `emit` whatever could not be confirmed. A launcher that is not the
+    /// job's owner only disconnects, and leaves the job running.
+    pub(crate) fn shut_down(&mut self, backup: FinalBackup, emit: impl Fn(Instant, Event)) {
+        let has_backup = backup == FinalBackup::Expected;
+        let mut unconfirmed_hosts = self.request_stop();
         if !self.is_owner && self.config.shell == Shell::Slurm {
             // Leave the srun processes running, because killing them would end the job's steps.
             return;
         }
+
         let timeout = if has_backup {
             STOP_TIMEOUT + BACKUP_GRACE
         } else {
             STOP_TIMEOUT
         };
         self.await_agents(timeout, &emit);
-        unconfirmed.extend(self.close_links());
+        unconfirmed_hosts.extend(self.close_links());
         if !self.is_owner {
             return;
         }
@@ -44,7 +55,7 @@ impl Connections {
             let event = Event::BackupFailed(Failure::BackupUnconfirmed);
             emit(Instant::now(), event);
         }
-        for host in unconfirmed {
+        for host in unconfirmed_hosts {
             let text = format!(
                 "host {host} is unreachable; if it is still running, its agent will exit after a \
                  timeout"
@@ -53,11 +64,12 @@ impl Connections {
         }
     }
 
-    /// Asks the agents to stop, or detaches from them if this launcher is not the owner. Returns
-    /// the names of the job's hosts that are unreachable.
+    /// Asks the agents to stop the job. A launcher that is not the job's owner only closes its
+    /// connections. Returns the names of the job's hosts that are unreachable.
     fn request_stop(&mut self) -> Vec<String> {
-        // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
-        // A queued `Stop` could arrive after the partition heals and end a healthy job.
+        // Without a majority of the hosts, this launcher may be cut off from a healthy job. It then
+        // sends `Stop` only to the hosts that are up, because a queued `Stop` could arrive after
+        // the partition has healed, and end that job.
         let job = self.job.as_ref();
         let is_drained = |host: &Host| job.is_some_and(|job| job.is_drained(&host.name));
         let counted = self.hosts.iter().filter(|host| !is_drained(host)).count();
@@ -70,6 +82,7 @@ impl Connections {
             if self.is_owner && (is_up || has_majority) {
                 host.send(Request::Stop);
             } else if host.state != State::Excluded {
+                // Dropping the sender closes the connection without stopping the agent.
                 host.requests = None;
             }
             let runs_job = job.is_some_and(|job| job.hosts.contains(&host.name));
@@ -80,8 +93,9 @@ impl Connections {
         unreachable
     }
 
-    /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
-    /// run, and leaves other hosts to stop independently.
+    /// Waits up to `timeout` until the reachable agents have exited, and passes their last reports
+    /// to `emit`. Another Ctrl-C ends the wait early: it kills the processes of a local run, and
+    /// leaves remote hosts to stop on their own.
     fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
         let started_at = self.clock.now();
         let mut is_interrupted = false;
@@ -94,7 +108,8 @@ impl Connections {
             if now - started_at > timeout || !self.hosts.iter().any(is_stopping) {
                 return;
             }
-            // Let the requests arrive first, because `timeout(1)` sends two signals.
+            // Act on a Ctrl-C only after the stop requests have had time to arrive, because it may
+            // be a mere duplicate: `timeout(1)` sends its signal twice.
             if is_interrupted && now - started_at > EXIT_TIMEOUT {
                 if !self.is_local() {
                     return;
@@ -114,24 +129,25 @@ impl Connections {
         }
     }
 
-    /// Notes the progress of a host's shutdown. Returns the event for the observer, if there is
-    /// one.
+    /// Handles an `event` from host number `index` during the shutdown, in which only the agent's
+    /// exit and its last reports matter. Returns the event to show to the user, if there is one.
     fn handle_while_stopping(&mut self, index: usize, event: LinkEvent) -> Option<Event> {
         match event {
             LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
-            // A local agent has no link that could close.
+            // A local agent has no remote shell whose end could be awaited, so forget the host now.
             LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
             LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_left = true,
             LinkEvent::Reply(Reply::BackupFailed(failure)) => {
                 return Some(Event::BackupFailed(failure));
             }
-            LinkEvent::Reply(reply) => return self.present(index, &reply),
+            LinkEvent::Reply(reply) => return self.display_event(index, &reply),
             LinkEvent::Opened(_) | LinkEvent::Heartbeat => {}
         }
         None
     }
 
-    /// Ends the remote shells. Returns the names of the hosts whose agents have not exited.
+    /// Ends the remote shells to all hosts, and kills those that are still running. Returns the
+    /// names of the hosts whose agents are still connected, and so have not confirmed their exit.
     fn close_links(&mut self) -> Vec<String> {
         let started_at = self.clock.now();
         let mut running = Vec::new();
@@ -139,11 +155,13 @@ impl Connections {
             if host.is_linked && host.state == State::Up {
                 running.push(host.name.clone());
             }
+            // Dropping the sender closes the shell's standard input.
             host.requests = None;
             let Some(mut link) = host.link.take() else {
                 continue;
             };
-            // A shell that has closed its output is about to exit without a kill.
+            // A shell that has closed its output is about to exit, so wait briefly instead of
+            // killing it.
             while !host.is_linked
                 && !link.has_exited()
                 && self.clock.now() - started_at < EXIT_TIMEOUT

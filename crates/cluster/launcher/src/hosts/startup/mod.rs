@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use plurix::Status;
 
-use super::addresses::{Endpoint, choose, misses, reach};
+use super::addresses::{Endpoint, Search, choose, misses, reach};
 use super::connections::{Host, State};
 use super::default_page_servers;
 use crate::clock::format_duration;
@@ -65,14 +65,18 @@ struct Addresses {
 /// The hosts that have failed a connection test, by their index among the connections, and why.
 type Problems = Vec<(usize, String)>;
 
-/// Starts or attaches to the job.
+/// Brings up the job's cluster on the run's hosts, or attaches to the cluster that already runs
+/// there. Returns the handle for connecting to its page servers.
 pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
+    // The id under which this run reserves the data directory on each host.
     let lease = random();
     let mut startup = Startup { run, lease };
     startup.connect()?;
+    // Assume that unreachable hosts still run the job, so that no second copy of it is started.
     if let Some(job) = startup.running_job(|host| host.state != State::Up) {
         return startup.attach(job);
     }
+    // Without a majority of the hosts, `launch` fails and explains why.
     if startup.has_majority() {
         startup.reserve()?;
     }
@@ -106,7 +110,9 @@ impl Startup<'_, '_> {
         indices.iter().map(name).collect()
     }
 
-    /// Waits until every host has answered or failed, or until a running job has been found.
+    /// Waits until the agent on every host has answered, failed or timed out, or until the answers
+    /// show a running job. Slow hosts get less time once a majority is up, because the job can
+    /// start without them.
     fn connect(&mut self) -> Result<()> {
         let mut is_reported = false;
         loop {
@@ -120,6 +126,7 @@ impl Startup<'_, '_> {
             let awaited = hosts.filter(|it| it.state == State::Connecting);
             let awaited = awaited.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
+            // `|_| false` counts no unanswered host towards the job's quorum.
             if awaited.is_empty() || self.running_job(|_| false).is_some() {
                 return Ok(());
             }
@@ -132,25 +139,29 @@ impl Startup<'_, '_> {
         }
     }
 
-    /// Returns a running job whose page servers have a quorum. The quorum counts the hosts that
-    /// report the job, the hosts that this run does not list, and those that satisfy `may_run`.
+    /// Returns a job that some host reports as running, if a quorum of its page servers may still
+    /// be alive. A page server counts if its host reports the job, if this run does not list its
+    /// host and so cannot know, or if its host satisfies `may_run`.
     fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
         let hosts = &self.run.remote.hosts;
-        let may_have = |job: &Job, name: &str| {
+        let may_be_alive = |job: &Job, name: &str| {
             let Some(host) = hosts.iter().find(|it| it.name == name) else {
                 return true;
             };
             host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
         };
         let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
-        let job = reported.find(|job| job.has_quorum(|name| may_have(job, name)));
+        let job = reported.find(|job| job.has_quorum(|name| may_be_alive(job, name)));
         job.cloned()
     }
 
-    /// Becomes the launcher of a running `job`, and waits until its cluster has a leader.
+    /// Becomes the launcher of a `job` that an earlier `plurix run` has started, and waits until
+    /// its cluster has a leader. Warns about options that cannot be applied, and about unreachable
+    /// hosts.
     fn attach(&mut self, job: Job) -> Result<Cluster> {
         let hosts = job.hosts.join(",");
         let listed = &self.run.remote.config.names;
+        // The command must list the job's original hosts, but not those added or drained since.
         ensure!(
             (job.hosts[..job.initial_hosts].iter())
                 .all(|it| listed.contains(it) || job.is_drained(it)),
@@ -160,6 +171,7 @@ impl Startup<'_, '_> {
         self.run.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view.print(Level::Warnings, text);
+
         let running = &job.settings;
         let wanted = &self.run.config.settings;
         if job.homes.len() != self.run.config.stations as usize
@@ -176,16 +188,20 @@ impl Startup<'_, '_> {
         }
 
         self.run.remote.job = Some(job.clone());
+        // A host that has lost the job, for example in a reboot, starts its part again.
         for index in self.up() {
             self.run.remote.send_job(index);
         }
         self.run.remote.follow_layout();
+        // Any status shows that there is a leader, and no particular host is required.
         let connection = self.await_cluster(&job, &[], |_| true)?;
         Ok(connection.expect("no host is required"))
     }
 
-    /// Reserves the data directory on all hosts that are up, and excludes the others. Each agent
-    /// acquires a [`Lease`](crate::lease::Lease), because the launcher may not see the directory.
+    /// Has the agent on each host that is up acquire a [`Lease`](crate::lease::Lease), which
+    /// reserves the data directory for this run. The launcher cannot do so itself, because it may
+    /// not see the directory. Fails if another run uses it, and excludes hosts that do not answer
+    /// in time.
     fn reserve(&mut self) -> Result<()> {
         let Some(dir) = self.run.remote.dir.clone() else {
             return Ok(());
@@ -194,12 +210,16 @@ impl Startup<'_, '_> {
         let run = self.lease;
         let recipients = self.send_all(&Request::Reserve { dir, run });
         let started_at = self.run.remote.clock.now();
+
+        // The messages about other runs that the agents are waiting for. Each is printed once.
         let mut reported = BTreeSet::new();
         let mut is_complete = false;
         while !is_complete {
             let waited = self.run.poll(Duration::MAX)? - started_at;
             for index in &recipients {
                 let answer = &mut self.run.remote.hosts[*index].answer;
+                // Leave only `Reserved` in place, so that a host with any other answer stays
+                // awaited.
                 match answer.take_if(|it| !matches!(it, Reply::Reserved)) {
                     Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
                     Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
@@ -209,7 +229,7 @@ impl Startup<'_, '_> {
                 }
             }
             let is_awaited = |index: &usize| self.run.remote.hosts[*index].is_awaited();
-            // An agent that waits for another holder of the directory gets the time for that.
+            // An agent that waits for another run to release the directory needs more time.
             let timeout = if reported.is_empty() {
                 ANSWER_TIMEOUT
             } else {
@@ -221,9 +241,12 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
+    /// Makes one attempt to start a new cluster on the hosts that are up: surveys them, chooses the
+    /// page servers, starts all processes, and waits until they have joined. Returns `None` if a
+    /// host was lost meanwhile, in which case the caller tries again without it.
     fn launch(&mut self) -> Result<Option<Cluster>> {
         self.exclude_lost()?;
+        // This launcher starts the job, so it must also stop the job when the run ends.
         self.run.remote.is_owner = true;
         let Some(prepared) = self.prepare()? else {
             return Ok(None);
@@ -233,6 +256,8 @@ impl Startup<'_, '_> {
             return Ok(None);
         };
         let job = self.plan(&up, &prepared, &addresses)?;
+
+        // `host` is the position within the job, and `index` that among the connections.
         for (host, index) in up.iter().enumerate() {
             let job = Box::new(job.clone());
             self.run.remote.hosts[*index].send(Request::Start { job, host });
@@ -245,7 +270,9 @@ impl Startup<'_, '_> {
         Ok(cluster)
     }
 
-    /// Has each host reserve a port and list its data. Returns `None` if one was lost.
+    /// Has each host that is up reserve a port for a page server, and describe the data that
+    /// earlier runs have left on it. Returns the answers with the most recent heap replica first,
+    /// or `None` if a host was lost.
     fn prepare(&mut self) -> Result<Option<Vec<Prepared>>> {
         let dir = self.run.remote.dir.clone().map(OsString::from);
         let recipients = self.send_all(&Request::Prepare { dir });
@@ -257,13 +284,14 @@ impl Startup<'_, '_> {
             _ => None,
         });
         let mut prepared = Vec::from_iter(prepared);
-        // Hosts with recent replicas are the first candidates for page servers.
+        // Earlier hosts are preferred as page servers, so the job resumes from a recent replica.
         prepared.sort_by_key(|host| Reverse(host.info.replica.as_ref().map(|it| it.commit)));
         Ok(Some(prepared))
     }
 
-    /// Fails if the host with the replica to resume from was excluded. A retry without that replica
-    /// could silently discard the job's progress.
+    /// After a failed attempt to start `job`, fails if the host of its seed was excluded. The seed
+    /// is the replica from which the job resumes, so a retry without it could silently discard the
+    /// job's progress. `up` maps the job's hosts to their indices among the connections.
     fn check_seed_remains(&self, job: &Job, up: &[usize]) -> Result<()> {
         for seed in job.servers.iter().filter(|it| it.is_seed) {
             let Host {
@@ -278,8 +306,9 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Marks `job` as fully started, and waits until the agents on the hosts `up` confirm that.
-    /// Work must not begin earlier, because a later launcher can attach only to such a job.
+    /// Marks `job` as committed (fully started), sends it to the agents on the hosts `up`, and
+    /// waits for their confirmation. Work must not begin earlier, because a later launcher can
+    /// attach only to a committed job.
     fn commit(&mut self, mut job: Job, up: &[usize]) -> Result<()> {
         job.is_committed = true;
         let servers = Vec::from_iter(job.servers.iter().map(|it| job.hosts[it.host].as_str()));
@@ -299,8 +328,9 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
-    /// keeps a partitioned launcher from starting a second copy of a running job.
+    /// Excludes the hosts that are not up from the run, and fails unless more than half of all
+    /// hosts remain, and enough for the page servers. Requiring a majority keeps a partitioned
+    /// launcher from starting a second copy of a running job.
     fn exclude_lost(&mut self) -> Result<()> {
         let hosts = &self.run.remote.hosts;
         let lost = hosts.iter().filter(|it| it.state != State::Up);
@@ -313,6 +343,7 @@ impl Startup<'_, '_> {
             Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
             lost.join("; ")
         );
+
         for host in &mut self.run.remote.hosts {
             if host.state != State::Up {
                 host.exclude(host.problem.clone());
@@ -320,6 +351,8 @@ impl Startup<'_, '_> {
                 self.run.view.emit(Instant::now(), event);
             }
         }
+
+        // If permitted, fall back to one page server when too few hosts are left for replication.
         if self.run.config.may_run_standalone {
             self.run.config.page_servers = default_page_servers(up);
         }
@@ -372,18 +405,20 @@ impl Startup<'_, '_> {
         }
     }
 
-    /// Tests the connections between the hosts, and chooses the voting page servers.
-    /// Returns `None` if a host was lost, or was excluded because a connection test failed.
+    /// Has all `prepared` hosts test their connections to each other, and chooses the hosts and
+    /// addresses of the voting page servers. Returns `None` if a host was lost, or was excluded
+    /// because of a failed test. The caller then starts over without that host.
     fn choose_servers(&mut self, prepared: &[Prepared]) -> Result<Option<Addresses>> {
         let endpoints = Vec::from_iter(prepared.iter().map(|it| it.info.endpoint.clone()));
         let mut problems = Vec::new();
-        // The quick test may miss a slow address that all hosts reach.
-        for is_thorough in [false, true] {
+        // The quick test may miss a slow address that all hosts reach, so repeat a failed test
+        // thoroughly before excluding any host.
+        for search in [Search::Quick, Search::Thorough] {
             let recipients = self.send_all(&Request::Reach {
                 endpoints: endpoints.clone(),
-                is_thorough,
+                is_thorough: search == Search::Thorough,
             });
-            let from_launcher = reach(&endpoints, is_thorough)?;
+            let from_launcher = reach(&endpoints, search)?;
             let Some(answers) = self.collect(&recipients)? else {
                 return Ok(None);
             };
@@ -398,8 +433,10 @@ impl Startup<'_, '_> {
         Ok(None)
     }
 
-    /// Chooses an address for each of the `prepared` hosts, from the `endpoints` that the launcher
-    /// reaches and the hosts' `answers`. Fails unless everyone reaches the voting page servers.
+    /// Evaluates the connection tests: chooses the voting page servers, and the best address of
+    /// each of the `prepared` hosts. `from_launcher` and the hosts' `answers` list the addresses of
+    /// each of the `endpoints` that they have reached. Unless every machine reaches every voter,
+    /// fails with the hosts to exclude.
     fn evaluate_tests(
         &self,
         prepared: &[Prepared],
@@ -421,6 +458,7 @@ impl Startup<'_, '_> {
         };
 
         let mut problems = Vec::new();
+        // The launcher reaches too few hosts, so blame those that it cannot reach.
         if voters.len() < count {
             for (host, reached) in prepared.iter().zip(from_launcher) {
                 if reached.is_empty() {
@@ -430,6 +468,7 @@ impl Startup<'_, '_> {
             }
             return Err(problems);
         }
+        // Blame each host that cannot reach one of the voters.
         for (tester, reached) in testers.into_iter().zip(&from_hosts) {
             let is_missed =
                 |(voter, address): &&(usize, IpAddr)| !reached[*voter].contains(address);
@@ -441,6 +480,7 @@ impl Startup<'_, '_> {
             return Err(problems);
         }
 
+        // Any host may get a store-only server, at the address that the fewest hosts fail to reach.
         let best_address = |(host, endpoint): (usize, &Endpoint)| {
             let addresses = endpoint.addresses.iter();
             Some((
@@ -456,8 +496,9 @@ impl Startup<'_, '_> {
         Ok(Addresses { voters, all })
     }
 
-    /// Waits until the cluster's status satisfies `is_ready`. Returns `None` if one of the
-    /// `required` hosts is lost.
+    /// Waits until the leader's status satisfies `is_ready` and, for a new cluster, until all shard
+    /// stores report to the leader. Returns the cluster, or `None` if one of the `required` hosts
+    /// is lost. Warns periodically about what is missing, and fails after a timeout.
     fn await_cluster(
         &mut self,
         job: &Job,
@@ -469,8 +510,10 @@ impl Startup<'_, '_> {
         let probe = self.run.probe(&cluster)?;
         probe.poll_every(STATUS_PERIOD);
         self.run.stall.reset(started_at);
+
         let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
-        // Copying a resumed heap to the other page servers has no deadline.
+        // Copying a resumed heap to the other page servers can take any time, so in that case the
+        // deadline is set only once the status is ready.
         let is_copying = job.is_resumed && !job.is_committed;
         let mut deadline = (!is_copying).then_some(started_at + timeout);
         loop {
@@ -480,11 +523,13 @@ impl Startup<'_, '_> {
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
             }
+
             let mut reason = "waiting for all page servers and agents".to_owned();
             if let Some((_, status)) = &stall.status
                 && is_ready(status)
             {
-                // A resumed team would consider the shards of a late store lost.
+                // Wait for all stores, because a resumed team would consider the shards of a late
+                // store lost.
                 let is_missing = |it: &&Server| !job.is_committed && !it.stores_shards(status);
                 let Some(server) = job.all_servers().find(is_missing) else {
                     stall.reset(now);
@@ -493,8 +538,10 @@ impl Startup<'_, '_> {
                 deadline.get_or_insert(now + timeout);
                 reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
             }
+
             let reason = stall.fault(now).unwrap_or(reason);
-            if stall.check(now, 0).is_some() {
+            // Pass a constant progress of 0, so that the stall detector only spaces the warnings.
+            if stall.take_report(now, 0).is_some() {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view.warning(text);
             }

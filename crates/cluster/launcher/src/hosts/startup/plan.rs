@@ -23,7 +23,9 @@ struct Seed<'a> {
 }
 
 impl Startup<'_, '_> {
-    /// Builds the job for the hosts `up`, with page servers at the chosen `addresses`.
+    /// Builds the description of a new cluster's job: its page servers at the chosen `addresses`,
+    /// the host of each station, and its TLS keys. `up` lists the participating hosts by their
+    /// index among the connections, and `prepared` has what they have reported about themselves.
     pub(super) fn plan(
         &self,
         up: &[usize],
@@ -31,6 +33,7 @@ impl Startup<'_, '_> {
         addresses: &Addresses,
     ) -> Result<Job> {
         let config = &self.run.config;
+        // The seed is the replica of an earlier run from which the job resumes, if any.
         let seed = self.choose_seed(prepared, &addresses.voters)?;
         let mut job = Job::new(random(), self.names(up), config.settings.clone());
         job.dir = self.run.remote.dir.clone().map(OsString::from);
@@ -38,14 +41,17 @@ impl Startup<'_, '_> {
         job.is_resumed = seed.is_some();
         add_voters(&mut job, up, prepared, &addresses.voters, seed);
 
+        // Assign the stations round-robin to the entries of the host list, skipping excluded hosts.
         let slots = self.run.remote.config.slots.iter();
         let slots = slots.filter_map(|index| position_in_job(up, *index));
         job.homes = slots.cycle().take(config.stations as usize).collect();
 
+        // All hosts share one certificate, which names all their addresses.
         let ips = prepared.iter().flat_map(|it| &it.info.endpoint.addresses);
         let ips: BTreeSet<_> = ips.map(ToString::to_string).collect();
         job.keys = JobKeys::generate(ips.into_iter().collect())?;
 
+        // An executable can later move only to CPUs with all extensions of the one it starts on.
         if config.is_unmodified && !job.is_resumed {
             let cpu =
                 |index: &usize| Some(&prepared.iter().find(|it| it.index == *index)?.info.cpu);
@@ -54,20 +60,22 @@ impl Startup<'_, '_> {
                 self.run.view.warning(warning);
             }
         }
+
         let count = config.shard_servers.map_or(up.len(), |it| it as usize);
         job.plan_stores(&store_candidates(up, prepared, &addresses.all), count);
         Ok(job)
     }
 
-    /// Returns the most recent replica among the `voters`, or `None` for a new job. Fails if the
-    /// hosts have data of an earlier run that a new job would lose.
+    /// Chooses the seed: the heap replica of an earlier run from which the job resumes. That is the
+    /// most recent replica on the hosts of the `voters`, which are indices into `prepared`. Returns
+    /// `None` for a new job. Fails if a new job would lose data that the hosts still have.
     fn choose_seed<'a>(
         &self,
         prepared: &'a [Prepared],
         voters: &[(usize, IpAddr)],
     ) -> Result<Option<Seed<'a>>> {
         let name_of = |host: &Prepared| &self.run.remote.hosts[host.index].name;
-        // The hosts are sorted by the age of their replicas.
+        // `prepared` is sorted with the most recent replica first, so the lowest index is the best.
         if let Some(host) = voters.iter().map(|(host, _)| *host).min()
             && let Some(replica) = &prepared[host].info.replica
         {
@@ -80,6 +88,7 @@ impl Startup<'_, '_> {
             self.run.view.print(Level::Warnings, text);
             return Ok(Some(Seed { host, replica }));
         }
+
         if prepared[0].info.replica.is_some() {
             let host = name_of(&prepared[0]);
             bail!(
@@ -100,8 +109,9 @@ impl Startup<'_, '_> {
     }
 }
 
-/// Adds a voting page server on each of the `voters`. The `seed` keeps its directory, and the
-/// others get new ones.
+/// Adds a voting page server to `job` for each of the `voters`, which are indices into `prepared`
+/// with an IP address. The `seed`, from whose replica the job resumes, keeps its directory, and the
+/// others get new ones. `up` maps the job's hosts to their indices among the connections.
 fn add_voters(
     job: &mut Job,
     up: &[usize],
@@ -128,8 +138,9 @@ fn add_voters(
     }
 }
 
-/// Returns what each host with one of the `addresses` can contribute to storing shards, in the
-/// order of the job's hosts.
+/// Lists the hosts that can run a shard store, in the order of the job's hosts. Each has the
+/// address that its store would use, and the old directories with checkpoint shards that it can
+/// access. `addresses` holds indices into `prepared`, and `up` maps the job's hosts to connections.
 fn store_candidates<'a>(
     up: &[usize],
     prepared: &'a [Prepared],

@@ -35,8 +35,11 @@ pub(crate) struct Markov {
 }
 
 impl Markov {
-    /// Records a fault at a `position` in the program, after computing for `gap`. Returns the
-    /// faults that followed it last time.
+    /// Records a fault, and returns the faults that closely followed the same fault last time, so
+    /// that their pages can be prefetched.
+    ///
+    /// `position` identifies the place in the program at which the current phase has begun. `gap`
+    /// is the computing time since the previous fault.
     pub(crate) fn on_fault(
         &mut self,
         position: u64,
@@ -49,6 +52,8 @@ impl Markov {
             page: page.start(),
             access,
         };
+
+        // Faults are numbered consecutively, including those that have left the bounded history.
         let number = self.forgotten + self.faults.len();
         let followers = match self.latest.insert(key, number) {
             Some(previous) => self.followers(previous, position),
@@ -61,11 +66,17 @@ impl Markov {
         followers
     }
 
-    /// Returns the faults after the one with this `number`, within the horizon and the phase.
+    /// Returns the recorded faults that closely followed the fault with the sequence number
+    /// `number`, as candidates for prefetching.
+    ///
+    /// The list ends after `DEPTH` faults, after `HORIZON` of computing time, or at a fault with
+    /// another `position`, which belongs to another phase of the program.
     fn followers(&self, number: usize, position: u64) -> Vec<(Pages, Access)> {
         let mut followers = Vec::new();
         let mut elapsed = 0;
-        for (key, gap) in self.faults.range(number + 1 - self.forgotten..).take(DEPTH) {
+        // Sequence numbers also count the faults that have been dropped from the front.
+        let next_index = number + 1 - self.forgotten;
+        for (key, gap) in self.faults.range(next_index..).take(DEPTH) {
             elapsed += gap;
             if key.position != position || elapsed > HORIZON {
                 break;
@@ -85,7 +96,8 @@ impl Markov {
         }
     }
 
-    /// Returns whether a read fault on `page` has closely preceded the latest fault.
+    /// Returns whether a read fault on `page` is among the last `DEPTH` faults, and at most
+    /// `HORIZON` of computing time before the latest one. A write fault then belongs to that read.
     pub(crate) fn has_just_read(&self, page: Pages) -> bool {
         let mut elapsed = 0;
         for (key, gap) in self.faults.iter().rev().take(DEPTH) {
@@ -95,6 +107,8 @@ impl Markov {
             if key.page == page.start() && key.access == Access::Read {
                 return true;
             }
+
+            // A fault's `gap` is the time before it, so it counts only for the earlier faults.
             elapsed += gap;
         }
         false

@@ -17,11 +17,16 @@ const GROWTH_MAX: u32 = 32;
 pub(crate) struct Sequential(ByAccess<Detector<STREAMS>>);
 
 impl Sequential {
-    /// Returns the pages to fetch for a fault at `address`. The node already has `gap` pages in
-    /// front of that address, so a sweep may have passed them without a fault.
+    /// Records a fault at `address`, and returns the consecutive page numbers to fetch for it.
+    ///
+    /// The node already has the `gap` pages directly below that address, so an ascending sweep may
+    /// have passed them without a fault.
     pub(crate) fn on_fault(&mut self, address: u64, access: Access, gap: u32) -> Stream {
         let detector = &mut self.0[access];
         let page = (address / PAGE_BYTES) as i64;
+
+        // If an earlier sweep has started at this page, assume that it repeats, and request up to
+        // 64 of its pages together.
         let request = match detector.repeat(page, BLOCK_PAGES) {
             Some(repeated) => repeated,
             None => continue_or_start(detector, page, gap),
@@ -31,34 +36,44 @@ impl Sequential {
     }
 }
 
-/// Records and returns the request for a miss on `page`. It continues a sweep that has ended at
-/// most `gap` pages earlier with a larger window, or else starts a sweep.
+/// Returns the pages to fetch for a miss on page number `page`, and records them in `detector`.
+///
+/// If the miss continues a known sweep over consecutive pages, the number of fetched pages (the
+/// window) grows. The sweep may have ended up to `gap` pages earlier, because those pages are
+/// cached and cause no miss. Otherwise, a new sweep starts with a small window.
 fn continue_or_start(detector: &mut Detector<STREAMS>, page: i64, gap: u32) -> Stream {
+    // The detector's tolerance: page numbers must match exactly.
+    const EXACT: u64 = 0;
     let request = |stride, window| Stream {
         first: page,
         stride,
         window,
     };
     for end in (page - i64::from(gap)..=page).rev() {
-        let Some((sweep, _)) = detector.stream(end, 0) else {
+        let Some((sweep, _)) = detector.stream(end, EXACT) else {
             continue;
         };
-        // A single miss is no evidence that the thread has passed a gap.
-        if end == page || sweep.stride * i64::from(sweep.window) > 1 {
+        // Only an established ascending sweep may bridge a gap. A single earlier miss is no
+        // evidence that the thread has passed the cached pages.
+        let is_established_ascent = sweep.stride * i64::from(sweep.window) > 1;
+        if end == page || is_established_ascent {
             let window = sweep.next_window(WINDOW_MAX.min(sweep.window + GROWTH_MAX));
             let continued = request(sweep.stride, window);
-            detector.record_request(end, 0, continued);
+            detector.record_request(end, EXACT, continued);
             return continued;
         }
     }
 
-    let is_descending = detector.stride(page, 0, 0) == Some(-1);
+    // A sweep descends if the two pages above have recently missed. Its first request then includes
+    // the page below. Any other miss fetches only its own page.
+    let longest_ignored_stride = 0;
+    let is_descending = detector.stride(page, EXACT, longest_ignored_stride) == Some(-1);
     let started = if is_descending {
         request(-1, 2)
     } else {
         request(1, 1)
     };
-    detector.record_request(page, 0, started);
+    detector.record_request(page, EXACT, started);
     started
 }
 

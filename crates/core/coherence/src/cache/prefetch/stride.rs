@@ -15,13 +15,17 @@ const DEPTH_MAX: u32 = 32;
 pub(crate) struct Strides(ByAccess<Detector<STREAMS>>);
 
 impl Strides {
-    /// Returns the addresses to prefetch after a fault at `address`. Their number doubles while the
-    /// faults continue a stream. Three equally spaced faults start one.
+    /// Records a fault at `address`, and returns the addresses to prefetch if the faults have a
+    /// constant distance (the stride), as in a walk down a column of a matrix.
+    ///
+    /// Three equally spaced faults start a *stream*. The number of prefetched addresses (its
+    /// window) doubles with each fault that continues the stream.
     pub(crate) fn on_fault(
         &mut self,
         address: u64,
         access: Access,
     ) -> impl Iterator<Item = u64> + use<> {
+        // A fault continues a stream if it is less than a page from the stream's next address.
         const SAME_PAGE: u64 = PAGE_BYTES - 1;
         let detector = &mut self.0[access];
         let address = address as i64;
@@ -33,8 +37,10 @@ impl Strides {
         let request = if let Some((stream, _)) = detector.stream(address, SAME_PAGE) {
             request(stream.stride, stream.next_window(DEPTH_MAX))
         } else if let Some(stride) = detector.stride(address, TOLERANCE, PAGE_BYTES + TOLERANCE) {
+            // A new stream. Strides of up to about a page are left to the sequential prefetcher.
             request(stride, 2)
         } else {
+            // There is no pattern, so nothing is prefetched.
             request(0, 0)
         };
 
@@ -43,6 +49,8 @@ impl Strides {
         } else {
             detector.record_request(address, SAME_PAGE, request);
         }
+
+        // A descending stream can reach negative addresses, which are dropped.
         request.positions().filter_map(|it| u64::try_from(it).ok())
     }
 }

@@ -40,11 +40,15 @@ impl Surroundings {
         Self { site, code }
     }
 
-    /// Returns the instruction to replace, if the code is a wrapper of a C library. Other code,
-    /// such as that of Go, may lack the stack for the handler.
+    /// Returns the five-byte instruction before a `syscall`, if it may be replaced with a jump to
+    /// the handler that Plurix injects to serve frequent calls without a ptrace stop.
+    ///
+    /// Only the known system call wrappers of C libraries qualify. Other code, such as that of Go,
+    /// may run on a stack that is too small for the handler.
     pub(crate) fn replaceable(&self) -> Option<Instruction> {
+        // `code` is one preceding byte, the five bytes, `syscall` (0f 05), and the six bytes after.
         let is_wrapper = match self.code {
-            // A prefix would make this another instruction.
+            // With a REX prefix, the `b8` below would be part of another instruction.
             [0x40..=0x4f, 0xb8, ..] => false,
             // mov eax, NUMBER; syscall; cmp rax, -4096
             [_, 0xb8, _, _, 0, 0, 0x0f, 0x05, 0x48, 0x3d, 0 | 1, 0xf0, 0xff, 0xff]
@@ -69,14 +73,21 @@ impl Surroundings {
     }
 }
 
-/// Returns `instruction; mov rcx, site; mov r11, HANDLER; jmp r11`. A call destroys both registers.
+/// Returns the machine code to which a patched system call jumps. It executes the `instruction`
+/// that the jump has replaced, and enters Plurix's injected handler with `site`, the address of the
+/// original `syscall`, in `rcx`.
+///
+/// It may overwrite `rcx` and `r11`, because `syscall` destroys both anyway.
 fn trampoline(instruction: Instruction, site: u64) -> Vec<u8> {
     [
         &instruction.0[..],
+        // mov rcx, site
         &[0x48, 0xb9],
         &site.to_le_bytes(),
+        // mov r11, HANDLER
         &[0x49, 0xbb],
         &HANDLER.to_le_bytes(),
+        // jmp r11
         &[0x41, 0xff, 0xe3],
     ]
     .concat()
@@ -106,16 +117,22 @@ pub(crate) fn redirect(
     memory.write_all_at(&jump, site - JUMP_BYTES as u64)
 }
 
-/// Moves a thread that has stopped in a trampoline back to its site. Does nothing for any other.
+/// Moves a thread that has stopped in a trampoline back to the program's own code, because a signal
+/// handler could not unwind the stack from there. Does nothing for a thread that is elsewhere.
+///
+/// A trampoline is injected code that executes the instruction that a patch has replaced with a
+/// jump, and then enters the fast path. Its *site* is the `syscall` after that jump.
 pub(crate) fn leave_trampoline(tracee: Tracee, mut registers: Registers) -> io::Result<()> {
+    // Trampolines are aligned to their size, so rounding down gives the start of one.
     let offset = registers.instruction_pointer() % TRAMPOLINE_BYTES as u64;
     let Some(site) = site_of(tracee, registers.instruction_pointer() - offset) else {
         return Ok(());
     };
     if offset == 0 {
-        // The replaced instruction has not been executed yet.
+        // The replaced instruction has not been executed yet, so repeat the jump.
         registers.set_instruction_pointer(site - JUMP_BYTES as u64);
     } else {
+        // The replaced instruction is done, so the thread can make the ordinary system call.
         registers.set_instruction_pointer(site);
     }
     ptrace::set_registers(tracee.tid, registers)

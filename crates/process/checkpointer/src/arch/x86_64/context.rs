@@ -36,14 +36,19 @@ impl Context {
         Ok(Self::decode(registers, &area, &HOST_LAYOUT))
     }
 
-    /// Combines `registers` with an XSAVE `area` that has the given `layout`.
+    /// Builds a thread's register state in a form that can be restored on another CPU model, from
+    /// its general `registers` and its XSAVE `area` (the floating-point and vector registers).
+    ///
+    /// The offsets of the area's components differ between CPUs. Each component in use is therefore
+    /// cut out according to `layout`, that of the CPU that wrote the area, and stored by its index.
     pub(crate) fn decode(registers: Registers, area: &[u8], layout: &RegisterLayout) -> Self {
+        // The area's header has one bit for each component that is in use.
         let mut bitmap = 0_u64;
         bitmap.as_mut_bytes().copy_from_slice(&area[XSAVE_BITMAP]);
-        let read = |(index, range): (&u32, &Range<usize>)| {
+        let copy_component = |(index, range): (&u32, &Range<usize>)| {
             Some((*index, area.get(range.clone())?.to_vec()))
         };
-        let components = layout.select(bitmap).filter_map(read);
+        let components = layout.select(bitmap).filter_map(copy_component);
         Self {
             registers,
             legacy_registers: area[XSAVE_LEGACY].to_vec(),
@@ -62,10 +67,15 @@ impl Context {
         ptrace::set_registers(tid, self.registers).context(ACTION)
     }
 
-    /// Builds the XSAVE area in the layout of this CPU.
+    /// Builds an XSAVE area in this CPU's layout from the saved floating-point and vector
+    /// registers, which may come from another CPU model. Fails if they use a component that this
+    /// CPU lacks.
     fn xsave(&self, tid: Pid) -> Result<Vec<u8>> {
+        // Start from the current area of thread `tid`, which has the size that the kernel expects.
         let mut area = xsave::read_area(tid).context(ACTION)?;
         area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
+
+        // One bit for each component in use. Bits 0 and 1 are x87 and SSE, which were just copied.
         let mut bitmap = 0b11_u64;
         for (index, bytes) in &self.components {
             let component = HOST_LAYOUT
@@ -73,7 +83,9 @@ impl Context {
                 .and_then(|it| area.get_mut(it));
             match component.filter(|it| it.len() == bytes.len()) {
                 Some(component) => component.copy_from_slice(bytes),
-                // A CPU may report a component as in use although it has its initial value.
+                // This CPU lacks the component. It can be dropped if it is the protection key
+                // register, or if it is all zeros: a CPU may report a component as in use although
+                // it has its initial value.
                 None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,
                 None => {
                     return Err(Error::Incompatible(format!(

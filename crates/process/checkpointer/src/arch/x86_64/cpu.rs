@@ -27,12 +27,18 @@ impl CpuFeatures {
         FEATURES.get_or_init(Self::read).clone()
     }
 
+    /// Reads this host's instruction set extensions from the `flags` line of `/proc/cpuinfo`, and
+    /// omits the flags that user programs do not depend on. The set is empty if the file is
+    /// unreadable.
     fn read() -> Self {
         // Read only the first CPU's entry. The whole file takes milliseconds on a large machine.
         let file = std::fs::File::open("/proc/cpuinfo").map(std::io::BufReader::new);
         let lines = file.map(|it| it.lines().map_while(Result::ok));
         let mut lines = lines.into_iter().flatten();
         let flags = lines.find(|line| line.starts_with("flags"));
+
+        // `EXTENSIONS` lists prefixes. `xsave` must match exactly, because as a prefix it would
+        // also select variants such as the privileged `xsaves`.
         let is_extension =
             |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
         let flags = flags.iter().flat_map(|line| line.split(' '));

@@ -2,18 +2,24 @@
 
 use std::ops::Range;
 
-/// Returns where this CPU stores each XSAVE component that the kernel has enabled, from AVX on.
+/// Returns the byte range that each enabled register component has in this CPU's XSAVE area, by
+/// component index. Components 0 and 1 (x87 and SSE) are omitted, because their position is fixed.
 pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>> {
     use std::arch::x86_64::{__cpuid_count, _xgetbv};
     const OSXSAVE: u32 = 1 << 27;
     // SAFETY: every x86-64 CPU has the instruction. Newer compilers consider it safe.
     #[allow(unused_unsafe)]
     let cpuid = |leaf, index| unsafe { __cpuid_count(leaf, index) };
+
+    // The register XCR0 has one bit for each component that the kernel has enabled. It can be read
+    // only if CPUID reports OSXSAVE; otherwise there are no such components.
     let enabled = match cpuid(1, 0).ecx & OSXSAVE {
         0 => 0,
         // SAFETY: the kernel has enabled the instruction.
         _ => unsafe { _xgetbv(0) },
     };
+
+    // CPUID leaf 0xd reports a component's offset in `ebx` and its size in `eax`.
     let locate = |index| {
         let leaf = cpuid(0xd, index);
         (index, leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize)

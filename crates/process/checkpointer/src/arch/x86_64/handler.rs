@@ -60,14 +60,24 @@ pub(crate) fn enter(registers: &mut Registers, site: u64) {
     registers.rcx = site;
 }
 
-/// Gives a thread inside the handler the registers with which it has entered, apart from the
+/// Resets `registers` of a thread that has stopped inside the handler (the code that Plurix injects
+/// to serve system calls without a ptrace stop) to their values at its entry, apart from the
 /// instruction pointer.
+///
+/// Returns the system call that the thread was making, and the lock in shared memory that it may
+/// hold, so that the caller can finish or restart the call.
 pub(crate) fn unwind(tracee: Tracee, registers: &mut Registers) -> io::Result<Frame> {
+    // The value with which the thread marks a lock as its own, and the lock's address. Zero means
+    // none.
     let (mut owner, mut lock) = (0, 0);
+    // From offset `SAVED` on, the handler has saved the entry registers below the stack pointer,
+    // and may have changed them. Before that, they are still intact.
     if registers.instruction_pointer() - HANDLER >= SAVED {
         let stack = registers.stack_pointer();
         let [number, site, arguments @ .., saved_owner]: [u64; 9] = tracee.read(stack - FRAME)?;
+        // The result register, `rax`, has the call's number at the entry.
         registers.set_result(number as i64);
+        // The handler is entered with the address of the program's `syscall` instruction in `rcx`.
         registers.rcx = site;
         registers.set_arguments(arguments);
         owner = saved_owner;

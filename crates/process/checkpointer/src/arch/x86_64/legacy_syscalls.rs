@@ -4,10 +4,11 @@ use libc::*;
 
 use crate::sys::ptrace::Syscall;
 
-/// Returns the call of all architectures that does the same as `call`, such as `openat` for `open`.
+/// Converts a legacy x86-64 system call to the equivalent that all architectures have, such as
+/// `open` to `openat`, so that callers need to handle only one form. Returns any other call as is.
 ///
 /// The result serves only to examine the call, because the thread's registers are unchanged. The
-/// times of the `utime` family keep their own formats.
+/// time arguments of the `utime` family are not converted to the format of `utimensat`.
 pub(crate) fn to_portable(call: &Syscall) -> Syscall {
     const CWD: u64 = AT_FDCWD as u64;
     const NOFOLLOW: u64 = AT_SYMLINK_NOFOLLOW as u64;
@@ -38,6 +39,8 @@ pub(crate) fn to_portable(call: &Syscall) -> Syscall {
         SYS_epoll_wait => (SYS_epoll_pwait, &[first, second, third, fourth]),
         _ => return *call,
     };
+
+    // The remaining arguments of the new form, such as flags, are zero.
     let mut portable = *call;
     portable.number = number;
     portable.arguments = [0; 6];
@@ -45,14 +48,17 @@ pub(crate) fn to_portable(call: &Syscall) -> Syscall {
     portable
 }
 
-/// Describes the state that a successful `call` creates, if it is specific to x86 and cannot be
-/// restored. The text is phrased to follow "the program".
+/// Returns the obstacle that a successful x86-specific `call` creates, if any. An obstacle is state
+/// that cannot be restored, and that prevents checkpoints while its process or thread exists. Its
+/// text is phrased to follow "the program".
 pub(crate) fn obstacle(call: &Syscall) -> Option<crate::tracer::kernel_state::Obstacle> {
     use crate::tracer::kernel_state::Obstacle;
     let option = call.arguments[0] as c_int;
-    // The odd functions of `modify_ldt(2)` write the table.
+    // For `modify_ldt(2)`, the first argument selects a function. The odd ones write the table, and
+    // the even ones only read it.
     let writes_table = option & 1 == 1;
     match call.number {
+        // The seccomp filter reports only the options whose effect a checkpoint does not save.
         SYS_arch_prctl => Some(Obstacle::of_process(format!(
             "has used arch_prctl option {option:#x}"
         ))),

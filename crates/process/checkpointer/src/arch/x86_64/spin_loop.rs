@@ -57,12 +57,15 @@ pub(crate) struct Patch {
 }
 
 impl SpinLoop {
-    /// Returns the innermost spin loop that contains the instruction at `address`.
+    /// Returns the innermost spin loop (one that only polls memory) that contains the instruction
+    /// at `address`, so that it can be patched to yield the CPU. `code` is the machine code from
+    /// `RADIUS` bytes before `address` to `RADIUS` bytes after it.
     pub(crate) fn find(code: &Code, address: u64) -> Option<Self> {
         let start = address.checked_sub(RADIUS)?;
         let bytes_from = |at: u64| &code[(at - start) as usize..];
 
-        // Each jump back to `address` or beyond, up to the next call or return, may end a loop.
+        // A loop around `address` ends with a later jump back to `address` or before it. Search for
+        // such jumps up to the next call or return.
         let mut jumps = decode(bytes_from(address), address)
             .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
             .filter(|it| (start..=address).contains(&it.near_branch_target()));
@@ -70,11 +73,14 @@ impl SpinLoop {
             let head = jump.near_branch_target();
             let body = decode(bytes_from(head), head).take_while(|it| it.ip() <= jump.ip());
             let body = Vec::from_iter(body);
-            // Decoding from the head must arrive at the same instruction boundary.
+            // x86 instructions vary in length. If decoding from the loop's head does not arrive
+            // exactly at the jump, the bytes were misread.
             let is_aligned = body.last().is_some_and(|it| it.ip() == jump.ip());
             if !is_aligned || !only_polls(&body, &jump) {
                 return None;
             }
+
+            // Choose the instruction that the patch will overwrite with a jump, if any is suitable.
             let replaceable = body.iter().find(|it| is_replaceable(it, &body, &jump));
             let site = replaceable.map(|it| Site::new(bytes_from(it.ip()), it.ip()));
             Some(Self { site })
@@ -86,25 +92,34 @@ impl SpinLoop {
         self.site.as_ref().map(|it| it.instruction.ip())
     }
 
-    /// Returns the code for a trampoline at `address`, or `None` if that is too far away.
+    /// Builds the code that makes this spin loop yield the CPU: a trampoline to be stored at
+    /// `address`, and a jump to it that overwrites one instruction of the loop (the `site`). The
+    /// trampoline calls `sched_yield`, executes the overwritten instruction, and jumps back.
+    ///
+    /// Returns `None` if no instruction can be overwritten, or `address` is beyond 32-bit reach.
     pub(crate) fn patch(&self, address: u64) -> Option<Patch> {
         let site = self.site.as_ref()?;
         let mut trampoline = YIELD.concat();
-        let displacement = trampoline.len() + site.displacement_offset;
+        let displacement_at = trampoline.len() + site.displacement_offset;
         trampoline.extend(&site.bytes);
-        let end = address + trampoline.len() as u64;
+        let moved_end = address + trampoline.len() as u64;
+
+        // A RIP-relative operand counts from the end of its instruction. The instruction has moved,
+        // so recompute the displacement to reach the same memory.
         if site.instruction.is_ip_rel_memory_operand() {
-            let relocated = distance(end, site.instruction.ip_rel_memory_address())?;
-            trampoline[displacement..][..relocated.len()].copy_from_slice(&relocated);
+            let relocated = distance(moved_end, site.instruction.ip_rel_memory_address())?;
+            trampoline[displacement_at..][..relocated.len()].copy_from_slice(&relocated);
         }
-        trampoline.extend(encode_jump(end, site.instruction.next_ip())?);
+        trampoline.extend(encode_jump(moved_end, site.instruction.next_ip())?);
         let jump = encode_jump(site.instruction.ip(), address)?;
         Some(Patch { trampoline, jump })
     }
 }
 
 impl Site {
-    /// Decodes the instruction at the start of `bytes`, which are at `address`.
+    /// Decodes the instruction at the start of `bytes`, which are at `address` in the program, and
+    /// records what is needed to move it to a trampoline: its bytes, and the position of its memory
+    /// displacement, which must be adjusted if it is RIP-relative.
     fn new(bytes: &[u8], address: u64) -> Self {
         let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
         let instruction = decoder.decode();
@@ -161,8 +176,11 @@ fn is_fence(instruction: &Instruction) -> bool {
         && instruction.try_immediate(1).is_ok_and(|it| it == 0)
 }
 
-/// Returns whether the `body` of a loop that ends with `jump` loads from memory, and leaves nothing
-/// behind that its next iteration reads.
+/// Returns whether a loop is a spin loop, which only another thread can end. `body` are its
+/// instructions, and `jump` is the final branch back to its head.
+///
+/// Such a loop reads memory, never writes it, and carries no register value from one iteration to
+/// the next, as a counter would. All iterations are then identical until the memory changes.
 fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
     let is_read = |access| matches!(access, OpAccess::Read | OpAccess::CondRead);
     let mut factory = InstructionInfoFactory::new();
@@ -171,6 +189,7 @@ fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
     let mut inputs = BTreeSet::new();
     let mut outputs = BTreeSet::new();
     for instruction in body {
+        // Calls, returns and unconditional jumps out of the loop disqualify it.
         let can_continue_loop = match instruction.flow_control() {
             FlowControl::Next | FlowControl::ConditionalBranch => true,
             FlowControl::UnconditionalBranch => {
@@ -183,12 +202,14 @@ fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
         }
 
         let info = factory.info(instruction);
+        // A fence may be encoded as a write that changes nothing, so ignore its accesses.
         if !is_fence(instruction) {
             if !info.used_memory().iter().all(|it| is_read(it.access())) {
                 return false;
             }
             loads |= !info.used_memory().is_empty();
         }
+
         for used in info.used_registers() {
             let register = used.register().full_register();
             if used.access() != OpAccess::Write && !outputs.contains(&register) {

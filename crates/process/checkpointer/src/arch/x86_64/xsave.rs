@@ -87,13 +87,18 @@ fn with_register_set<T>(mut transfer: impl FnMut(i32) -> io::Result<T>) -> io::R
     }
 }
 
-/// Prepares a process that has just executed a program, and has the mappings `maps`.
+/// Patches a process that has just called `execve`, so that it can later be restored on a CPU with
+/// a larger XSAVE area (the saved vector registers). `maps` are its mappings.
+///
+/// The dynamic loader's code for saving those registers is restricted to this CPU's, so that it
+/// cannot overflow its buffer, and the advertised minimum size of a signal stack is raised.
 pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
     const ACTION: &str = "prepare the program for other CPUs";
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    // The entry point is in the dynamic loader, or in a static executable that contains its code.
     for vma in maps {
         if vma.range.contains(&registers.instruction_pointer()) {
+            // The process is at its entry point, so this mapping is the dynamic loader, or a static
+            // executable that contains the loader's code.
             restrict_trampolines(tracee, vma.range.clone()).context(ACTION)?;
         } else if vma.range.contains(&registers.stack_pointer()) {
             reserve_signal_stack(tracee, registers.stack_pointer()..vma.range.end)
@@ -103,12 +108,18 @@ pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
     Ok(())
 }
 
-/// Makes the trampolines in `range` save only the components of this CPU, on whichever CPU they
-/// run. Their areas then keep their size, also for a thread that moves while it is inside one.
+/// Patches glibc's trampolines for lazy binding and TLS in the code at `range`, so that they save
+/// only the register components that this CPU has.
+///
+/// They size their XSAVE buffer once, at startup, but save every component of the CPU that they run
+/// on. After a restore on a CPU with more registers, they would overflow that buffer.
 fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
     let start = range.start;
     let mut code = vec![0; (range.end - start) as usize];
     sys::read_memory(tracee.tid, &[range], &mut code)?;
+
+    // Each `xsave` takes a mask of the components to save. Clear the bits of those that this CPU
+    // lacks, and of MPX, which Linux does not support and newer CPUs lack.
     let kept = (HOST_LAYOUT.bitmap() & !MPX) as u32;
     let memory = tracee.open_memory()?;
     for (offset, mask) in find_masks(&code) {
@@ -117,7 +128,8 @@ fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the offset and the value of `MASK` in each occurrence of this sequence:
+/// Finds the component masks that glibc's trampolines pass to XSAVE instructions, so that they can
+/// be patched. Returns the offset in `code` and the value of `MASK` for each occurrence of:
 ///
 /// ```text
 /// mov eax, MASK; xor edx, edx
@@ -125,14 +137,18 @@ fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
 /// xsave, xsavec or xrstor [rsp + N]
 /// ```
 fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
+    // Search for `xor edx, edx`, and then check the instructions around it.
     memchr::memmem::find_iter(code, &[0x31, 0xd2]).filter_map(|at| {
+        // `mov eax, MASK` is the opcode b8 and the four bytes of the mask.
         let [0xb8, mask @ ..] = *code[..at].last_chunk::<5>()? else {
             return None;
         };
         let mut rest = &code[at + 2..];
+        // Skip each `mov [rsp + N], rdx`, which has eight bytes.
         while rest.starts_with(&[0x48, 0x89, 0x94, 0x24]) {
             rest = rest.get(8..)?;
         }
+        // `xsave`, `xsavec` or `xrstor`, with an 8-bit or a 32-bit `N`.
         let [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..] = rest else {
             return None;
         };
@@ -140,7 +156,9 @@ fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
     })
 }
 
-/// Raises `AT_MINSIGSTKSZ` on the initial `stack`, so that it holds for every CPU.
+/// Raises `AT_MINSIGSTKSZ` in the auxiliary vector on the initial `stack` of a new program. The
+/// program sizes its alternate signal stacks by that value, and they must still be large enough
+/// after a restore on a CPU with larger signal frames.
 fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
     let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
@@ -148,9 +166,12 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
 
     // The stack has the number of arguments, the arguments, a null, the environment, another null,
     // and then the keys and values of the auxiliary vector.
-    let environment = words[0] as usize + 2;
-    let variables = words.iter().skip(environment).take_while(|it| **it != 0);
-    let mut index = environment + variables.count() + 1;
+    let environment_index = words[0] as usize + 2;
+    let variables = words
+        .iter()
+        .skip(environment_index)
+        .take_while(|it| **it != 0);
+    let mut index = environment_index + variables.count() + 1;
     while let Some(&[key, value]) = words.get(index..index + 2)
         && key != libc::AT_NULL
     {
@@ -163,36 +184,50 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Handles `rt_sigreturn`. Given the frame of another CPU, the kernel would load components
-/// from the wrong offsets, or silently clear all but the x87 and SSE registers.
+/// Handles an `rt_sigreturn` at whose entry `tracee` has stopped. The signal handler may have
+/// started before a restore, on a CPU with another of the XSAVE `layouts`. The kernel would load
+/// such a frame's vector registers from the wrong offsets, or silently clear them, so this converts
+/// them.
 pub(crate) fn return_from_handler(
     events: &mut Events,
     tracee: Tracee,
     layouts: &[RegisterLayout],
 ) -> Result<()> {
     const ACTION: &str = "return from a signal handler";
+    // The stack has a `ucontext_t`, in which this field points to the frame's XSAVE area.
     let pointer = ptrace::registers(tracee.tid)
         .context(ACTION)?
         .stack_pointer()
         + AREA_POINTER;
     let Some((layout, area)) = foreign_area(layouts, tracee, pointer) else {
+        // The frame has this CPU's layout, so the kernel can restore it.
         return Ok(());
     };
+
+    // With a null pointer, the kernel restores only the general registers. Let it do so, and then
+    // set the vector registers through ptrace.
     tracee.write(pointer, &0_u64).context(ACTION)?;
     events.complete_syscall(tracee.tid)?;
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
     Context::decode(registers, &area, &layout).write(tracee.tid)
 }
 
-/// Reads the area that `pointer` refers to, if one of the earlier CPUs has written it.
+/// Reads the XSAVE area (the vector registers) of a signal frame, if another CPU model has written
+/// it, and returns it with that CPU's layout. Returns `None` if it is unreadable or matches no such
+/// CPU.
+///
+/// `pointer` is the address of the frame's pointer to the area. `layouts` are those of the CPUs on
+/// which the program has run.
 fn foreign_area(
     layouts: &[RegisterLayout],
     tracee: Tracee,
     pointer: u64,
 ) -> Option<(RegisterLayout, Vec<u8>)> {
     let address: u64 = tracee.read(pointer).ok()?;
+    // The kernel describes the area in a `struct _fpx_sw_bytes`. Its second word is the bitmap of
+    // the components, and the low half of the third is the size. Together they identify the layout.
     let [_, bitmap, size]: [u64; 3] = tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
-    // The area of a CPU without XSAVE has no header.
+    // A CPU without XSAVE writes a shorter area without a header, so round up to the minimum.
     let size = BASE_BYTES.max(size as u32 as usize);
     let mut others = layouts.iter().filter(|it| **it != *HOST_LAYOUT);
     let layout = others.find(|it| it.matches(bitmap, size))?;

@@ -61,22 +61,33 @@ impl Totals {
         }
     }
 
-    /// Compares a window with these times, which has lasted `elapsed`, with a home of `cpus` cores.
+    /// Estimates how much time distributing the threads has saved in a measurement window of length
+    /// `elapsed`, compared with running them all on the home host's `cpus` cores. `self` has the
+    /// threads' summed times in that window.
     fn estimate(self, elapsed: Micros, cpus: f64) -> Estimate {
         let elapsed = elapsed as f64;
         let computing = self.computing as f64;
         let communicating = self.communicating as f64;
-        // At home, the threads that communicate here would compute too.
+
+        // The number of cores that the threads would keep busy at home, where those that wait for
+        // communication here would compute too.
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
-        // A thread that waits at a barrier for pushed pages looks like an idle one.
+
+        // A thread that waits at a barrier for pushed pages looks idle, so that communication is
+        // not measured, and is estimated from the number of pages instead.
         let pushing = TRANSFER_COST * self.pushed_pages as f64;
-        // The rest of the window is idle time, which the home would have as well.
+
+        // At home, the work would take `computing / parallelism`. A loss is at most the time of the
+        // communication, because the rest is idle time, which the home would have as well.
         let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
-        // The first distribution of the data is not typical of the rest of the run.
+
+        // Fetching pages for the first time is a one-off cost. It is therefore deducted from a
+        // loss, but never turns that loss into a gain.
         let gain = gain.max((gain + self.cold_misses as f64).min(0.0));
+        let is_much_slower = THRASHING_SLOWDOWN * computing / parallelism < elapsed;
         Estimate {
             gain,
-            is_thrashing: THRASHING_SLOWDOWN * computing / parallelism < elapsed && gain < 0.0,
+            is_thrashing: is_much_slower && gain < 0.0,
         }
     }
 }
@@ -139,8 +150,12 @@ impl Balance {
         (REPORT_PERIOD_MIN << factor.ilog2()).min(REPORT_PERIOD_MAX)
     }
 
-    /// Ends the current window. The home has `cpus` cores, and the nodes cache `pages`. If the
-    /// threads should be gathered, returns for how long.
+    /// Ends a measurement window, and decides whether running the threads on several nodes still
+    /// pays, compared with running them on the home host's `cpus` cores. `totals` has the threads'
+    /// times so far, and `pages` is the number of pages that the nodes cache.
+    ///
+    /// Returns `None` to leave the threads distributed. Otherwise, they should move home, and the
+    /// result is how long they should stay there.
     pub(super) fn update(
         &mut self,
         now: Micros,
@@ -153,30 +168,48 @@ impl Balance {
         self.restart(now, totals);
         self.computed += window.computing;
         self.pages = self.pages.max(pages);
+
+        // Gains are times in microseconds, and a loss is negative. The sum is capped, so that an
+        // early gain cannot excuse losses forever.
         self.gain = (self.gain + gain).min(GAIN_MAX);
         self.peak = self.peak.max(self.gain);
+
+        // The loss of the consecutive windows in which the home would have been several times
+        // faster.
         self.thrashing = if is_thrashing {
             self.thrashing - gain
         } else {
             0.0
         };
 
+        // The tolerated loss is about the cost of moving the threads and their pages.
         let tolerance = self.tolerance(pages);
         if self.gain > tolerance {
+            // Distribution has paid, so the exponential backoff of the stays at home starts over.
             self.stay_factor = 0;
         }
-        if self.margin(pages) > 0.0 && self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64 {
+        let is_loss_tolerable = self.margin(pages) > 0.0;
+        let is_thrashing_tolerable = self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64;
+        if is_loss_tolerable && is_thrashing_tolerable {
             return None;
         }
         Some(self.end_distribution(tolerance, pages))
     }
 
-    /// Forgets a distribution that has not paid, and returns how long the threads stay at home.
+    /// Resets the measurements after running the threads on several nodes has proved slower than on
+    /// one, and returns how long they should stay on the home host before the next attempt.
+    ///
+    /// The stay is a multiple of what this attempt has cost: the lost time, plus the transfer of
+    /// the nodes' `pages`. `tolerance` is the loss that was acceptable.
     fn end_distribution(&mut self, tolerance: f64, pages: u64) -> Micros {
-        // A single long stall, as during a network outage, is not typical of the program.
+        // The loss is the decline from the highest gain, or that of the recent thrashing. It is
+        // capped, because a single long stall, as during a network outage, is not typical of the
+        // program.
         let loss = (self.peak - self.gain)
             .max(self.thrashing)
             .min(2.0 * tolerance);
+
+        // Back off exponentially after consecutive failures.
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
         self.pages = 0;
         self.computed = 0;

@@ -18,7 +18,7 @@ use plurix_coherence::Futexes;
 
 use super::signals::{Disposition, STOP_SIGNALS};
 use super::syscall_delegation::{ACTION, Delegation, Stage};
-use super::{Home, Phase, Recall, Thread};
+use super::{Home, NO_SIGNAL, Phase, Recall, Thread};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;
 use crate::error::{Context as _, Error, Result};
@@ -36,8 +36,9 @@ pub(super) struct Deputies {
 }
 
 impl Deputies {
-    /// Returns whether deputy `tid` is stopped. If it is not, interrupts it once.
-    pub(super) fn stop(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
+    /// Returns whether deputy `tid` is stopped. If it is not, interrupts it once, and the caller
+    /// tries again after the resulting `ptrace` event.
+    pub(super) fn try_to_stop(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
         let is_stopped = tree.tasks.get(tid).is_paused;
         if !is_stopped && self.interrupted.insert(tid) {
             // The deputy may have exited, and its event may not have been handled yet.
@@ -48,7 +49,11 @@ impl Deputies {
 }
 
 impl Home {
-    /// Lets a stopped deputy sleep until it gets a call or a signal.
+    /// Resumes the stopped deputy `tid` in the injected stub code, where it sleeps until it gets a
+    /// system call or a signal.
+    ///
+    /// A *deputy* is the original thread, which stays at home while its registers run on a node. It
+    /// must not execute the program's code, whose pages may be on the nodes.
     pub(super) fn park(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         registers.jump_to(RESERVED.start + stub::END);
@@ -56,17 +61,21 @@ impl Home {
 
         let task = tree.tasks.get(tid);
         task.is_paused = false;
-        // The timeout belongs to the thread's unfinished call, and not to the sleep in the stub.
+
+        // The tracer's record of a call with a timeout (`timed_wait`) does not apply to the sleep
+        // in the stub. If that call has no result yet, keep the record until the call continues.
         if let Some(thread) = self.threads.get_mut(&tid)
             && let Some(timed_wait) = task.timed_wait.take()
             && thread.result.is_none()
         {
             thread.timed_wait = Some(timed_wait);
         }
-        tree.tasks.resume(tid, 0)
+        tree.tasks.resume(tid, NO_SIGNAL)
     }
 
-    /// Handles an event of a deputy.
+    /// Handles a `ptrace` event of a *deputy*: the original thread, which stays at home and
+    /// executes the system calls of a thread that runs on a node. Events that need no special
+    /// treatment go to the ordinary tracer (`tree.handle`).
     pub(super) fn on_deputy_event(
         &mut self,
         tree: &mut ProcessTree,
@@ -74,13 +83,15 @@ impl Home {
         tid: Pid,
         stop: Stop,
     ) -> Result<()> {
+        // Any event answers a pending request to stop.
         self.deputies.interrupted.remove(&tid);
         match stop {
             Stop::Exited(_) | Stop::Killed(_) => {
                 tree.handle(host, tid, stop)?;
                 self.on_deputy_exit(tid, stop)
             }
-            // A new thread stays stopped until the event of its creator.
+            // A new thread has stopped before its creator has reported it. It stays stopped until
+            // `on_spawned` handles the creator's event.
             _ if !self.threads.contains_key(&tid) => {
                 self.deputies.newborn.insert(tid);
                 Ok(())
@@ -95,7 +106,9 @@ impl Home {
             }
             Stop::Interrupted => self.on_deputy_stopped(tree, tid),
             Stop::Seccomp => {
-                // The stub reports the end of a call by making another one.
+                // The injected stub reports the end of a delegated call by making another call at
+                // `CALL_END`. Any other seccomp stop is one that the tracer handles for every
+                // thread.
                 let registers = ptrace::registers(tid).context(ACTION)?;
                 if registers.instruction_pointer() != RESERVED.start + stub::CALL_END {
                     return tree.handle(host, tid, stop);
@@ -107,8 +120,11 @@ impl Home {
         }
     }
 
-    /// Takes the signal for which a deputy has stopped. Unless the program ignores it, the threads
-    /// are recalled for its delivery.
+    /// Handles a signal for which deputy `tid` has stopped. The deputy is only the stand-in at home
+    /// for a thread that runs on a node, so it cannot run a handler now.
+    ///
+    /// Unless the program ignores the signal, this saves it, and requests that all threads stop and
+    /// return their registers (a *recall*), after which it is delivered.
     fn on_deputy_signal(&mut self, tid: Pid) -> Result<()> {
         let info = ptrace::signal_info(tid).context(ACTION)?;
         // As in the kernel, SIGCONT discards the pending stop signals of all threads.
@@ -119,6 +135,8 @@ impl Home {
                     .retain(|it| !STOP_SIGNALS.contains(&it.signal));
             }
         }
+
+        // A stop signal from outside the job is passed to the companion's parent instead.
         if crate::sys::stop_signals::intercept(&info)
             || Disposition::of(tid, info.signal)? == Disposition::Ignored
         {
@@ -128,21 +146,28 @@ impl Home {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         thread.signals.push(info);
         let node = thread.node;
+
+        // This keeps the thread from continuing after a futex call before it has handled the
+        // signal.
         self.peers.send(node, ToNode::Signaled(tid))?;
         self.request_recall(Recall::Signal);
         Ok(())
     }
 
-    /// Handles a deputy that has stopped at an arbitrary point. It stays stopped if its call or a
-    /// pause needs that, and is parked otherwise.
+    /// Handles a *deputy* (the stand-in at home for a thread on a node) that an interrupt or a
+    /// signal has stopped at an arbitrary point. It stays stopped if its system call or a pause
+    /// needs that. Otherwise, it is *parked*: it sleeps again.
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
-        let is_free = match self.calls.by_tid.get(&tid).map(Delegation::stage) {
+        let may_park = match self.calls.by_tid.get(&tid).map(Delegation::stage) {
             Some(Stage::Executing { .. }) => self.on_call_interrupted(tree, tid)?,
+            // The call is about to start, which requires a stopped deputy.
             Some(Stage::Waiting { .. }) => false,
+            // The call only waits for the nodes.
             Some(Stage::Pinning | Stage::Updating { .. }) => true,
             None => {
+                // Use the idle deputy to `madvise` away the pages that have moved to the nodes.
                 if self.should_free_pages() {
                     let mut batch = self.memory.free(&self.cache);
                     tree.events.run(self.deputy(tid), &mut batch)?;
@@ -150,20 +175,26 @@ impl Home {
                 true
             }
         };
-        if is_free && self.phase != Phase::Pausing {
+        if may_park && self.phase != Phase::Pausing {
             self.park(tree, tid)?;
         }
         Ok(())
     }
 
-    /// Starts the thread that the deputy `parent` has just created.
+    /// Handles a `clone` that the deputy `parent` has executed at home for a thread on a node. The
+    /// new kernel thread becomes a sleeping deputy too, and the program's new thread is started on
+    /// a node, with the registers that it inherits from the calling thread.
     fn on_spawned(&mut self, tree: &mut ProcessTree, parent: Pid) -> Result<()> {
         let tid = ptrace::child(parent).context(ACTION)?;
+
+        // Wait for the new thread's first stop, unless that has been reported already.
         if !self.deputies.newborn.remove(&tid) {
             tree.events.wait_for(tid)?;
         }
 
-        // The new thread continues where the program has called `clone`, and not in the stub.
+        // The new thread must continue where the program has called `clone`, and not in the
+        // deputy's stub. Only its stack and TLS pointers come from the kernel, and `clone` returns
+        // zero in it.
         let inherited = self
             .calls
             .by_tid
@@ -186,18 +217,25 @@ impl Home {
                 },
             )?;
         } else {
+            // The threads are being stopped, so the new one counts as stopped already.
             thread.context = Some(context);
         }
         self.threads.insert(tid, thread);
+
+        // With far more threads than cores, one host is faster, so move all threads here.
         if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
             self.request_gather(None);
         }
         self.park(tree, tid)
     }
 
-    /// Removes a thread whose deputy has executed its `exit` call, and wakes the threads that join
-    /// it. Any other end of a deputy is that of the whole process.
+    /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.
+    ///
+    /// If the deputy has executed its thread's `exit` call, removes that thread from its node, and
+    /// wakes the threads that join it. Any other end means that the whole process has died, which
+    /// is reported as `Error::Gone`.
     fn on_deputy_exit(&mut self, tid: Pid, stop: Stop) -> Result<()> {
+        // This address exists only if the deputy was executing `exit`.
         let tid_address = self
             .calls
             .by_tid
@@ -211,7 +249,10 @@ impl Home {
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.peers.send(thread.node, ToNode::Exit(tid))?;
 
-        // A thread that stops before this arrives repeats its wait, and finds the word changed.
+        // The kernel has cleared the word at `tid_address` (`CLONE_CHILD_CLEARTID`), but the
+        // joining threads wait in the nodes' futex queues, where its wake-up does not reach them. A
+        // waiter that is stopped before this message arrives repeats its wait, and finds the word
+        // changed.
         let manager = Futexes::manager(tid_address, self.peers.ids().end);
         self.peers.send(manager, ToNode::WakeAll(tid_address))
     }

@@ -33,7 +33,9 @@ impl Home {
         count > THREADS_MAX + THREADS_PER_CPU_MAX * self.peers.total_cpus()
     }
 
-    /// Distributes the threads that run at home, or schedules another attempt.
+    /// Moves the threads of the most suitable process from this host (the *home*) to the nodes, if
+    /// that process has run here long enough. Otherwise, sets the times in `self.schedule` at which
+    /// the event loop calls this again.
     pub(super) fn try_to_distribute(
         &mut self,
         tree: &mut ProcessTree,
@@ -43,7 +45,9 @@ impl Home {
         let Some(pid) = self.schedule.candidate(tree) else {
             return Ok(());
         };
-        if !self.schedule.admits(tree, pid, &self.options) {
+        self.schedule.update_retry_time(tree, pid, &self.options);
+        if now() < self.schedule.retry_at {
+            // The threads share this host's cores for now, so patch their spin loops to yield.
             let next_search =
                 self.spin_search
                     .run(tree, host, pid, self.peers.home().cpus.count())?;
@@ -51,8 +55,12 @@ impl Home {
             schedule.check_at = schedule.check_at.min(schedule.retry_at).min(next_search);
             return Ok(());
         }
+
+        // Whenever the threads next run at home, the next check is due immediately.
         self.schedule.check_at = 0;
 
+        // With far more threads than cores, distribution is slower. It still happens if the program
+        // needs the memory of the other hosts.
         let is_oversubscribed = self.is_oversubscribed(tree.tasks.threads(pid).len());
         let prepared = if is_oversubscribed && !self.schedule.is_short_of_memory {
             Err(unsupported(
@@ -62,7 +70,9 @@ impl Home {
             self.prepare_nodes(tree, host, pid)
         };
         match prepared {
+            // The nodes are ready, so start the threads on them.
             Ok(true) => self.resume(tree),
+            // No remote node is left, and the job has not been paused.
             Ok(false) => Ok(()),
             Err(Error::Unsupported(reason)) => {
                 let text = format!("the program runs on one station while it {reason}");
@@ -76,8 +86,11 @@ impl Home {
         }
     }
 
-    /// Pauses the job, and prepares the nodes for process `pid`. Returns `false` if no remote node
-    /// is left.
+    /// Pauses the job, and sets up all nodes to run the threads of process `pid`: each gets its id,
+    /// its CPUs, the program's vDSO and the program's mappings. `resume` then starts the threads.
+    ///
+    /// Returns `false`, without pausing, if no remote node is left. Fails with `Error::Unsupported`
+    /// if the process cannot be distributed in its present state.
     pub(super) fn prepare_nodes(
         &mut self,
         tree: &mut ProcessTree,
@@ -88,7 +101,9 @@ impl Home {
         if !self.peers.has_remote() {
             return Ok(false);
         }
-        // Check before stopping the threads, which the program can notice.
+
+        // The program can notice a pause, so check first whether that would be in vain. Only the
+        // second inspection is reliable, because the process can no longer change then.
         inspect_process(tree, pid)?;
         tree.pause_locally(host)?;
         let (layout, vdso) = inspect_process(tree, pid)?;
@@ -98,6 +113,7 @@ impl Home {
             .read_bytes(vdso.range.start, &mut code)
             .context(ACTION)?;
 
+        // The nodes start without mappings, so all of the program's count as changes.
         let regions = Layout::default().changes(&layout);
         self.memory = Memory::new(pid, layout, vdso.range.clone());
         self.cache = Cache::new(MEMORY, self.options.invalidation);
@@ -129,7 +145,9 @@ impl Home {
         tree.resume_except((self.phase != Phase::Local).then_some(self.memory.pid))
     }
 
-    /// Begins a round: sends the registers of each stopped deputy to a node, and parks the deputy.
+    /// Starts the paused threads on the nodes, which begins a *round* that lasts until they stop
+    /// again. Each thread's registers are sent to its node. The original thread stays here as a
+    /// sleeping *deputy*, which executes the system calls.
     fn start_threads(&mut self, tree: &mut ProcessTree) -> Result<()> {
         let contexts = read_contexts(tree, self.memory.pid)?;
         let mut team = Team::read(self.memory.pid);
@@ -139,6 +157,8 @@ impl Home {
         self.has_new_team = false;
         self.cache.thaw();
 
+        // The members of an OpenMP team are placed by their number in the team. Its primary thread
+        // (number zero) may move separately, to follow its pages in serial code.
         let members = team.threads();
         let team_nodes = place_team(members.len(), self.peers.len());
         self.primary.node = team.place_primary(self.primary.node);
@@ -146,9 +166,13 @@ impl Home {
         self.monitor.on_round(&self.peers, &members);
 
         for (tid, mut context) in contexts {
+            // An interrupted system call must be restartable without this kernel's state.
             tree.tasks.get(tid).resolve_restart(&mut context.registers);
             restart_futex_wait(&mut context.registers);
-            // The members of a team have ranks too, which they keep when the team ends.
+
+            // Threads outside the OpenMP team are placed by rank, a number that each thread gets
+            // when it is first placed. Team members get one too, so that they have a node when the
+            // team ends.
             let node_by_rank = self.placement.place(tid, self.peers.len());
             let node = match members.iter().position(|member| *member == tid) {
                 Some(0) => self.primary.node,
@@ -157,6 +181,8 @@ impl Home {
             };
             let thread = self.threads.entry(tid).or_insert(Thread::new(node));
             thread.node = node;
+
+            // The rest of the timeout, if the thread was stopped in a timed futex wait.
             let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
             self.peers.send(
                 node,
@@ -187,9 +213,15 @@ fn unsupported(reason: &str) -> Error {
     Error::Unsupported(reason.to_owned())
 }
 
-/// Returns the layout and the vDSO of process `pid`, or why its threads cannot be distributed.
+/// Checks that the threads of process `pid` can run on other hosts, and returns what those hosts
+/// must mirror: its mappings and its vDSO.
+///
+/// Fails with `Error::Unsupported` if they cannot. The reason is phrased to follow "the program".
 fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     tree.check_obstacles()?;
+
+    // This is the case after a restore on a host without user namespaces, where the tracer converts
+    // the process ids in system calls.
     if crate::tracer::translation::translates_ids() {
         return Err(unsupported("has translated ids"));
     }
@@ -204,7 +236,9 @@ fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     Ok((Layout::read(pid, &vdso.range)?, vdso))
 }
 
-/// Checks for the obstacles that can be seen only while process `pid` is paused.
+/// Fails with `Error::Unsupported` if the threads of process `pid` cannot move to other hosts, for
+/// a reason that is visible only while the process is paused: a timer that counts CPU time, or
+/// register state that cannot migrate.
 fn check_paused_threads(tree: &mut ProcessTree, pid: Pid) -> Result<()> {
     let contexts = read_contexts(tree, pid)?;
     if has_cpu_timer(tree, pid)? {
@@ -218,18 +252,22 @@ fn check_paused_threads(tree: &mut ProcessTree, pid: Pid) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a paused process has a timer that would stand still while its deputies sleep.
+/// Returns whether the paused process `pid` has a timer that counts CPU time. Such a timer would
+/// stand still while the threads run on other hosts, because the original threads only sleep.
 fn has_cpu_timer(tree: &mut ProcessTree, pid: Pid) -> Result<bool> {
+    // Only the process itself can read its interval timers, so inject `getitimer` calls. Their
+    // argument 1 points to the result.
     let mut batch = Batch::default();
     let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
         .map(|it| batch.query::<TimerSetting>(libc::SYS_getitimer, &[it as u64], 1));
     tree.target(pid).run(&mut batch)?;
     let is_armed = |timer| batch.get::<TimerSetting>(timer).remaining != Time::default();
-    // The ids of CPU-time clocks are negative.
-    Ok(
-        timers.into_iter().any(is_armed)
-            || procfs::read_text(pid, "timers")?.contains("ClockID: -"),
-    )
+    if timers.into_iter().any(is_armed) {
+        return Ok(true);
+    }
+
+    // This file lists the POSIX timers. The ids of CPU-time clocks are negative.
+    Ok(procfs::read_text(pid, "timers")?.contains("ClockID: -"))
 }
 
 /// Reads the registers of all threads of a paused process.
@@ -242,16 +280,22 @@ fn read_contexts(tree: &ProcessTree, pid: Pid) -> Result<Vec<(Pid, Context)>> {
     Ok(contexts)
 }
 
-/// Makes a thread repeat an interrupted futex wait with a timeout on its node. Otherwise, the
-/// kernel at home would continue to wait on its own futex.
+/// Adjusts the `registers` of a thread that was interrupted in a futex wait with a timeout, so that
+/// the thread can move to a node.
+///
+/// Linux would continue such a wait with `restart_syscall`, on the futex in this host's kernel,
+/// where no wake-up would arrive. The thread instead repeats the original call on its node.
 fn restart_futex_wait(registers: &mut Registers) {
     if !registers.needs_restart_block() || registers.syscall_number() != libc::SYS_futex {
         return;
     }
     registers.set_result(-ERESTARTNOINTR);
-    // The rest of a relative timeout is unknown, and repeating all of it could prevent it forever.
-    // The caller must expect a spurious wake-up anyway.
-    if registers.argument(1) as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAIT {
+
+    // The timeout of `FUTEX_WAIT` is relative, and its rest is unknown. Repeating all of it after
+    // every move could keep it from ever expiring. The call therefore returns zero, as after a
+    // spurious wake-up, which its caller must expect anyway.
+    let operation = registers.argument(1) as i32 & !libc::FUTEX_PRIVATE_FLAG;
+    if operation == libc::FUTEX_WAIT {
         registers.finish_syscall(0);
     }
 }

@@ -10,7 +10,7 @@ use super::syscall_delegation::Delegation;
 use super::{Home, Phase, Recall};
 use crate::distributed::message::{Body, Envelope, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;
-use crate::distributed::{HOME_NODE, REPORT_PERIOD_MIN, credit, earliest, now, wait};
+use crate::distributed::{HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, credit, earliest, now, wait};
 use crate::error::{Error, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -19,22 +19,29 @@ use crate::sys::ptrace::Stop;
 use crate::tracer::{Host, ProcessTree, ignore_gone};
 
 impl Home {
-    /// Returns whether [`run`](Self::run) must be called instead of the local event loop.
+    /// Returns whether the tracer must call [`run`](Self::run) instead of its own event loop:
+    /// because the program's threads are running on the nodes, or because it is time to try to move
+    /// them there.
     pub(crate) fn is_due(&self, tree: &ProcessTree) -> bool {
         match self.phase {
             Phase::Local => {
+                let is_loading_memory = tree.tasks.loading.is_some();
                 self.peers.has_remote()
-                    && tree.tasks.loading.is_none()
+                    && !is_loading_memory
                     && self.schedule.is_due(tree)
-                    && !tree.tasks.iter().any(|it| it.is_paused)
+                    && !tree.tasks.iter().any(|task| task.is_paused)
             }
             Phase::Paused | Phase::Ended => false,
             Phase::Distributed | Phase::Stopping | Phase::Pausing => true,
         }
     }
 
-    /// Returns the time after which [`is_due`](Self::is_due) must be checked again.
+    /// Returns how long the tracer's own event loop may sleep before it must ask
+    /// [`is_due`](Self::is_due) again whether to distribute the threads. Returns `None`, for no
+    /// limit, if there is no other host to distribute them to.
     pub(crate) fn retry_delay(&self) -> Option<Duration> {
+        // An overdue check is being held up by something else, such as a pause. A short delay then
+        // avoids a busy loop.
         let delay = self
             .schedule
             .check_at
@@ -45,8 +52,12 @@ impl Home {
             .then_some(Duration::from_micros(delay))
     }
 
-    /// Distributes the threads and serves them. Returns `true` when `wake` is readable, and `false`
-    /// when the threads run at home.
+    /// Replaces the tracer's event loop while the threads are distributed, or about to be. If the
+    /// threads still run on this host, only tries to move them to the nodes. Otherwise, serves the
+    /// nodes until the threads must stop, handles the reason for that, and resumes them.
+    ///
+    /// Returns `true` if the caller must take over, because `wake` is readable or the job has
+    /// ended. Returns `false` if the caller should just continue its loop.
     pub(crate) fn run(
         &mut self,
         tree: &mut ProcessTree,
@@ -63,6 +74,9 @@ impl Home {
         if !self.must_end_round() {
             return Ok(true);
         }
+
+        // A round lasts from starting the threads on the nodes until they stop, for example for a
+        // signal or to return to this host.
         self.end_round(tree, host)?;
         self.resume(tree)?;
         Ok(false)
@@ -84,7 +98,8 @@ impl Home {
         self.run_until(tree, host, None, |home, _| Ok(is_done(home)))
     }
 
-    /// Handles events until `is_done` holds or `wake` is readable.
+    /// Runs the event loop for distributed threads, which handles the nodes' messages, page faults
+    /// and `ptrace` events, until `is_done` holds or the descriptor `wake` is readable.
     pub(super) fn run_until(
         &mut self,
         tree: &mut ProcessTree,
@@ -93,17 +108,25 @@ impl Home {
         mut is_done: impl FnMut(&mut Self, &mut ProcessTree) -> Result<bool>,
     ) -> Result<()> {
         loop {
-            self.check_balance(host)?;
+            self.gather_if_slower(host)?;
+
+            // Do all work that needs no waiting, so that `is_done` sees its effects.
             let deadline = self.settle(tree, host)?;
             self.monitor
-                .check_communication(&self.peers, &self.options, host);
-            if is_done(self, tree)? || self.wait_for_events(tree, host, wake, deadline)? {
+                .warn_if_communication_dominates(&self.peers, &self.options, host);
+            if is_done(self, tree)? {
+                return Ok(());
+            }
+            let is_woken = self.wait_for_events(tree, host, wake, deadline)?;
+            if is_woken {
                 return Ok(());
             }
         }
     }
 
-    /// Waits for events until the `deadline`, and handles them. Returns whether `wake` is readable.
+    /// Polls until the `deadline`, and handles what is ready: messages from remote nodes, page
+    /// faults of the threads on this host's node, and `ptrace` events. Returns whether the caller's
+    /// descriptor `wake` is readable.
     fn wait_for_events(
         &mut self,
         tree: &mut ProcessTree,
@@ -111,7 +134,8 @@ impl Home {
         wake: Option<BorrowedFd<'_>>,
         deadline: Option<Micros>,
     ) -> Result<bool> {
-        // The index of each node's descriptor is its id. That of node 0 reports page faults.
+        // The index of each node's descriptor equals its id. Node 0 runs in this process and has no
+        // connection, so its entry is the descriptor that reports its page faults.
         let home_node = self.node.as_ref().ok_or(Error::Gone)?;
         let mut fds = vec![home_node.poll_faults()];
         fds.extend(
@@ -136,6 +160,7 @@ impl Home {
             self.with_node(Node::on_faults)?;
         }
         if ready[children_index] {
+            // Clear the notification first, so that an event during the loop sets it again.
             tree.namespaces.reset_children();
             while let Some((tid, stop)) = tree.events.try_next()? {
                 self.on_event(tree, host, tid, stop)?;
@@ -144,12 +169,15 @@ impl Home {
         Ok(wake.is_some() && ready[wake_index])
     }
 
-    /// Does all work that needs no waiting, and returns when more is due.
+    /// Does all work that needs no waiting, until none is left, and then flushes the messages to
+    /// the nodes. Returns the time at which to call this again, unless an event comes first.
     pub(super) fn settle(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
     ) -> Result<Option<Micros>> {
+        // The credit is the number of bytes of pages that may be sent. It is zero while a
+        // connection is congested.
         let initial_credit = credit(self.peers.connections());
         loop {
             self.has_work = false;
@@ -160,17 +188,24 @@ impl Home {
             self.deliver_inbox(tree)?;
             let credit_left = credit(self.peers.connections());
             let deadline = self.advance(tree, credit_left)?;
+
+            // These steps can create work for each other, which sets one of these flags.
             if self.has_work || self.peers.has_new_inbox || tree.events.has_deferred() {
                 continue;
             }
 
             self.peers.flush()?;
+
+            // Threads that have passed a barrier resume only now, so that they do not delay the
+            // messages that other nodes are waiting for.
             self.with_node(Node::resume_released)?;
+
             // If the flush has ended a congestion, the delayed work can continue immediately.
+            // Unsent upload orders for a checkpoint are a sign of congestion too.
             let was_congested =
                 initial_credit == 0 || credit_left == 0 || self.snapshot.has_orders();
             if was_congested && credit(self.peers.connections()) > 0 {
-                return Ok(Some(0));
+                return Ok(Some(IMMEDIATELY));
             }
             return Ok(earliest(deadline, self.report_deadline()));
         }
@@ -184,8 +219,11 @@ impl Home {
         Ok(())
     }
 
-    /// Advances node 0, the memory, the system calls and the snapshot once, and returns the
-    /// earliest of their deadlines. Each cache supplies at most about `credit` bytes of pages.
+    /// Makes one pass over the components that run in this process: node 0 (this host's share of
+    /// the threads), the original process's memory, the delegated system calls, and the transfers
+    /// for a checkpoint. Returns the earliest of their deadlines.
+    ///
+    /// Node 0 and the memory each send about `credit` bytes of pages at most.
     fn advance(&mut self, tree: &mut ProcessTree, credit: usize) -> Result<Option<Micros>> {
         let mut deadline = self.with_node(|node| node.advance(credit))?;
         while let Some(message) = self.node.as_mut().and_then(Node::poll) {
@@ -193,6 +231,9 @@ impl Home {
         }
         deadline = earliest(deadline, self.advance_memory(credit)?);
         deadline = earliest(deadline, self.advance_calls(tree)?);
+
+        // The threads cannot stop while they wait for room in node 0's snapshot buffer, so keep
+        // draining that buffer.
         if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
             self.snapshot.request_pages(&mut self.peers)?;
         }
@@ -200,8 +241,11 @@ impl Home {
         Ok(deadline)
     }
 
-    /// Lets the cache of the process's own memory serve requests, and sends its messages.
+    /// Lets the original process's memory, which takes part in the coherence protocol as the cache
+    /// `MEMORY`, serve about `credit` bytes of page requests. Queues the resulting messages for the
+    /// nodes, and returns the cache's next deadline.
     fn advance_memory(&mut self, credit: usize) -> Result<Option<Micros>> {
+        // No thread computes in this memory, so its state is always idle.
         let deadline = self
             .cache
             .advance(&mut self.memory, now(), NodeState::Idle, credit)?;
@@ -217,7 +261,9 @@ impl Home {
         Ok(deadline)
     }
 
-    /// Passes a `ptrace` event to node 0, to the deputies, or to the tracer of other processes.
+    /// Dispatches a `ptrace` event of thread `tid`, which is one of three kinds: a thread that runs
+    /// the program's code on this host's node, a *deputy* (a thread of the original process, which
+    /// executes system calls for a distributed one), or a thread of another process of the job.
     fn on_event(
         &mut self,
         tree: &mut ProcessTree,
@@ -225,6 +271,7 @@ impl Home {
         tid: Pid,
         stop: Stop,
     ) -> Result<()> {
+        // A thread can report its first stop before the tracer knows of its creation.
         let is_new_deputy = || {
             !tree.tasks.by_id.contains_key(&tid)
                 && procfs::process_and_parent(tid).is_some_and(|(pid, _)| pid == self.memory.pid)
@@ -234,24 +281,30 @@ impl Home {
         } else if self.threads.contains_key(&tid) || is_new_deputy() {
             self.on_deputy_event(tree, host, tid, stop)
         } else {
+            // Another process may exit at any time, which must not end the distribution.
             ignore_gone(tree.handle(host, tid, stop))
         }
     }
 
-    /// Handles a message from `node`.
+    /// Handles a message that `node` has sent to the home, which coordinates the nodes. Most
+    /// messages only update state here, on which the event loop acts afterwards.
     fn on_message(&mut self, tree: &mut ProcessTree, node: NodeId, message: ToHome) -> Result<()> {
         let peer = &mut self.peers[usize::from(node)];
         match message {
             ToHome::Cleared => peer.unconfirmed_clears -= 1,
-            // The message belongs to an earlier distribution.
+            // The node has not yet confirmed that it has discarded its state, so the message is
+            // left over from an earlier distribution of the threads.
             _ if peer.unconfirmed_clears > 0 => {}
             ToHome::Peer(envelope) => self.on_envelope(node, envelope)?,
             ToHome::Unreachable(reason) => {
                 let text = format!("{} cannot reach another station: {reason}", peer.name);
                 return Err(Error::NodeLost(text));
             }
+            // This flag makes the event loop stop the threads and place them again.
             ToHome::TeamChanged => self.has_new_team = true,
             ToHome::SerialCost(cost) => {
+                // OpenMP's primary thread fetches much data in serial code. If it now moves to that
+                // data, the transfers that its node has just learned to predict will not repeat.
                 if self.primary.on_cost(cost) {
                     self.has_new_team = true;
                     self.peers.send(node, ToNode::Unlearn)?;
@@ -271,7 +324,7 @@ impl Home {
             }
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
             ToHome::Call(tid, call) => {
-                // The node has evidently received the result of the previous call.
+                // A new call proves that the node has received the result of the previous one.
                 self.threads.entry(tid).and_modify(|it| it.result = None);
                 self.calls.by_tid.insert(tid, Delegation::new(*call));
             }
@@ -291,6 +344,7 @@ impl Home {
             }
             ToHome::Report(report) => self.on_report(tree, node, *report)?,
             ToHome::Profile(pages) => {
+                // Answers to `GetProfile` are counted in the same field as those to `Stop`.
                 peer.pages.extend(pages);
                 self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
             }
@@ -298,7 +352,9 @@ impl Home {
         Ok(())
     }
 
-    /// Passes a message from `node` to the memory's cache, or forwards it to its receiver.
+    /// Routes a message that `node` has addressed to another participant. Page messages for the
+    /// original process's memory (`MEMORY`) are handled here, and all others are forwarded to the
+    /// receiving node.
     fn on_envelope(&mut self, node: NodeId, envelope: Envelope) -> Result<()> {
         match (envelope.receiver, envelope.body) {
             (MEMORY, Body::Pages(message)) => {
@@ -310,9 +366,12 @@ impl Home {
         }
     }
 
-    /// Handles a signal that an instruction of thread `tid` has raised.
+    /// Handles a signal, such as `SIGSEGV`, that an instruction of thread `tid` has raised on its
+    /// node. Signals are delivered only by the original process, so this requests that the threads
+    /// stop and return their registers to it (a *recall*).
     fn on_fault(&mut self, tid: Pid, info: SignalInfo) {
-        // The node has moved the thread back to a breakpoint, which it then repeats at home.
+        // After a breakpoint, the node has moved the thread back to that instruction. All threads
+        // then move home (a gather), where it traps again, so no signal needs to be saved.
         let (fault, recall) = if info.signal == libc::SIGTRAP {
             (None, Recall::Gather(None))
         } else {
@@ -322,12 +381,16 @@ impl Home {
         self.request_recall(recall);
     }
 
-    /// Keeps the state of a thread that has left its node, until its deputy has stopped too.
+    /// Stores the registers and the futex wait of a thread that its node has stopped and sent home.
+    /// They are loaded into its *deputy*, the original thread, once that has stopped too.
     fn on_thread_stopped(&mut self, stopped: StoppedThread) {
         let Some(thread) = self.threads.get_mut(&stopped.id) else {
             return;
         };
-        // The result still applies only if it has crossed the node's message.
+
+        // `thread.result` is the result of the deputy's latest system call. It still applies only
+        // if the thread was waiting for it, and not in a futex call, when it stopped. Otherwise,
+        // the thread has already received it.
         let awaits_deputy = stopped.awaits_result && stopped.waiter.is_none();
         if !awaits_deputy {
             thread.result = None;

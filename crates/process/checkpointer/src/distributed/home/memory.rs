@@ -61,7 +61,11 @@ impl Memory {
         self.evicted_bytes >= FREE_BYTES
     }
 
-    /// Returns the calls that free the evicted pages, unless `cache` has them again.
+    /// Returns the `madvise` calls with which the original process frees the pages that have moved
+    /// to the nodes, and stops tracking those pages. The caller runs the calls in that process.
+    ///
+    /// Pages that `cache` has received again meanwhile are kept. Ranges beyond `FREE_CALLS_MAX`
+    /// remain for the next call.
     pub(super) fn free(&mut self, cache: &Cache) -> Batch {
         let evicted = std::mem::take(&mut self.evicted);
         let pages = evicted
@@ -80,11 +84,15 @@ impl Memory {
         batch
     }
 
-    /// Returns the mask of the `pages` that are zero because they have never been accessed.
+    /// Returns the mask of those anonymous `pages` that the process has never accessed, according
+    /// to `/proc/PID/pagemap`. They are zero, so they need not be read. If the file cannot be read,
+    /// no page qualifies.
     fn untouched(&self, pages: Pages) -> u64 {
-        // Reading a page of the stack makes the kernel grow its mapping, which a checkpoint needs.
+        // Stack pages are always read, because that makes the kernel grow the stack's mapping over
+        // them, which a checkpoint needs.
         let stack = Pages::within(pages.block, &self.layout.stack).mask;
-        let candidates = self.unneeded(pages) & !stack;
+        let anonymous = self.unneeded(pages);
+        let candidates = anonymous & !stack;
         let Some(pagemap) = self.pagemap.as_ref().filter(|_| candidates != 0) else {
             return 0;
         };
@@ -99,6 +107,8 @@ impl Memory {
             return 0;
         }
         let exists = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
+
+        // Bit `n` is set if page `n` of the block is neither in memory nor swapped out.
         let absent = entries
             .iter()
             .rfold(0, |mask, entry| mask << 1 | u64::from(entry & exists == 0));
@@ -109,18 +119,25 @@ impl Memory {
 impl Frames for Memory {
     type Error = Error;
 
-    /// Skips the pages that no longer exist.
+    /// Writes pages that have returned from a node into the original process, at the addresses in
+    /// `range`. Pages that the program has unmapped meanwhile are skipped.
     fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<()> {
         let main = Tracee::main(self.pid);
         if main.write(range.start, bytes).is_ok() {
             return Ok(());
         }
+
+        // Some page is not writable. Retry page by page, with the current mappings, to find out
+        // whether that loses data.
         let layout = Layout::read(self.pid, &self.vdso)?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             let written = main.write(address, page);
-            // A prefetched page beyond the end of a file is mapped, but cannot have been written.
-            if layout.find(address).is_some() && page.iter().any(|it| *it != 0) {
+
+            // A failure is also harmless for a page of zeros. Such a page can lie beyond the end of
+            // a mapped file, where it was only prefetched, and cannot have been written.
+            let is_mapped = layout.find(address).is_some();
+            if is_mapped && page.iter().any(|byte| *byte != 0) {
                 written.context("write to the program's memory")?;
             }
         }
@@ -131,19 +148,24 @@ impl Frames for Memory {
         Ok(())
     }
 
-    /// Pages that are not mapped are zero. A node may prefetch them during an `munmap`.
+    /// Copies the `requested` pages from the original process, to send them to a node. Pages that
+    /// are not mapped read as zeros instead of failing, because a node may prefetch them during an
+    /// `munmap`.
     fn read(&mut self, requested: Pages) -> Result<Contents> {
+        // Pages that have never been accessed are known to be zero.
         let zero = self.untouched(requested);
         let pages = requested.with(requested.mask & !zero);
         let mut bytes = vec![0; pages.bytes()];
         let ranges = Vec::from_iter(pages.ranges());
         let copied = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
         if copied < bytes.len() {
-            // This also reads pages that the program itself may not read at the moment.
+            // The bulk read stops at the first inaccessible page. `/proc/PID/mem` also reads pages
+            // that the program itself may not read at the moment.
             let memory = File::open(format!("/proc/{}/mem", self.pid));
             let memory = memory.map_err(|_| Error::Gone)?;
             let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
             for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
+                // A page that cannot be read even this way stays zero.
                 let _ = memory.read_exact_at(page, address);
             }
         }

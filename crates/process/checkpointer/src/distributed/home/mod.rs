@@ -70,6 +70,11 @@ use snapshot::Snapshot;
 use spin_yield::SpinSearch;
 use syscall_delegation::Calls;
 
+/// The signal number with which a thread is resumed without delivering a signal.
+const NO_SIGNAL: i32 = 0;
+/// The signal mask that blocks every signal.
+const ALL_SIGNALS: u64 = !0;
+
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]
 pub struct HomeOptions {
@@ -103,8 +108,12 @@ enum Phase {
 }
 
 impl Phase {
-    /// Returns whether the home may go from this phase to `next`. The threads stop and start in a
-    /// fixed cycle, which can end at any point. Nothing follows `Ended`.
+    /// Returns whether the distribution of the threads may go from this phase to `next`.
+    ///
+    /// Threads leave the home host (`Local`) through `Paused`. They then cycle through running on
+    /// the nodes (`Distributed`), being stopped there (`Stopping`), having their stand-ins at home
+    /// stopped (`Pausing`), and `Paused`. Any phase can lead back to `Local`, or to `Ended` after a
+    /// failure, which is final.
     fn can_precede(self, next: Self) -> bool {
         matches!(
             (self, next),
@@ -146,6 +155,8 @@ struct Thread {
 }
 
 impl Thread {
+    /// Creates the state of a thread that is about to start on `node`, without a system call, a
+    /// futex wait or a signal in progress.
     fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -212,16 +223,22 @@ pub struct Home {
 }
 
 impl Home {
-    /// Prepares this host. Call this before the process is started, or restored from `image`.
+    /// Creates the *home*: the coordinator, on the host of the original process, that distributes
+    /// the process's threads over nodes. This host's own node is created too. The threads run
+    /// locally until another host is attached.
+    ///
+    /// Call this before the process is started, or is restored from the checkpoint `image`.
     ///
     /// # Errors
     /// [`Error::Incompatible`] if this host cannot run distributed threads.
     pub fn new(options: HomeOptions, image: Option<&Image>) -> Result<Self> {
-        // A write to the program's stack grows it only up to the limit of the writing process.
+        // This process writes returning pages to the program's stack. Such a write grows that stack
+        // only up to the limit of the writing process, so raise the limit.
         let mut limit = getrlimit(Resource::Stack);
         limit.current = limit.maximum;
         setrlimit(Resource::Stack, limit).context("raise the stack limit")?;
 
+        // Other hosts must match the CPU features and the clocks that the program has seen so far.
         let offer = Offer {
             cpu: image.map_or_else(CpuFeatures::of_host, |it| it.cpu().clone()),
             is_profiling: options.is_profiling,
@@ -265,8 +282,10 @@ impl Home {
         &self.offer
     }
 
-    /// Changes the phase, and asserts that the transition is one of those in the module
-    /// documentation.
+    /// Moves the distribution of the threads to the phase `next`.
+    ///
+    /// Panics if that transition is not allowed, or if a new distribution, which begins by pausing
+    /// the local threads, finds threads or system calls left over from an earlier one.
     fn enter(&mut self, next: Phase) {
         assert!(
             self.phase.can_precede(next),

@@ -50,8 +50,11 @@ impl Monitor {
         self.balance.is_learning = !members.is_empty();
     }
 
-    /// Publishes the number of modified pages. Also sends the available memory of all nodes to
-    /// those that are short of it, so that they know where to evict pages to.
+    /// Passes on what the nodes have reported, at most once per `REPORT_PERIOD_MIN`.
+    ///
+    /// The total number of their modified pages goes to the counter in `options`, for the caller
+    /// that takes the checkpoints. The available memory of all nodes goes to those that are short
+    /// of memory, so that they know where to evict pages to.
     fn share_reports(&mut self, peers: &mut Peers, options: &HomeOptions) -> Result<()> {
         if now() < self.shared_at + REPORT_PERIOD_MIN {
             return Ok(());
@@ -75,8 +78,10 @@ impl Monitor {
         peers.broadcast(|| ToNode::ReportEvery(period))
     }
 
-    /// Warns, at most once, if the threads have recently spent most of their time communicating.
-    pub(super) fn check_communication(
+    /// Warns the user, at most once, if the distributed threads have spent most of the latest
+    /// `WINDOW` communicating. Does nothing until that measurement window is over. There is no
+    /// warning with `--profile`, which the warning would only recommend.
+    pub(super) fn warn_if_communication_dominates(
         &mut self,
         peers: &Peers,
         options: &HomeOptions,
@@ -120,14 +125,21 @@ struct Communication {
 }
 
 impl Communication {
-    /// Ends the current window. Returns its percentage of communication if it is the first one to
-    /// deserve a warning.
+    /// Ends a measurement window, and starts the next. `times` has the threads' cumulative times,
+    /// and `resident` is the size of the pages on all nodes in bytes.
+    ///
+    /// Returns the percentage of the window's active time that went to communication, if that
+    /// deserves a warning to the user. This happens at most once.
     fn end_window(&mut self, now: Micros, times: Times, resident: u64) -> Option<u64> {
         let running = times.running.saturating_sub(self.times.running);
         let waiting = times.communicating.saturating_sub(self.times.communicating);
-        // Communication does not slow down a program that is mostly idle.
+
+        // The wait must also be a large part of the window, because communication does not slow
+        // down a program that is mostly idle.
         let is_slow = waiting > running && waiting > (now - self.start) / 2;
-        // The first distribution of the data is not typical of the program.
+
+        // While the nodes are still fetching their data for the first time, the share is not
+        // typical of the program.
         let is_growing = resident > self.resident + GROWTH_BYTES;
         self.start = now;
         self.times = times;
@@ -141,7 +153,8 @@ impl Communication {
     }
 }
 
-/// Returns the times that the nodes have reported so far.
+/// Sums the cumulative times and counts in the latest reports of all nodes. Communication comprises
+/// the waits for pages, for unlocking, and for the messages that wake a thread.
 fn totals(peers: &Peers) -> Totals {
     let mut totals = Totals::default();
     for usage in peers.iter().map(|it| &it.report.usage) {
@@ -154,7 +167,11 @@ fn totals(peers: &Peers) -> Totals {
 }
 
 impl Home {
-    /// Stores the `report` of a node, and adds its CPU times to those of the process.
+    /// Stores the periodic `report` of `node`, and passes on its memory statistics.
+    ///
+    /// The CPU time that the threads have used on that node is added to the tracer's accounts of
+    /// the process and of each thread, because the kernel does not attribute that time to the
+    /// original process.
     pub(super) fn on_report(
         &mut self,
         tree: &mut ProcessTree,
@@ -181,13 +198,17 @@ impl Home {
         self.threads.len() > self.peers.home().cpus.count() && self.peers.iter().any(spins)
     }
 
-    /// Ends a window of the [`Balance`] if that is due, and gathers the threads if the home alone
-    /// would be faster. Also adapts how often the nodes report.
-    pub(super) fn check_balance(&mut self, host: &mut dyn Host) -> Result<()> {
+    /// Periodically compares the speed of the distributed threads with an estimate for this host
+    /// alone (the [`Balance`]). If this host would be faster, requests that the threads are
+    /// *gathered*, which moves them here with all pages. Also adapts how often the nodes report.
+    pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
+        // A measurement window spans two report periods, so that every node has reported in it.
         let is_due = now() >= self.monitor.balance.start() + 2 * self.monitor.report_period;
         if !is_due || self.phase != Phase::Distributed || self.recall.is_some() {
             return Ok(());
         }
+
+        // Reports interrupt the threads, so they are frequent only while they can lead to a gather.
         let may_gather = !self.options.always_distributes && self.fits_at_home();
         let period = if may_gather {
             self.monitor.balance.report_period()
@@ -199,7 +220,10 @@ impl Home {
         }
 
         let totals = totals(&self.peers);
-        // A checkpoint competes for the cores and the network, and would also slow down the home.
+
+        // Discard the window if it must not cause a gather. A checkpoint in progress distorts it,
+        // and would also slow down this host alone. Threads that spin without yielding would be
+        // slower here than estimated.
         if !may_gather || self.snapshot.is_active() || self.would_spin_at_home() {
             self.monitor.balance.restart(now(), totals);
             return Ok(());
@@ -209,7 +233,8 @@ impl Home {
         if let Some(stay) = self.monitor.balance.update(now(), totals, cpus, pages) {
             self.schedule.retry_at = now() + stay;
             self.request_gather(None);
-            // This warning replaces that of `check_communication`.
+
+            // The following warning replaces the general one about communication.
             self.monitor.communication.has_warned = true;
             let text = "the program's threads communicate so much that one station is faster, so \
                         they run there while that lasts; use --profile to see which data they \

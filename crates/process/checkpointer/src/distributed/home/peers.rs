@@ -118,7 +118,9 @@ impl Peers {
         self.nodes.iter().filter_map(|it| it.connection.as_ref())
     }
 
-    /// Queues a message for [`flush`](Self::flush) or [`take_inbox`](Self::take_inbox).
+    /// Queues `message` for `node`. Node 0 runs in this process, so its messages go to an inbox,
+    /// which the event loop empties with [`take_inbox`](Self::take_inbox). Those for remote nodes
+    /// are sent by [`flush`](Self::flush).
     pub(super) fn send(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
         if node == HOME_NODE {
             self.inbox.push(message);
@@ -126,6 +128,7 @@ impl Peers {
             return Ok(());
         }
         if let ToNode::Peer(envelope) = &mut message {
+            // Compress any page contents for the network.
             envelope.pack();
         }
         self.nodes[usize::from(node)].with_connection(|it| it.queue(&message))
@@ -170,6 +173,8 @@ impl DerefMut for Peers {
 }
 
 impl Peer {
+    /// Creates the record of a node that has not reported anything yet. `connection` is `None` for
+    /// the node that runs in this process.
     fn new(name: String, connection: Option<Connection>, cpus: Cpus) -> Self {
         Self {
             name,
@@ -194,8 +199,11 @@ impl Peer {
         operation(connection).map_err(|error| Error::NodeLost(format!("{}: {error}", self.name)))
     }
 
-    /// Drops the messages that have arrived while the threads were at home, and counts the answers
-    /// to [`ToNode::Clear`] among them.
+    /// Reads and drops the messages that this node has sent since the threads last ran on it,
+    /// before they are distributed again. Fails if the connection is broken.
+    ///
+    /// The confirmations of [`ToNode::Clear`] are still counted, because the node's messages are
+    /// ignored until all of those have arrived.
     fn discard_messages(&mut self) -> Result<()> {
         loop {
             let messages: Vec<ToHome> = self.with_connection(receive)?;

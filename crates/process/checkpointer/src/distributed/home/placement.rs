@@ -23,7 +23,8 @@ impl Placement {
         }
     }
 
-    /// Returns which of the `nodes` runs thread `tid`, and gives a new thread its rank.
+    /// Returns which of the `nodes` runs thread `tid`. That follows from the thread's *rank*: the
+    /// lowest number that was free when it was first placed, which it keeps until it exits.
     pub(super) fn place(&mut self, tid: Pid, nodes: usize) -> NodeId {
         let rank = self
             .ranks
@@ -32,6 +33,8 @@ impl Placement {
             .unwrap_or_else(|| self.lowest_free_rank());
         self.ranks.insert(tid, rank);
         let node = match self.team_size {
+            // With a known number of threads, each node gets a range of consecutive ranks, because
+            // neighboring threads tend to share data. Otherwise, the ranks are dealt round-robin.
             Some(size) if size.get() > nodes => rank % size * nodes / size,
             _ => rank % nodes,
         };

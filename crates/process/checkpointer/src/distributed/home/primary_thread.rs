@@ -32,18 +32,26 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// Counts a report that the primary thread has fetched much data from `cost.node`. After enough
-    /// reports, makes that node the thread's target, or the home if an earlier move has not helped.
-    /// Returns whether the thread has a new target.
+    /// Decides whether OpenMP's primary thread should move to its data. Each `cost` reports that
+    /// the thread has fetched much data from `cost.node` in a serial section between two parallel
+    /// regions.
+    ///
+    /// After enough reports, makes that node the thread's `target`, or the home node if an earlier
+    /// move has not helped. Returns whether there is a new target, so that the threads must be
+    /// placed again.
     pub(super) fn on_cost(&mut self, cost: SerialCost) -> bool {
         if cost.phase != self.phase {
+            // A new serial section has begun.
             self.phase = cost.phase;
             self.moves = 0;
             self.reports.clear();
         }
         let reports = self.reports.entry(cost.node).or_default();
         *reports += 1;
-        // The threshold keeps growing in a long section, whose pages thus end up on one node.
+
+        // The first move of a section needs more reports after each past failure. Later moves need
+        // few, but their threshold doubles every four moves. In a long section, the thread
+        // therefore settles, and its pages come to it.
         let threshold = match self.moves {
             0 => DEPARTURE_REPORTS.saturating_mul(BACKOFF.saturating_pow(self.failures)),
             moves => 2_u64.saturating_pow(moves / 4),
@@ -53,7 +61,9 @@ impl Primary {
         }
 
         self.reports.clear();
-        // A thread that still stalls after a move needs the pages of several nodes.
+
+        // A thread that still stalls after a move needs the pages of several nodes, so moving has
+        // failed.
         let target = if self.moves > 0 && cost.is_stalled {
             self.failures += 1;
             self.moves = 0;

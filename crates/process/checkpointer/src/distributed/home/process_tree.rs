@@ -36,11 +36,16 @@ impl ProcessTree {
         profile.unwrap_or_default()
     }
 
-    /// Calls a method of the home, if there is one. An error ends the distribution.
+    /// Calls `method` on the `Home`, which coordinates the threads that run on other hosts. Returns
+    /// `T::default()` if the job has none.
+    ///
+    /// An error while the threads are distributed kills their process, which cannot continue
+    /// without the nodes.
     pub(crate) fn with_home<T: Default>(
         &mut self,
         method: impl FnOnce(&mut Home, &mut Self) -> Result<T>,
     ) -> Result<T> {
+        // The home is taken out for the call, so that `method` can borrow the rest of `self`.
         let Some(mut home) = self.home.take() else {
             return Ok(T::default());
         };
@@ -57,19 +62,26 @@ impl ProcessTree {
 }
 
 impl Home {
-    /// Ends the distribution after an error. The deputies must never run the program's code, so the
-    /// process is killed. The job continues only if something else has ended that process.
+    /// Kills the distributed process after the error in `result`. Its registers and pages are on
+    /// the nodes, so its original threads must never continue.
+    ///
+    /// `Error::Gone` means that something else has already ended that process. The job's other
+    /// processes then continue locally. After any other error, the whole job is killed.
     fn end<T>(&mut self, tree: &mut ProcessTree, result: &Result<T>) {
+        // The job was already killed after an earlier error.
         if self.phase == Phase::Ended {
             return;
         }
-        // The process may have exited.
+
+        // The call fails if the process has already exited, which is harmless.
         let _ = crate::sys::kill(self.memory.pid, libc::SIGKILL);
         if matches!(result, Err(Error::Gone)) && self.clear(tree).is_ok() {
             return;
         }
         tree.signal(libc::SIGKILL);
         self.enter(Phase::Ended);
+
+        // Dropping this host's node kills the process in which it runs threads.
         self.node = None;
     }
 }

@@ -39,9 +39,11 @@ impl Home {
     }
 }
 
-/// Removes the page faults of a node, and returns them with its usage.
+/// Returns a node's part of the profile: how its threads have spent their time, and its recorded
+/// page faults, which are removed from `peer`.
 fn take_node_profile(peer: &mut Peer) -> NodeProfile {
-    // A node learns only at the end of a wait that it was for a lock.
+    // A node learns only at the end of a futex wait that it was for a lock, and has counted it as
+    // `synchronizing` by then. Move that time to `locking`.
     let mut usage = peer.report.usage;
     let lock_waits = usage.lock_waits.min(usage.synchronizing);
     usage.synchronizing -= lock_waits;

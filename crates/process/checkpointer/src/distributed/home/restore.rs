@@ -30,8 +30,11 @@ impl Home {
         plurix_sys::cgroup::available_memory().saturating_sub(2 * RESERVE_BYTES)
     }
 
-    /// Loads the `unloaded` pages into the process in steps, passes each step on to the node with
-    /// the most room, and resumes the job.
+    /// Completes the restore of a process that is too large for this host, and resumes the job.
+    ///
+    /// The `unloaded` pages are read from the checkpoint `source` in steps of `STEP_BYTES`. Each
+    /// step is written into the process, handed to the node with the most free memory, and freed
+    /// here before the next one.
     fn scatter(
         &mut self,
         tree: &mut ProcessTree,
@@ -42,7 +45,9 @@ impl Home {
         if !self.prepare_nodes(tree, host, unloaded.pid)? {
             return Err(too_small());
         }
-        // The nodes accept pages, and report their memory, only during a round.
+
+        // The nodes accept pages, and report their free memory, only during a round, in which they
+        // normally run threads. Begin one without threads, and wait for the first reports.
         self.announce_round(&Team::default(), &[])?;
         self.serve_until(tree, host, |home| {
             home.peers.iter().all(|it| it.report.available > 0)
@@ -54,9 +59,13 @@ impl Home {
         }
 
         let main = Tracee::main(unloaded.pid);
+
+        // The checkpoint stores this process's addresses at an offset.
         let source = &mut Shifted(source, unloaded.base);
         for step in unloaded.pages.chunks(STEP_BYTES) {
             memory::load(source, &step, |range, bytes| main.write(range.start, bytes))?;
+
+            // `rooms` has the remaining free memory of each node, indexed by its id.
             let largest = (0..).zip(&mut rooms).max_by_key(|(_, room)| **room);
             let (node, room): (NodeId, _) = largest.ok_or_else(too_small)?;
             *room = room.saturating_sub(step.len());
@@ -78,7 +87,9 @@ impl ProcessTree {
         self.unloaded.is_some()
     }
 
-    /// Loads the pages that the restore has left out into the nodes, and resumes the job.
+    /// Completes a restore that has left pages out because the process does not fit on this host:
+    /// loads those pages from `source` into the memory of the nodes, and resumes the job. Does
+    /// nothing if no pages were left out.
     ///
     /// # Errors
     /// [`Error::Incompatible`] if the nodes are too small.
@@ -91,6 +102,8 @@ impl ProcessTree {
             return Ok(());
         };
         match self.with_home(|home, tree| home.scatter(tree, host, source, unloaded)) {
+            // A program that cannot be distributed normally keeps running on this host. This one
+            // does not fit here, so the error becomes fatal.
             Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(
                 "the program {reason}, so it needs all of its memory on one host; resume the job on \
                  a larger host"

@@ -54,8 +54,11 @@ impl Schedule {
         self.check_at = now() + measurement_period(available);
     }
 
-    /// Returns the process to distribute: the one with the most threads, or the largest if this
-    /// host is running out of memory.
+    /// Returns the process whose threads should be distributed over the nodes, if there is one.
+    ///
+    /// Normally, that is the process with the most threads, if it has several. If this host is
+    /// running out of memory, it is the largest process instead, whose pages can then move to other
+    /// hosts.
     pub(super) fn candidate(&self, tree: &ProcessTree) -> Option<Pid> {
         let mut thread_counts = BTreeMap::<Pid, u64>::new();
         for task in tree.tasks.iter() {
@@ -64,26 +67,36 @@ impl Schedule {
         if self.is_short_of_memory {
             let size = |pid| procfs::stat(pid).map_or(0, |stat| stat.rss * PAGE_BYTES);
             let largest = thread_counts.into_keys().max_by_key(|pid| size(*pid))?;
+
+            // Moving a small process would not relieve the shortage.
             return (size(largest) > RESERVE_BYTES / 2).then_some(largest);
         }
+
+        // Among equals, the lowest pid wins.
         let (pid, count) = thread_counts
             .into_iter()
             .max_by_key(|&(pid, count)| (count, Reverse(pid)))?;
         (count > 1).then_some(pid)
     }
 
-    /// Returns whether process `pid` has run at home long enough. If not, sets the time to ask
-    /// again.
-    pub(super) fn admits(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> bool {
+    /// Once `retry_at` has passed, postpones it if process `pid` has not run at home long enough.
+    pub(super) fn update_retry_time(
+        &mut self,
+        tree: &ProcessTree,
+        pid: Pid,
+        options: &HomeOptions,
+    ) {
         if now() >= self.retry_at {
             let delay = self.remaining_delay(tree, pid, options);
             self.retry_at = now() + delay.min(REPORT_PERIOD_MAX);
         }
-        now() >= self.retry_at
     }
 
-    /// Returns how much longer process `pid` should run at home. Few programs without an OpenMP
-    /// team gain, so such a program must first run much longer than moving its data would take.
+    /// Returns how much longer process `pid` should run on this host alone, before its threads are
+    /// distributed. The wait starts at the first call for that process.
+    ///
+    /// Few programs without an OpenMP team gain from distribution, so such a program must first run
+    /// much longer than moving its data would take.
     fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
         let since = match self.waiting {
             Some((waiting, since)) if waiting == pid => since,
@@ -95,6 +108,8 @@ impl Schedule {
             return 0;
         }
 
+        // Estimate the data from `VmData`, which is in KiB. It includes the mostly unused stacks of
+        // all threads but the main one.
         let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
         let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
         let delay = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES * DELAY_PER_PAGE;

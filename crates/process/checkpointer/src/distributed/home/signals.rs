@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use libc::*;
 use plurix_coherence::{Claim, Micros, Pages};
 
-use super::Home;
+use super::{ALL_SIGNALS, Home, NO_SIGNAL};
 use crate::arch::{self, Registers, signal_frame, stub};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
@@ -37,7 +37,9 @@ pub(super) enum Disposition {
 }
 
 impl Disposition {
-    /// Returns what `signal` currently does to the process of thread `tid`.
+    /// Returns what `signal` would currently do to the process of thread `tid`, according to the
+    /// masks of caught and ignored signals in `/proc/TID/status`, or else the signal's default
+    /// action.
     pub(super) fn of(tid: Pid, signal: i32) -> Result<Self> {
         let status = procfs::status(tid)?;
         Ok(match signal {
@@ -78,24 +80,32 @@ enum Delivery {
 }
 
 impl Pending {
-    /// Chooses the delivery, given whether the home could hold all pages. Only a handler runs well
-    /// in place, so any other signal gathers the threads if that is possible.
+    /// Chooses how to deliver this signal to a distributed program: *in place*, which leaves the
+    /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
+    /// `fits_at_home` is whether that host has enough memory for a gather.
+    ///
+    /// Only a signal with a handler works well in place, so any other gathers if that is possible.
     fn classify(self, fits_at_home: bool) -> Delivery {
         match self.disposition {
+            // Each delivery in place stops all nodes, which is too slow for frequent signals.
             Disposition::Handled if fits_at_home && self.is_frequent => {
                 Delivery::GatherWhileFrequent
             }
+            // A call such as `sigsuspend` has unblocked the signal only for its own duration.
+            // Delivery in place uses the thread's normal mask, which blocks it.
             _ if self.is_blocked => Delivery::Gather,
             Disposition::Handled => Delivery::InPlace,
-            // A core dump needs all memory.
+            // The default action may be a core dump, which needs all memory.
             _ if fits_at_home => Delivery::Gather,
+            // The process could be stopped only at home, where it does not fit.
             Disposition::Stops => Delivery::Discard,
             Disposition::Ignored | Disposition::Terminates => Delivery::InPlace,
         }
     }
 }
 
-/// Makes `signals` pending for a stopped thread.
+/// Makes `signals` pending for the stopped thread `tracee`, with their original `siginfo`. The
+/// thread sends them to itself with injected `rt_tgsigqueueinfo` calls.
 pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInfo]) -> Result<()> {
     let Tracee { tid, pid } = tracee;
     let mut batch = Batch::default();
@@ -105,7 +115,8 @@ pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInf
     }
     tree.events.run(tracee, &mut batch)?;
 
-    // The SIGSTOP that ends the batch has discarded SIGCONT.
+    // A batch of injected calls ends with a SIGSTOP, for which the kernel discards any pending
+    // SIGCONT. Send that again, unless a later stop signal would have discarded it anyway.
     let last = signals
         .iter()
         .rfind(|it| JOB_CONTROL_SIGNALS.contains(&it.signal));
@@ -116,8 +127,11 @@ pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInf
 }
 
 impl Home {
-    /// Lets the paused threads enter and leave their signal handlers. Returns `false` if they must
-    /// be gathered instead, or if that is better.
+    /// Lets the paused threads enter their signal handlers, or return from them, while the
+    /// program's pages stay on the nodes. `paused_at` is when this pause has begun.
+    ///
+    /// Returns `false` if the threads must instead be *gathered* (moved to this host with all
+    /// pages), or if that is faster. The caller then does so.
     pub(super) fn deliver_signals(
         &mut self,
         tree: &mut ProcessTree,
@@ -129,8 +143,12 @@ impl Home {
             let tracee = self.deputy(tid);
             let registers = ptrace::registers(tid).context(ACTION)?;
             let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-            // A thread that is gathered repeats its instruction, which gives the exact signal.
-            if (thread.fault.is_some() && fits_at_home) || tree.tasks.get(tid).is_in_vdso_signal() {
+
+            // `fault` is a signal that an instruction has raised. A gather is preferred for it,
+            // because the thread then repeats the instruction, and gets the kernel's exact signal.
+            let can_repeat_fault = thread.fault.is_some() && fits_at_home;
+            // A handler that has interrupted the vDSO returns to code that differs between hosts.
+            if can_repeat_fault || tree.tasks.get(tid).is_in_vdso_signal() {
                 return Ok(false);
             }
             if let Some(fault) = thread.fault.take() {
@@ -144,19 +162,30 @@ impl Home {
                         != 0,
                     is_frequent: paused_at < self.next_delivery_at,
                 };
-                if !self.deliver_first_signal(tree, host, tid, pending.classify(fits_at_home))? {
+                let delivery = pending.classify(fits_at_home);
+                let is_delivered = self.deliver_first_signal(tree, host, tid, delivery)?;
+                if !is_delivered {
                     return Ok(false);
                 }
             } else if registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn {
+                // The thread is returning from a handler, for which the kernel reads the signal
+                // frame.
                 let frame = signal_frame::read_by_sigreturn(&registers);
                 self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
             }
         }
+
+        // A signal before this time counts as frequent, which bounds the share of the time that is
+        // spent in these pauses.
         self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
         Ok(true)
     }
 
-    /// Performs the `delivery` of a thread's first signal. Returns `false` if that means gathering.
+    /// Carries out the chosen `delivery` for the first pending signal of the paused thread `tid`.
+    ///
+    /// Returns `false`, without delivering anything, if the threads must first be *gathered*: moved
+    /// to this host with all pages. Otherwise, the signal is delivered or discarded while the pages
+    /// stay on the nodes.
     fn deliver_first_signal(
         &mut self,
         tree: &mut ProcessTree,
@@ -179,6 +208,8 @@ impl Home {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         let mut signals = std::mem::take(&mut thread.signals);
         let first = signals.remove(0);
+
+        // The signal ends any interrupted call with a timeout, so forget that call's saved state.
         thread.timed_wait = None;
         tree.tasks.get(tid).timed_wait = None;
         if delivery == Delivery::Discard {
@@ -188,12 +219,16 @@ impl Home {
         } else {
             signals.extend(self.enter_handler(tree, host, tracee, first)?);
         }
-        // The parked deputy receives these again.
+
+        // Make the other signals pending again. The original thread reports them once it is
+        // resumed, and each is then delivered in a pause of its own.
         queue(tree, tracee, &signals)?;
         Ok(true)
     }
 
-    /// Lets the kernel act on a signal. Returns the other signals that have arrived meanwhile.
+    /// Makes the kernel deliver the signal `info` to the paused thread `tracee`, so that its
+    /// registers point to the handler. The pages for the signal frame are first fetched from the
+    /// nodes. Returns the other signals that have arrived meanwhile.
     fn enter_handler(
         &mut self,
         tree: &mut ProcessTree,
@@ -201,12 +236,15 @@ impl Home {
         tracee: Tracee,
         info: SignalInfo,
     ) -> Result<Vec<SignalInfo>> {
+        // Ask for the thread's alternate signal stack: argument 1 of `sigaltstack` receives a
+        // `stack_t`.
         let mut batch = Batch::default();
         let alternate_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
         tree.events.run(tracee, &mut batch)?;
         let [base, _flags, size]: [u64; 3] = batch.get(alternate_stack);
 
-        // The kernel writes the frame to the current stack or to the alternate one.
+        // The kernel writes the frame below the stack pointer, or at the top of the alternate
+        // stack. Pinning both avoids having to know which.
         let registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let frames = [registers.stack_pointer(), base + size].map(signal_frame::written_below);
         self.with_pinned(tree, host, &frames, |tree| {
@@ -214,7 +252,9 @@ impl Home {
         })
     }
 
-    /// Runs `action` while the mapped parts of `ranges` are pinned for writing.
+    /// Fetches the pages of the address `ranges` from the nodes into the original process, and
+    /// keeps them there (*pins* them) while `action` runs, so that the kernel can read and write
+    /// them. Parts that are not mapped are skipped.
     fn with_pinned<T>(
         &mut self,
         tree: &mut ProcessTree,
@@ -234,8 +274,11 @@ impl Home {
     }
 }
 
-/// Makes the kernel deliver a signal to a stopped deputy with these `registers`, without running
-/// the program's code. Returns the other signals that have arrived meanwhile.
+/// Makes the kernel deliver the signal `info` to the stopped thread `tracee`, as if it had these
+/// `registers`. The thread stops again before the first instruction of the handler, because the
+/// program's pages are on other hosts.
+///
+/// Returns the other signals that have arrived meanwhile, which the caller must queue again.
 fn inject(
     tree: &mut ProcessTree,
     tracee: Tracee,
@@ -243,15 +286,17 @@ fn inject(
     info: SignalInfo,
 ) -> Result<Vec<SignalInfo>> {
     let tid = tracee.tid;
-    // A tracer can inject a signal only at the stop for one. That carrier must not be a job control
-    // signal, which the SIGSTOP at the end of each batch could discard.
+
+    // A tracer can inject a signal only while the thread is stopped for a signal, so first queue a
+    // *carrier* that causes such a stop. It must not be a job control signal, which could be
+    // discarded due to the SIGSTOP with which `queue` ends its injected calls.
     let mut carrier = info;
     if JOB_CONTROL_SIGNALS.contains(&info.signal) {
         carrier.signal = SIGRTMAX();
     }
     queue(tree, tracee, &[carrier])?;
 
-    // The deputy lacks the program's memory, so it waits for the carrier in the stub.
+    // Let the thread sleep in the injected stub, with only the carrier unblocked, until it arrives.
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
     let mut parked = registers;
     parked.jump_to(RESERVED.start + stub::END);
@@ -259,7 +304,7 @@ fn inject(
     ptrace::set_signal_mask(tid, !mask_of(carrier.signal)).context(ACTION)?;
     let mut others = Vec::new();
     loop {
-        ptrace::resume(tid, 0).context(ACTION)?;
+        ptrace::resume(tid, NO_SIGNAL).context(ACTION)?;
         match tree.events.wait_for(tid)? {
             Stop::Signal(signal) if signal == carrier.signal => break,
             Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
@@ -267,6 +312,7 @@ fn inject(
         }
     }
 
+    // Restore the thread's state, and replace the carrier with the real signal.
     ptrace::set_registers(tid, registers).context(ACTION)?;
     ptrace::set_signal_mask(tid, mask).context(ACTION)?;
     ptrace::set_signal_info(tid, info).context(ACTION)?;
@@ -274,18 +320,26 @@ fn inject(
     Ok(others)
 }
 
-/// Executes the `rt_sigreturn` call that a paused thread is restarting.
+/// Executes the `rt_sigreturn` call with which the paused thread `tracee` returns from a signal
+/// handler. The thread makes the call from the injected stub, and stops again with the restored
+/// registers before it runs any of the program's code. The signal frame must be in this host's
+/// memory.
 fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
     let tid = tracee.tid;
     let mut registers = ptrace::registers(tid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_rt_sigreturn);
     ptrace::set_registers(tid, registers).context(ACTION)?;
-    // The call restores the mask from the frame.
-    ptrace::set_signal_mask(tid, !0).context(ACTION)?;
+
+    // No signal may interfere. The mask need not be saved, because the call restores it from the
+    // frame.
+    ptrace::set_signal_mask(tid, ALL_SIGNALS).context(ACTION)?;
+
+    // Step through the call's stops until it has returned.
     loop {
-        ptrace::resume_to_syscall(tid, 0).context(ACTION)?;
+        ptrace::resume_to_syscall(tid, NO_SIGNAL).context(ACTION)?;
         if tree.events.wait_for(tid)? == Stop::Seccomp {
-            // The frame may have been written on another CPU model.
+            // The frame may have been written on another CPU model, before a restore, so its
+            // register layout may need to be converted before the kernel reads it.
             let layouts = tree
                 .target(tracee.pid)
                 .state
@@ -295,7 +349,7 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
             arch::return_from_handler(&mut tree.events, tracee, &layouts)?;
         }
         if ptrace::syscall(tid).context(ACTION)?.has_returned() {
-            return stop_after(tree, tid, 0);
+            return stop_after(tree, tid, NO_SIGNAL);
         }
     }
 }

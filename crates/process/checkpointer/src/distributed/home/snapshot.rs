@@ -117,9 +117,13 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Discards the rest of the snapshot, here and on the nodes.
+    /// Abandons the rest of the snapshot through which a checkpoint reads the nodes' pages, here
+    /// and, if they are still sending, on the nodes.
     pub(super) fn end(&mut self, peers: &mut Peers) -> Result<()> {
         let was_active = self.is_active();
+
+        // Messages carry the snapshot's number, so incrementing it discards those that arrive late.
+        // The list of which node owns which pages does not belong to the transfer, and is kept.
         *self = Self {
             owners: std::mem::take(&mut self.owners),
             number: self.number + 1,
@@ -133,15 +137,16 @@ impl Snapshot {
 }
 
 impl Home {
-    /// Stops all transfers of pages, and asks each node which pages it owns, so that a checkpoint
-    /// finds each page exactly once. The threads must be stopped.
+    /// Stops all transfers of pages, and stores in `snapshot.owners` which pages each node owns, so
+    /// that a checkpoint finds each page exactly once. The threads must be stopped.
     pub(super) fn freeze(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         assert_eq!(
             self.phase,
             Phase::Paused,
             "running threads would move their pages"
         );
-        // Pages that were in transit arrive meanwhile, and appear in the next answers.
+
+        // A page that is in transit is in no node's list, so ask again until all have arrived.
         loop {
             self.cache.freeze();
             self.snapshot.owners.clear();
@@ -149,6 +154,9 @@ impl Home {
             self.serve_until(tree, host, |home| {
                 home.snapshot.owners.len() == home.peers.len()
             })?;
+
+            // Each cache counts the transfers that it has sent minus those that it has received.
+            // Freezing this process's cache again only reads its count.
             let of_nodes: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
             if of_nodes + self.cache.freeze().in_transit == 0 {
                 return Ok(());
@@ -170,11 +178,17 @@ impl ProcessTree {
             .filter(|home| home.phase == Phase::Paused)
     }
 
-    /// Returns the pages that process `pid` lacks. The job must be paused.
+    /// Returns the addresses of the pages of process `pid` that the nodes own, so that a checkpoint
+    /// must get them from there instead of from the process. The job must be paused.
+    ///
+    /// The result is empty unless `pid` is the process whose threads are distributed.
     pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
         let Some(home) = self.paused_home().filter(|home| home.memory.pid == pid) else {
             return RemotePages::default();
         };
+
+        // Each entry has the owned pages of one block, and the mask of those that may have changed
+        // since the last checkpoint.
         let mut owned = Vec::from_iter(home.snapshot.owners.values().flat_map(|it| &it.pages));
         owned.sort_by_key(|it| it.pages.block);
         let modified = owned
@@ -193,29 +207,32 @@ impl ProcessTree {
         home.map_or(1, |it| it.peers.len())
     }
 
-    /// Returns the pages that each node owns while the job is paused, as their process addresses
-    /// them. The list is empty if the threads are at home.
+    /// Returns for each node the addresses of the pages that it owns while the job is paused for a
+    /// checkpoint. The index is the node's id. The list is empty if the threads are not
+    /// distributed.
     #[must_use]
     pub fn pages_by_node(&self) -> Vec<RangeSet> {
         let Some(home) = self.paused_home() else {
             return Vec::new();
         };
-        let ranges = |owned: &Ownership| {
-            owned
+        let addresses_of = |ownership: &Ownership| {
+            ownership
                 .pages
                 .iter()
-                .flat_map(|it| it.pages.ranges())
+                .flat_map(|owned| owned.pages.ranges())
                 .collect()
         };
-        home.snapshot.owners.values().map(ranges).collect()
+        home.snapshot.owners.values().map(addresses_of).collect()
     }
 
-    /// Takes a snapshot of some of the [remote pages](crate::Tracker::remote) of the paused job.
-    /// Call this after every [scan](crate::Tracker::scan) that follows a capture.
+    /// Makes the nodes take a copy-on-write snapshot of some of their
+    /// [pages](crate::Tracker::remote), which a checkpoint stores while the job continues. Call
+    /// this in the pause, after every [scan](crate::Tracker::scan) that follows a capture.
     ///
-    /// `shares` has an entry for each [node](Self::pages_by_node): its pages, and at least one
-    /// order for its [`Uploader`](crate::distributed::Uploader). Node 0 has no uploader, so its
-    /// pages must be [read](Self::read_remote_snapshot).
+    /// `shares` has an entry for each [node](Self::pages_by_node): the pages to save, and at least
+    /// one *order*, an opaque message for the node's [`Uploader`](crate::distributed::Uploader).
+    /// Node 0 runs in this process and has no uploader, so the caller must
+    /// [read](Self::read_remote_snapshot) its pages.
     pub fn begin_remote_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
         self.with_home(|home, _| {
             home.snapshot.begin(shares.len());
@@ -223,15 +240,20 @@ impl ProcessTree {
                 let pages = pages.iter().flat_map(Pages::covering).collect();
                 home.peers
                     .send(node, ToNode::Save(home.snapshot.number, pages))?;
+                // The event loop sends the orders when the connections have room.
                 home.snapshot
                     .orders
                     .extend(orders.into_iter().map(|order| (node, order)));
             }
+
+            // Ask node 0 for its first pages.
             home.snapshot.request_pages(&mut home.peers)
         })
     }
 
-    /// Waits for more of the snapshot's pages on node 0. Returns none at their end.
+    /// Returns the next pages of the checkpoint's snapshot on node 0, which runs in this process
+    /// and does not upload its pages itself. Runs the event loop until some are available. An empty
+    /// list means that all have been returned.
     pub fn read_remote_snapshot(&mut self, host: &mut dyn Host) -> Result<Vec<Contents>> {
         self.with_home(|home, tree| {
             if home.snapshot.has_more {
@@ -239,16 +261,20 @@ impl ProcessTree {
                     !home.snapshot.pages.is_empty() || !home.snapshot.has_more
                 })?;
             }
+
+            // Ask for as many further pages as are taken now.
             home.snapshot.request_pages(&mut home.peers)?;
             Ok(std::mem::take(&mut home.snapshot.pages))
         })
     }
 
-    /// Returns the new reports of the uploaders, and whether more will follow. If the job is
-    /// paused, serves the nodes briefly.
+    /// Returns the reports that have arrived since the last call from the remote nodes, which
+    /// upload their pages for a checkpoint, and whether any node is still saving pages.
     pub fn read_upload_reports(&mut self, host: &mut dyn Host) -> Result<(Vec<Vec<u8>>, bool)> {
         self.with_home(|home, tree| {
             if home.phase == Phase::Paused {
+                // Nothing else runs the event loop while the job is paused. Run it only briefly, so
+                // that the caller can send its heartbeats.
                 let deadline = now() + REPORT_WAIT;
                 home.serve_until(tree, host, |home| {
                     !home.snapshot.is_active() || now() >= deadline

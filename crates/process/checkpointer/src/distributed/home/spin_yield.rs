@@ -30,8 +30,8 @@ pub(super) struct SpinSearch {
 }
 
 impl SpinSearch {
-    /// Searches process `pid`, which has `cpus` cores, if that is due. Returns when the next search
-    /// is due.
+    /// Searches process `pid` for spin loops and patches them to yield, if a search is due. That
+    /// helps while its threads share this host's `cpus` cores. Returns when the next search is due.
     pub(super) fn run(
         &mut self,
         tree: &mut ProcessTree,
@@ -41,20 +41,25 @@ impl SpinSearch {
     ) -> Result<Micros> {
         let start = now();
         if start >= self.due {
+            // Back off exponentially. A search that has patched a loop resets the schedule, because
+            // there may be more.
             self.period = (2 * self.period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
             self.due = start + self.period;
             if search(tree, host, pid, cpus)? {
                 *self = Self::default();
             }
         }
+
+        // A search stops every thread, so a slow one postpones the next.
         let excess = (now() - start).saturating_sub(SEARCH_TIME_MAX);
         self.due = self.due.max(now() + SEARCH_PAUSE_FACTOR * excess);
         Ok(self.due)
     }
 }
 
-/// Patches the spin loops of process `pid` if it has more busy threads than `cpus`. Returns whether
-/// it has found one.
+/// Patches the loops in which threads of process `pid` spin, so that they yield their core to the
+/// threads that they wait for. That is only needed if more threads are runnable than there are
+/// `cpus`. Returns whether a loop was patched.
 fn search(tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid, cpus: usize) -> Result<bool> {
     let mut busy = tree.tasks.threads(pid);
     busy.retain(|tid| procfs::stat(*tid).is_ok_and(|stat| stat.state == 'R'));
@@ -63,25 +68,31 @@ fn search(tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid, cpus: usize) ->
     }
     let has_patched = match pause_and_patch(tree, host, pid, &busy) {
         Ok(has_patched) => has_patched,
-        // A program that cannot be changed is only slower.
+        // The patch is only an optimization, so these failures must not end the job.
         Err(Error::Unsupported(_) | Error::Gone | Error::System { .. }) => false,
         Err(error) => return Err(error),
     };
+
+    // `pause_and_patch` leaves the job paused, also after an error.
     tree.resume()?;
     Ok(has_patched)
 }
 
-/// Pauses the job, and patches the loops in which `threads` spin. Returns whether there is one.
+/// Pauses the job, and patches the loops in which these `threads` of process `pid` spin, so that
+/// they yield. Returns whether a loop was patched. The caller must resume the job, also after an
+/// error.
 fn pause_and_patch(
     tree: &mut ProcessTree,
     host: &mut dyn Host,
     pid: Pid,
     threads: &[Pid],
 ) -> Result<bool> {
+    // Patching injects a system call. If the program has its own seccomp filter, that call could
+    // kill the process, so `check_obstacles` fails.
     tree.check_obstacles()?;
     tree.check_running(pid)?;
     tree.pause_locally(host)?;
-    // The program may have installed a seccomp filter meanwhile.
+    // The program may have installed such a filter before it was paused.
     tree.check_obstacles()?;
 
     let mut has_patched = false;
@@ -93,10 +104,15 @@ fn pause_and_patch(
     Ok(has_patched)
 }
 
-/// Changes the loop in which a thread of a paused process spins. Returns whether there is one.
+/// If the paused thread `tracee` is in a spin loop, patches that loop to yield the CPU: one of its
+/// instructions (the *site*) becomes a jump to a trampoline on a newly mapped page.
+///
+/// Returns `false`, with nothing changed, if there is no loop that can be patched safely.
 fn patch(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
     let address = registers.instruction_pointer();
+
+    // Read the code on both sides of the current instruction.
     let code = tracee.read(address.wrapping_sub(RADIUS)).ok();
     let Some(spin_loop) = code.and_then(|code| SpinLoop::find(&code, address)) else {
         return Ok(false);
@@ -105,12 +121,15 @@ fn patch(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
         return Ok(false);
     };
 
-    // A program may read or move the code that it has generated.
+    // Only private mappings of files are patched. Anonymous memory has generated code, which the
+    // program may read or move, and a write to a shared mapping would affect others.
     let maps = procfs::maps(tracee.pid)?;
     let mapping = maps.iter().find(|it| it.range.contains(&site));
     if mapping.is_none_or(|it| it.inode == 0 || it.is_shared) {
         return Ok(false);
     }
+
+    // The trampoline needs an unmapped page within the reach of a jump.
     let Some(page) = free_page(&maps, site) else {
         return Ok(false);
     };

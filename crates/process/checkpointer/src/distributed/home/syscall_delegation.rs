@@ -27,16 +27,16 @@ use std::ops::Range;
 use plurix_coherence::{Claim, Micros, Pages, PinId};
 
 use super::syscall_plan::{self, Plan};
-use super::{Home, Phase, Recall, memory};
+use super::{Home, NO_SIGNAL, Phase, Recall, memory};
 use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_delegation, stub};
-use crate::distributed::buffer::{self, Buffer};
+use crate::distributed::buffer::Buffer;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
-use crate::distributed::{earliest, now};
+use crate::distributed::{IMMEDIATELY, earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK};
-use crate::tracer::{Allocations, Batch, ProcessTree, RESERVED, Tracee};
+use crate::tracer::{Allocations, ProcessTree, RESERVED};
 
 /// A call that has run for this long is assumed to block, and gives up pages that a node needs.
 const BLOCKING_AFTER: Micros = 200;
@@ -45,8 +45,6 @@ const BACKOFF: Micros = 2000;
 /// The address of the instruction with which a deputy makes the call, and the one after it.
 const CALL: u64 = RESERVED.start + stub::CALL;
 const RETURN: u64 = CALL + SYSCALL_BYTES;
-/// Size of `struct robust_list_head`.
-const ROBUST_LIST_HEAD_BYTES: u64 = 24;
 pub(super) const ACTION: &str = "execute a system call for a thread";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,11 +79,13 @@ pub(super) struct Delegation {
 }
 
 impl Delegation {
-    /// Creates the state of a `call` that has just arrived from a node.
+    /// Creates the state of a system `call` that a thread has made on its node, and that the
+    /// original process is to execute for it. The call may start immediately. Which memory it
+    /// accesses (its `plan`) is determined then.
     pub(super) fn new(call: Call) -> Self {
         Self {
             call,
-            stage: Stage::Waiting { until: 0 },
+            stage: Stage::Waiting { until: IMMEDIATELY },
             plan: Plan::default(),
             pin: None,
             is_loaded: false,
@@ -118,16 +118,21 @@ impl Delegation {
         })
     }
 
-    /// Changes a `write` that an interruption has ended with `result` to write the rest, so that
-    /// the program does not see a short count. Returns `false` for any other call.
+    /// Handles a `write` that has returned the short count `result` because the tracer has
+    /// interrupted it. Changes the saved call to write the remaining bytes, so that the program
+    /// does not notice the interruption, and returns `true`. Returns `false` for any other call or
+    /// result.
     fn continue_write(&mut self, result: i64) -> bool {
         let [_, buffer, length, ..] = self.call.registers.arguments();
-        if self.number() != libc::SYS_write || !(1..length as i64).contains(&result) {
+        let is_short_count = (1..length as i64).contains(&result);
+        if self.number() != libc::SYS_write || !is_short_count {
             return false;
         }
         self.call.registers.set_argument(1, buffer + result as u64);
         self.call.registers.set_argument(2, length - result as u64);
         self.written += result;
+
+        // The changed arguments must be loaded into the executing thread's registers again.
         self.is_loaded = false;
         true
     }
@@ -172,16 +177,19 @@ impl Calls {
 }
 
 impl Home {
-    /// Advances all calls, and returns when to call this again.
+    /// Advances all system calls that the *deputies*, the threads of the original process, are
+    /// executing for the threads on the nodes. Returns the earliest time that a call waits for.
     pub(super) fn advance_calls(&mut self, tree: &mut ProcessTree) -> Result<Option<Micros>> {
-        // An idle deputy frees the pages as soon as it stops.
+        // Freeing the pages that have moved to the nodes takes `madvise` calls in the process.
+        // Interrupt an idle deputy for that. `on_deputy_stopped` makes the calls once it has
+        // stopped.
         if self.should_free_pages()
             && let Some(&idle) = self
                 .threads
                 .keys()
                 .find(|tid| !self.calls.by_tid.contains_key(tid))
         {
-            self.deputies.stop(tree, idle)?;
+            self.deputies.try_to_stop(tree, idle)?;
         }
         let mut deadline = None;
         for tid in Vec::from_iter(self.calls.by_tid.keys().copied()) {
@@ -197,11 +205,19 @@ impl Home {
             && !self.calls.may_change_layout()
     }
 
-    /// Moves a call to its next stage if it is ready. Returns the time that it waits for, if any.
+    /// Moves the system call of thread `tid` to its next stage, if it is ready. Returns the time
+    /// that it waits for, if any. The event loop calls this again after every event.
+    ///
+    /// The call's *deputy*, the original thread on this host, must first stop (`Waiting`). The
+    /// pages of the call's buffers are then fetched and retained (`Pinning`), the deputy makes the
+    /// call (`Executing`), and changed mappings are sent to the nodes (`Updating`).
     fn advance_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Micros>> {
         let now = now();
         let delegation = &self.calls.by_tid[&tid];
-        // A signal must be delivered before its thread's next call.
+
+        // No call starts while the threads are being stopped (a recall), because a signal must be
+        // delivered before its thread's next call. A call from the vDSO is exempt, because its
+        // thread cannot leave its node before that call has returned.
         let may_start =
             self.phase != Phase::Pausing && (self.recall.is_none() || delegation.call.is_from_vdso);
         let is_pinned = delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin));
@@ -209,46 +225,59 @@ impl Home {
 
         match delegation.stage() {
             Stage::Waiting { until } if now < until => return Ok(Some(until)),
-            Stage::Waiting { .. } if may_start && self.deputies.stop(tree, tid)? => {
+            Stage::Waiting { .. } if may_start && self.deputies.try_to_stop(tree, tid)? => {
                 self.prepare_call(tree, tid)?;
             }
-            Stage::Pinning if !may_start => self.postpone_call(tid, 0),
+            Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
             Stage::Pinning if is_pinned => self.prepare_call(tree, tid)?,
             Stage::Executing { since } if delays_node => {
+                // A node needs one of the call's pages. A call that runs this long probably blocks,
+                // so it is interrupted, which releases the pages until it is restarted.
                 if now < since + BLOCKING_AFTER {
                     return Ok(Some(since + BLOCKING_AFTER));
                 }
-                self.deputies.stop(tree, tid)?;
+                self.deputies.try_to_stop(tree, tid)?;
             }
             Stage::Updating { result } if is_pinned && self.unconfirmed_maps == 0 => {
                 self.finish_call(tid, result)?;
             }
+            // The call is still waiting for its deputy or for the nodes.
             _ => {}
         }
         Ok(None)
     }
 
-    /// Plans the call of a stopped deputy. Pins its buffers, or executes it if they are pinned.
+    /// Determines which memory the system call of thread `tid` accesses (its *plan*), and starts to
+    /// *pin* that memory, which fetches its pages from the nodes and retains them. Executes the
+    /// call if they are already pinned. The thread's deputy must be stopped.
     ///
-    /// Pinned buffers can contain pointers to further ones, so this repeats until the plan no
-    /// longer changes.
+    /// `advance_call` calls this again once the pages have arrived. They can contain pointers to
+    /// further buffers, so that repeats until the plan no longer changes.
     fn prepare_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
+        // Without a plan, the threads are about to be stopped, and the call is handled then.
         let Some(plan) = self.plan_call(tree, tid)? else {
             return Ok(());
         };
         if let Some(result) = plan.result {
+            // The result is known without executing the call.
             self.park(tree, tid)?;
             return self.finish_call(tid, result);
         }
-        // Old contents must not arrive in memory after a call has replaced them.
+
+        // Wait for a conflicting change of the mappings, and for requested pages that this call
+        // replaces, whose old contents must not arrive afterwards. The call holds no pin meanwhile,
+        // and `advance_call` retries it.
         if self.calls.excludes(tid, &plan) || self.cache.is_requested(plan.replaced.clone()) {
             if self.calls.by_tid[&tid].pin.is_some() {
-                self.postpone_call(tid, 0);
+                self.postpone_call(tid, IMMEDIATELY);
             }
             return Ok(());
         }
 
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+
+        // If the plan has the same buffers as the previous one, they are pinned already. The
+        // initial plan has no buffers, so a call without any is executed immediately.
         let is_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
         if is_pinned {
@@ -260,6 +289,8 @@ impl Home {
                 .flat_map(Pages::covering)
                 .map(|pages| (pages, buffer.claim))
         });
+
+        // The new pin replaces that of the previous plan.
         if let Some(previous) = delegation.pin.replace(self.cache.pin(pages)) {
             self.cache.unpin(previous);
         }
@@ -268,12 +299,17 @@ impl Home {
         Ok(())
     }
 
-    /// Returns which memory the call of thread `tid` accesses. If a deputy cannot execute the call
-    /// while the threads are distributed, requests that they stop, and returns `None`.
+    /// Returns which memory the system call of thread `tid` accesses, so that it can be fetched
+    /// from the nodes before the original thread executes the call.
+    ///
+    /// Returns `None` for a call that cannot be executed while the threads run on the nodes. They
+    /// are then asked to stop, and the call is handled afterwards.
     fn plan_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Plan>> {
         let delegation = &self.calls.by_tid[&tid];
         let registers = delegation.call.registers;
         let number = delegation.number();
+
+        // If the buffers of an earlier plan have arrived, the pointers in them can be followed now.
         let is_pinned = delegation.stage == Stage::Pinning;
         let plan = match number {
             libc::SYS_exit_group => {
@@ -282,10 +318,11 @@ impl Home {
                 return Ok(None);
             }
             libc::SYS_rt_sigreturn => {
+                // The call replaces all registers, so it is handled like the delivery of a signal.
                 self.request_recall(Recall::Signal);
                 return Ok(None);
             }
-            libc::SYS_exit => exit_plan(tree, self.deputy(tid), is_pinned)?,
+            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), is_pinned)?,
             _ => syscall_plan::plan(
                 number,
                 registers.arguments(),
@@ -293,10 +330,13 @@ impl Home {
             ),
         };
         let Some(mut plan) = plan else {
+            // The threads and all pages move to this host, where the call is repeated.
             self.request_gather(Some(syscall_plan::describe(number)));
             return Ok(None);
         };
-        // A profile names each allocation by the callers on the thread's stack.
+
+        // A profile names each allocation by the callers on the thread's stack, so the top of that
+        // stack must be fetched too.
         if self.options.is_profiling && Allocations::CALLS.contains(&number) {
             let stack = Allocations::stack_range(registers.stack_pointer());
             plan.buffers.insert(
@@ -310,19 +350,26 @@ impl Home {
         Ok(Some(plan))
     }
 
-    /// Lets a stopped deputy make its call, or continue it after an interruption.
+    /// Resumes the stopped *deputy* `tid`, the original thread on this host, to make the system
+    /// call of its distributed thread, or to continue it after an interruption. The call's buffers
+    /// must be pinned here. The result arrives later, as a `ptrace` event.
     fn execute_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         assert!(
             delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin)),
             "a system call would access outdated pages"
         );
+
+        // The registers are loaded only once, because they still describe the call after an
+        // interruption.
         if !delegation.is_loaded {
             delegation.is_loaded = true;
             ptrace::set_registers(tid, at_stub(delegation.call.registers)).context(ACTION)?;
         }
         delegation.stage = Stage::Executing { since: now() };
 
+        // If this continues a call with a timeout, give the tracer back its record of that call,
+        // which was set aside while the deputy slept.
         let task = tree.tasks.get(tid);
         let parked_wait = self
             .threads
@@ -330,11 +377,12 @@ impl Home {
             .and_then(|it| it.timed_wait.take());
         task.timed_wait = task.timed_wait.or(parked_wait);
         task.is_paused = false;
-        tree.tasks.resume(tid, 0)
+        tree.tasks.resume(tid, NO_SIGNAL)
     }
 
-    /// Releases the pin of a call, and lets the call start again from its plan at time `until`, or
-    /// as soon as possible if that is zero.
+    /// Returns the system call of thread `tid`, if it has one, to its first stage, and releases the
+    /// pages that it has pinned, so that the nodes can have them. `advance_call` plans and pins its
+    /// buffers again from the time `until` on.
     fn postpone_call(&mut self, tid: Pid, until: Micros) {
         let Some(delegation) = self.calls.by_tid.get_mut(&tid) else {
             return;
@@ -349,37 +397,48 @@ impl Home {
 
     /// Removes a call, and releases its pin.
     pub(super) fn remove_call(&mut self, tid: Pid) -> Option<Delegation> {
-        self.postpone_call(tid, 0);
+        self.postpone_call(tid, IMMEDIATELY);
         self.calls.by_tid.remove(&tid)
     }
 
-    /// Handles a deputy that has stopped while its call was executing. Returns whether the call has
+    /// Handles a *deputy* (the original thread `tid`) that an interrupt or a signal has stopped
+    /// while it was executing a distributed thread's system call. Returns whether the call has
     /// ended, so that the deputy is free.
+    ///
+    /// The instruction pointer shows the progress: `CALL` is the system call instruction in the
+    /// injected stub, and `RETURN` is directly after it.
     pub(super) fn on_call_interrupted(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
         let registers = ptrace::registers(tid).context(ACTION)?;
         let address = registers.instruction_pointer();
         if address != CALL && address != RETURN {
+            // The deputy is further on in the stub, so the call has returned.
             self.on_call_result(tree, tid, stub::call_result(&registers))?;
             return Ok(true);
         }
 
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+
+        // The call has not begun, has written only a part, or was interrupted while it blocked. It
+        // releases its pages for a while, and then continues.
         let is_unfinished = address == CALL
             || delegation.continue_write(registers.result())
             || registers.is_restarting();
         if is_unfinished {
             self.postpone_call(tid, now() + BACKOFF);
         } else {
-            // The call may have raised a signal, which must be reported before the result. The
-            // deputy stops again for one or the other, without another interrupt.
+            // The call has just returned, but may have raised a signal, such as SIGPIPE, which must
+            // be reported before the result. The resumed deputy stops again for the signal or for
+            // the result, so it is marked as interrupted to prevent a further interrupt.
             tree.tasks.get(tid).is_paused = false;
             self.deputies.interrupted.insert(tid);
-            tree.tasks.resume(tid, 0)?;
+            tree.tasks.resume(tid, NO_SIGNAL)?;
         }
         Ok(false)
     }
 
-    /// Completes an executed call, once the nodes know its effect on the mappings.
+    /// Handles the `result` of a system call that the original process has executed for the
+    /// distributed thread `tid`. Returns the result to the thread, after first updating the nodes
+    /// if the call may have changed the mappings.
     pub(super) fn on_call_result(
         &mut self,
         tree: &mut ProcessTree,
@@ -387,6 +446,9 @@ impl Home {
         result: i64,
     ) -> Result<()> {
         let delegation = self.calls.by_tid.get(&tid).ok_or(Error::Gone)?;
+
+        // A profile must attribute an allocation to the program's code, and not to the injected
+        // stub that has made the call.
         if Allocations::CALLS.contains(&delegation.number()) {
             tree.allocations
                 .set_caller(result as u64, delegation.call.registers);
@@ -396,10 +458,13 @@ impl Home {
         let is_open = number == libc::SYS_openat || legacy_delegation::OPEN_CALLS.contains(&number);
         let descriptor = || format!("/proc/{}/fd/{result}", self.memory.pid);
         if is_open && memory::is_memory_file(descriptor().as_ref()) {
-            // Accesses through the new descriptor would bypass the caches.
+            // The program has opened `/proc/PID/mem`. Accesses through that descriptor would miss
+            // the pages on the nodes, so all threads and pages must move to this host.
             self.request_gather(None);
             self.finish_call(tid, result)
         } else if delegation.written > 0 {
+            // This was the rest of an interrupted `write`. Return the total, even if the rest
+            // failed.
             self.finish_call(tid, delegation.written + result.max(0))
         } else if delegation.plan.changes_layout {
             self.update_layout(tid, result)
@@ -408,19 +473,26 @@ impl Home {
         }
     }
 
-    /// Sends the mappings after a call to the nodes, and discards their copies of the pages that
-    /// the call has mapped, unmapped or replaced.
+    /// Propagates the effect of a call such as `mmap`, which the original process has executed for
+    /// thread `tid`. Sends the changed mappings to the nodes, and discards their copies of the
+    /// pages that the call has mapped, unmapped or replaced.
+    ///
+    /// The thread gets its `result` from `advance_call`, once both are complete.
     fn update_layout(&mut self, tid: Pid, result: i64) -> Result<()> {
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
         let changes = self.memory.layout.changes(&layout);
 
+        // The ranges that were unmapped or newly mapped. A mere change of protection keeps the
+        // contents.
         let remapped = changes.iter().filter(|change| {
             change.protection.is_none() || self.memory.layout.find(change.range.start).is_none()
         });
         let outdated = remapped
             .map(|change| change.range.clone())
             .chain(delegation.replaced(result));
+
+        // A pin with `Claim::Discard` takes the pages from the nodes without their old contents.
         let pages = Vec::from_iter(outdated.flat_map(|range| self.cache.shared(range)));
         let pin = self
             .cache
@@ -434,13 +506,18 @@ impl Home {
         self.broadcast_layout(changes)
     }
 
-    /// Ends a call, and lets its thread continue with `result`.
+    /// Ends the system call that the original process has executed for thread `tid`, and sends the
+    /// `result` to the thread's node. The result is also stored, in case the thread is stopped
+    /// before it receives that message.
     fn finish_call(&mut self, tid: Pid, result: i64) -> Result<()> {
         let is_from_vdso = self.remove_call(tid).is_some_and(|it| it.call.is_from_vdso);
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         thread.result = Some(result);
         thread.timed_wait = None;
-        // While the threads are being gathered, each handles its signals before it continues.
+
+        // The threads are about to be stopped (a recall), and this one must not continue before it
+        // has handled its signals. It gets the stored result when it is stopped. A thread in the
+        // vDSO must continue, because it cannot leave its node from there.
         if self.recall.is_some() && !is_from_vdso {
             return Ok(());
         }
@@ -448,13 +525,18 @@ impl Home {
         self.peers.send(node, ToNode::Return(tid, result))
     }
 
-    /// Ends the call of a stopped deputy. If it was interrupted, returns the error code with which
-    /// the kernel restarts it.
+    /// Abandons the system call, if any, that the stopped *deputy* `tid` (the original thread) is
+    /// executing for its distributed thread, because the threads are being paused.
+    ///
+    /// If the kernel has interrupted the call, returns its `-ERESTART*` code, which the caller
+    /// stores in the thread's registers. Otherwise, returns `None`: either the call has not begun
+    /// and is simply repeated, or it has got a result here.
     pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
         let Some(delegation) = self.remove_call(tid) else {
             return Ok(None);
         };
-        // A partial `write` cannot be repeated, so it returns a short count.
+
+        // Repeating a partial `write` would duplicate its data, so it returns a short count.
         if delegation.written > 0 {
             self.threads
                 .entry(tid)
@@ -464,6 +546,9 @@ impl Home {
         if !delegation.is_loaded {
             return Ok(None);
         }
+
+        // `RETURN` is the address after the system call instruction. Only a deputy that is there
+        // has entered the kernel, and has an error code in its result register.
         let registers = ptrace::registers(tid).context(ACTION)?;
         Ok((registers.instruction_pointer() == RETURN).then_some(registers.result()))
     }
@@ -478,31 +563,4 @@ fn at_stub(mut registers: Registers) -> Registers {
     };
     registers.jump_to_syscall(CALL, number);
     registers
-}
-
-/// Returns the plan for `exit`. The kernel clears the thread's id, which is the first buffer, and
-/// walks its list of robust mutexes, which must be empty. The main thread cannot exit this way.
-fn exit_plan(tree: &mut ProcessTree, tracee: Tracee, is_pinned: bool) -> Result<Option<Plan>> {
-    let mut batch = Batch::default();
-    let tid_address = batch.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
-    // The call stores the address of the list's head, and then its size.
-    let list = batch.put(&[0_u64; 2]);
-    batch.call(ACTION, libc::SYS_get_robust_list, &[0, list, list + 8]);
-    tree.events.run(tracee, &mut batch)?;
-    let tid_address: u64 = batch.get(tid_address);
-    let head: u64 = batch.get(list);
-
-    // The head of an empty list points to itself.
-    let holds_mutex = is_pinned && tracee.read::<u64>(head).is_ok_and(|first| first != head);
-    if tracee.tid == tracee.pid || holds_mutex {
-        return Ok(None);
-    }
-    let buffers = vec![
-        buffer::writes(tid_address, size_of::<Pid>() as u64),
-        buffer::reads(head, ROBUST_LIST_HEAD_BYTES),
-    ];
-    Ok(Some(Plan {
-        buffers,
-        ..Plan::default()
-    }))
 }

@@ -8,14 +8,17 @@ use libc::*;
 
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::syscall_delegation::ACTION;
 use crate::PAGE_BYTES;
 use crate::arch::legacy_delegation;
 use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
 use crate::distributed::buffer::{
     self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
 };
+use crate::error::Result;
 use crate::memory::whole_pages;
-use crate::tracer::Tracee;
+use crate::sys::Pid;
+use crate::tracer::{Batch, ProcessTree, Tracee};
 
 // The sizes of buffers in bytes.
 const IOVEC: u64 = size_of::<iovec>() as u64;
@@ -26,6 +29,8 @@ const SIGNAL_STACK: u64 = size_of::<stack_t>() as u64;
 const SIGSET: u64 = 8;
 const THREAD_NAME: u64 = 16;
 const RUSAGE: u64 = size_of::<rusage>() as u64;
+/// Size of `struct robust_list_head`.
+const ROBUST_LIST_HEAD_BYTES: u64 = 24;
 
 const IOVECS_MAX: u64 = 1024;
 /// The flags with which `clone` creates an ordinary thread, and those that it may have as well.
@@ -66,10 +71,12 @@ impl Plan {
     }
 }
 
-/// Returns the plan for a call, or `None` if only a thread that runs at home can make it.
+/// Returns the *plan* of a system call: the memory that must be fetched from the nodes before the
+/// original process executes the call for a distributed thread. Returns `None` if the call is
+/// possible only while all threads and pages are on the home host.
 ///
-/// Some calls have pointers in their buffers. Those are followed only if `memory` is given, which
-/// requires that the buffers of the plan without it are pinned.
+/// Some buffers contain pointers to further ones. Those are followed only if `memory` is given. The
+/// caller therefore first fetches the buffers of the plan without `memory`, and asks again.
 pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Plan> {
     if matches!(
         number,
@@ -86,24 +93,30 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) 
     })
 }
 
-/// Returns the plan for a call that concerns mappings, or `None` if the nodes cannot mirror its
-/// effect, as for a shared mapping.
+/// Returns what a system call that concerns mappings needs while the threads are distributed: the
+/// buffers to fetch from the nodes, and the pages whose contents it replaces. Returns `None` if the
+/// nodes cannot mirror its effect, as for a shared mapping.
 fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
     let [address, length, advice, flags, ..] = arguments;
     let flags = flags as c_int;
+    // Ranges that are newly mapped or unmapped are found by comparing the mappings afterwards, so
+    // only a replacement in place must be listed.
+    let none_replaced = 0..0;
     let pages = whole_pages(address..address.saturating_add(length));
     Some(match number {
         SYS_mmap if flags & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
         SYS_mmap if flags & MAP_FIXED != 0 => Plan::remapping(vec![], pages),
-        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], 0..0),
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], none_replaced),
         // The kernel may move the pages, so it needs their contents.
         SYS_mremap if flags & !MREMAP_MAYMOVE == 0 => {
-            Plan::remapping(vec![writes(address, length)], 0..0)
+            Plan::remapping(vec![writes(address, length)], none_replaced)
         }
         SYS_madvise => match advice as c_int {
             MADV_DONTNEED => Plan::remapping(vec![], pages),
-            // The kernel is free to keep the contents.
+            // The kernel is free to keep the contents, so the call can succeed without doing
+            // anything.
             MADV_FREE => Plan::returning(0),
+            // These hints do not change the contents.
             MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK => Plan::default(),
             // Newer advice, such as guard pages, is refused as by an older kernel.
             MADV_COLD.. => Plan::returning(-EINVAL),
@@ -113,21 +126,64 @@ fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
     })
 }
 
+/// Returns the memory that the kernel accesses when the thread `tracee` calls `exit`: the thread id
+/// that it clears, which must be the first buffer, and the head of the thread's list of robust
+/// mutexes. `is_pinned` is whether those buffers have been fetched, and can be read.
+///
+/// Returns `None` if the thread can exit only while all pages are on this host. That applies to the
+/// main thread, and to one that holds a robust mutex, whose list the kernel would walk.
+pub(super) fn exit_plan(
+    tree: &mut ProcessTree,
+    tracee: Tracee,
+    is_pinned: bool,
+) -> Result<Option<Plan>> {
+    // Ask the kernel for both addresses, with injected calls.
+    let mut batch = Batch::default();
+    let tid_address = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
+
+    // `get_robust_list` stores the address of the list's head, and then its size.
+    let list = batch.put(&[0_u64; 2]);
+    let calling_thread = 0;
+    let arguments = [calling_thread, list, list + 8];
+    batch.call(ACTION, SYS_get_robust_list, &arguments);
+    tree.events.run(tracee, &mut batch)?;
+    let tid_address: u64 = batch.get(tid_address);
+    let head: u64 = batch.get(list);
+
+    // The head of an empty list points to itself.
+    let holds_mutex = is_pinned && tracee.read::<u64>(head).is_ok_and(|first| first != head);
+    if tracee.tid == tracee.pid || holds_mutex {
+        return Ok(None);
+    }
+    let buffers = vec![
+        writes(tid_address, size_of::<Pid>() as u64),
+        reads(head, ROBUST_LIST_HEAD_BYTES),
+    ];
+    Ok(Some(Plan {
+        buffers,
+        ..Plan::default()
+    }))
+}
+
 /// Reads a value if `memory` is given. The kernel reports an invalid address itself.
 fn read<T: FromBytes + IntoBytes>(memory: Option<Tracee>, address: u64) -> Option<T> {
     memory?.read(address).ok()
 }
 
-/// Returns the buffers of a call that concerns files or descriptors, or `None` if a deputy cannot
-/// execute it. The arguments are named `a` to `e`, in the order of the manual page. Pointers in
-/// buffers are followed only if `memory` is given.
+/// Returns the memory that a system call on files or descriptors reads and writes, which must be
+/// fetched from the nodes before the call is executed for a distributed thread. Returns `None` for
+/// a call that is not listed.
+///
+/// The arguments are named `a` to `e`, in the order of the manual page. Pointers in buffers are
+/// followed only if `memory` is given.
 fn file_buffers(
     number: c_long,
     arguments: [u64; 6],
     memory: Option<Tracee>,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, e, _] = arguments;
-    // An array of `c` entries at `b`, and the buffers that they point to.
+
+    // An array of `c` iovecs at `b`, and the buffers that they point to.
     let vector = |access: fn(u64, u64) -> Buffer| {
         let entries =
             (0..c.min(IOVECS_MAX)).filter_map(|index| read(memory, b.wrapping_add(IOVEC * index)));
@@ -181,9 +237,12 @@ fn file_buffers(
     })
 }
 
-/// Returns the buffers of a call that concerns threads, signals, clocks or the system, or `None` if
-/// a deputy cannot execute it. The arguments are named `a` to `d`, in the order of the manual page.
-/// Pointers in buffers are followed only if `memory` is given.
+/// Returns the memory that a system call on threads, signals, clocks or the system reads and
+/// writes, which must be fetched from the nodes before the call is executed for a distributed
+/// thread. Returns `None` for a call that is not listed, or that creates a process.
+///
+/// The arguments are named `a` to `d`, in the order of the manual page. Pointers in buffers are
+/// followed only if `memory` is given.
 fn thread_buffers(
     number: c_long,
     arguments: [u64; 6],
@@ -215,7 +274,8 @@ fn thread_buffers(
         SYS_clone if is_thread(a) => CLONE_TID_ARGUMENTS
             .map(|index| writes(arguments[index], INT))
             .into(),
-        // These are the first fields of `struct clone_args`.
+        // The first fields of `struct clone_args` can be read only after the structure itself has
+        // been fetched.
         SYS_clone3 => match read::<[u64; 4]>(memory, a) {
             None => vec![reads(a, b.min(PAGE_BYTES))],
             Some([flags, _pidfd, child_tid, parent_tid]) if is_thread(flags) => {
@@ -255,7 +315,9 @@ fn thread_buffers(
     })
 }
 
-/// Explains why a call has no plan, phrased to follow "the program".
+/// Describes the system call `number`, which cannot be executed while the threads run on several
+/// hosts, for a message to the user. The text is phrased to follow "the program", and names the
+/// unsupported use of a call that is otherwise supported.
 pub(super) fn describe(number: c_long) -> String {
     match number {
         SYS_clone | SYS_clone3 => "starts a child process",

@@ -44,7 +44,8 @@ pub enum Record {
 }
 
 impl Record {
-    /// Returns the events that `node` has recorded in `directory`.
+    /// Returns the page accesses and other events that `node` has recorded in `directory`, in
+    /// order. The node's file has one 64-bit word per event. A node without a file has no events.
     ///
     /// # Errors
     /// If the file exists, but cannot be read.
@@ -111,7 +112,8 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    /// Returns a recorder for `node` if the program is being recorded.
+    /// Returns a recorder of the pages that the threads of `node` access between barriers, or
+    /// `None` unless `RECORDING_VARIABLE` names a directory for the result.
     pub(super) fn new(node: NodeId) -> Result<Option<Self>> {
         let Some(directory) = std::env::var_os(RECORDING_VARIABLE) else {
             return Ok(None);
@@ -126,6 +128,7 @@ impl Recorder {
         };
         Ok(Some(Self {
             records: open(&node.to_string())?,
+            // All nodes share this file. Each barrier appends a byte, so its length counts them.
             barriers: open("barriers")?,
             phase: 0,
             permitted: BTreeMap::new(),
@@ -148,12 +151,17 @@ impl Recorder {
         self.resolve_faults(shadow)
     }
 
-    /// Maps the pages that threads wait for, if the cache permits that.
+    /// Completes the pending page faults that the coherence protocol now permits: records each
+    /// access, and maps its page in the `shadow` process, which runs the threads. The other faults
+    /// stay pending until their pages arrive.
+    ///
+    /// Cached pages are kept `hidden` from that process, so that the first access to each faults.
     fn resolve_faults(&mut self, shadow: &Shadow) -> Result<()> {
         for fault in std::mem::take(&mut self.pending) {
             let page = fault.address & !(PAGE_BYTES - 1);
             let access = fault.access;
-            // No access is less than reading, which is less than writing.
+
+            // The comparisons rely on the order `None < Some(Read) < Some(Write)`.
             if self.permitted.get(&page) < Some(&access) {
                 self.pending.push(fault);
             } else if self.mapped.get(&page) < Some(&access) {
@@ -164,6 +172,7 @@ impl Recorder {
                 self.mapped.insert(page, access);
                 match self.hidden.remove(&page) {
                     Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
+                    // The page is already mapped for reading.
                     None => shadow.set_access(page..page + PAGE_BYTES, access)?,
                 }
             }
@@ -187,8 +196,11 @@ impl Recorder {
         self.resolve_faults(shadow)
     }
 
-    /// Changes the access that the cache permits. Mapped pages lose access immediately, but gain it
-    /// only through a fault.
+    /// Sets the `access` that the coherence protocol permits for the cached pages in `range`, while
+    /// accesses are being recorded.
+    ///
+    /// Pages that are mapped in the threads' process (`shadow`) lose write access immediately. They
+    /// gain it only through a fault, so that the write is recorded.
     pub(super) fn protect(
         &mut self,
         shadow: &Shadow,
@@ -206,6 +218,8 @@ impl Recorder {
             *mapped = access;
             shadow.set_access(*page..page + PAGE_BYTES, access)?;
         }
+
+        // Threads may already be waiting for the new permission.
         self.resolve_faults(shadow)
     }
 
@@ -227,10 +241,12 @@ impl Recorder {
         }
     }
 
-    /// Takes all pages out of the shadow process, whose threads may be running.
+    /// Starts to record `phase`, the interval until the next barrier. Moves all mapped pages out of
+    /// the `shadow` process, which runs the threads, so that the first access to each faults again
+    /// and is recorded.
     fn begin_phase(&mut self, shadow: &Shadow, phase: u64) -> Result<()> {
         for (page, access) in std::mem::take(&mut self.mapped) {
-            // Stop the writers before the page is copied.
+            // The threads may be running, so stop their writes before the page is copied.
             if access == Access::Write {
                 shadow.set_access(page..page + PAGE_BYTES, Access::Read)?;
             }
@@ -251,21 +267,29 @@ impl Node {
         (&recorder.barriers).write_all(&[0]).context(ACTION)
     }
 
-    /// Starts a new phase of the recording if the program has passed a barrier. Call this before
-    /// resuming a thread.
+    /// If page accesses are being recorded, and the program has passed a barrier on any node,
+    /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
+    /// accesses are attributed to the right phase.
     pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
         let Some(recorder) = &self.shadow.recorder else {
             return Ok(());
         };
+
+        // The length of a file that all nodes share counts the futex barriers. OpenMP's barriers
+        // are counted in the team's state.
         let barriers = recorder.barriers.metadata().context(ACTION)?.len();
         let phase = barriers + self.shadow.team[openmp::RELEASED].load(SeqCst);
         if phase <= recorder.phase {
             return Ok(());
         }
+
+        // Reporting also records the CPU time, which belongs to the phase that ends.
         self.report();
         let result = self
             .shadow
             .with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase));
+
+        // `with_recorder` returns `None` only without a recorder, which was excluded above.
         result.unwrap_or(Ok(()))
     }
 }

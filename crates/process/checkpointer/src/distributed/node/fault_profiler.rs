@@ -54,7 +54,9 @@ impl Profiler {
         });
     }
 
-    /// Classifies the faults that `supply` resolves, before the cache handles it.
+    /// Classifies the pending faults on the pages that arrive in `supply` as true or false sharing,
+    /// for the profile. That is possible for the pages whose old contents were saved when this node
+    /// lost them. Call this before the cache handles the message, which ends those faults.
     pub(super) fn on_supply(&mut self, shadow: &mut Shadow, supply: &Supply) {
         for (range, bytes) in supply.contents.runs() {
             let pages = range.step_by(PAGE_BYTES as usize);
@@ -66,14 +68,22 @@ impl Profiler {
         }
     }
 
-    /// Classifies the faults on `page`, which the node has lost with the `old` contents.
+    /// Counts the cause of each pending fault on the page at address `page`, by comparing the `old`
+    /// contents, with which this node lost the page, with the `new` ones.
+    ///
+    /// It is *true sharing* if another node has changed the accessed word, and *false sharing* if
+    /// only other words have changed.
     fn classify(&mut self, shadow: &Shadow, page: u64, old: &Page, new: &[u8]) {
         for pending in &mut self.pending {
+            // The offset of the accessed word in this page. It is out of bounds for a fault on any
+            // other page.
             let offset = pending.fault.address.wrapping_sub(page) as usize & !(WORD_BYTES - 1);
             if offset >= old.len() {
                 continue;
             }
             pending.find_instruction(shadow);
+
+            // There is no entry if the profile is full.
             let Some(entry) = entry(&mut self.entries, pending) else {
                 continue;
             };
@@ -86,11 +96,13 @@ impl Profiler {
         }
     }
 
-    /// Records the faults that have been resolved.
+    /// Adds the pending faults whose pages have arrived to the profile, with the time that their
+    /// threads have waited, and stops tracking them.
     pub(super) fn update(&mut self, shadow: &Shadow, cache: &Cache, now: Micros) {
         self.pending.retain_mut(|pending| {
             let is_waiting = cache.is_waiting(pending.fault.thread);
             if is_waiting {
+                // The faulting instruction can be read only while its thread is blocked.
                 pending.find_instruction(shadow);
             } else if let Some(entry) = entry(&mut self.entries, pending) {
                 entry.faults += 1;
@@ -106,11 +118,14 @@ impl Profiler {
     }
 }
 
-/// Returns the entry for a fault, unless there are too many.
+/// Returns the profile's counters for the page and the instruction of the `pending` fault, and
+/// stores its exact address in them. Creates the entry if necessary, but returns `None` if the
+/// profile already has `ENTRIES_MAX` entries.
 fn entry<'a>(
     entries: &'a mut BTreeMap<(u64, u64), PageProfile>,
     pending: &PendingFault,
 ) -> Option<&'a mut PageProfile> {
+    // In a profile, zero stands for an unknown instruction.
     let instruction = pending.instruction.unwrap_or(0);
     let key = (pending.fault.address & !(PAGE_BYTES - 1), instruction);
     if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {

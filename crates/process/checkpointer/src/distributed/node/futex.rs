@@ -44,7 +44,8 @@ pub(super) fn command_of(operation: u64) -> i32 {
     operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME)
 }
 
-/// Explains an [unsupported](Step::Unsupported) `operation`, phrased to follow "the program".
+/// Describes a futex `operation` that the nodes cannot emulate, for a message to the user. The text
+/// is phrased to follow "the program".
 pub(super) fn describe(operation: u64) -> String {
     match command_of(operation) {
         FUTEX_LOCK_PI..=FUTEX_TRYLOCK_PI | FUTEX_WAIT_REQUEUE_PI.. => {
@@ -68,13 +69,17 @@ pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
 }
 
 impl Node {
-    /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
+    /// Emulates a `futex(2)` call with these `arguments`, using wait queues that span all nodes,
+    /// and returns how the call proceeds. `thread` is the id that the program knows, and `tid` is
+    /// the local thread that executes it.
     pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
         let [address, operation, value, _, _, bitset] = arguments;
         let command = command_of(operation);
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
+            // This is no Linux operation. The preloaded library uses it to wait for `value`
+            // threads.
             FUTEX_BARRIER => {
                 self.futexes
                     .arrive(thread, address, value as u32 as usize, now());
@@ -82,10 +87,13 @@ impl Node {
             }
             _ => return Ok(Step::Unsupported),
         };
+
+        // The words of the OpenMP team's shared structure have special meanings.
         match openmp::index_of(address) {
-            // This is how `preload.c` asks for a new round.
+            // This is how `preload.c` asks for the threads to be placed again.
             Some(openmp::SIZE) => return Ok(Step::ChangeTeam),
-            // A wait that has begun at home is repeated.
+            // The wait has begun before the thread moved here. After this spurious wake-up, the
+            // library repeats it.
             Some(_) => return Ok(Step::Return(0)),
             None => {}
         }
@@ -96,17 +104,25 @@ impl Node {
             return self.futex_wait(tid, thread, arguments, bitset);
         }
 
+        // As in Linux, a wake-up with a count below one still wakes one waiter.
         let count = (value as i32).max(1) as usize;
         // A thread that wakes several others has probably completed a barrier.
         if count > 1 {
             self.cache.on_barrier();
             self.record_barrier()?;
         }
+
+        // The waking thread waits too, until the number of woken threads is known.
         self.futexes.wake(thread, Futex { address, bitset }, count);
         Ok(Step::Wait)
     }
 
-    /// Lets `thread` wait if the futex word has the expected value, with the kernel's checks.
+    /// Emulates `FUTEX_WAIT` and `FUTEX_WAIT_BITSET`, with the kernel's checks: queues the caller
+    /// if the futex word has the expected value. `thread` is the id that the program knows, and
+    /// `tid` is the local thread that executes it.
+    ///
+    /// If a page of the arguments is not cached, returns `Step::Fetch`, and the call is evaluated
+    /// again once that page has arrived.
     fn futex_wait(
         &mut self,
         tid: Pid,
@@ -124,7 +140,10 @@ impl Node {
                 address,
             ],
         };
-        if let Some(step) = accessed.iter().find_map(|it| self.check_readable(tid, *it)) {
+        if let Some(step) = accessed
+            .iter()
+            .find_map(|it| self.step_unless_readable(tid, *it))
+        {
             return Ok(step);
         }
 
@@ -140,21 +159,29 @@ impl Node {
             return Ok(Step::fail(EAGAIN));
         }
 
+        // Convert to a relative timeout in microseconds, rounded up.
         let timeout = time.map(|time| {
             let nanoseconds = time - self.timeout_origin(operation as i32);
             u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
         });
-        // A relative timeout must not start again after every checkpoint.
+
+        // A wait that is repeated after a checkpoint keeps its deadline. Otherwise, a relative
+        // timeout would start again each time.
         let deadline = &mut self.threads.get(tid)?.deadline;
         *deadline = timeout.map(|timeout| deadline.unwrap_or(now().saturating_add(timeout)));
+
+        // Retain the word's page until the waiter is queued at the futex's managing node, so that
+        // no other node can change the word and miss this waiter with its wake-up.
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
         self.futexes
             .wait(thread, Futex { address, bitset }, *deadline, pin);
         Ok(Step::Wait)
     }
 
-    /// Returns what happens to a call of thread `tid` if the node cannot read `address` now.
-    fn check_readable(&self, tid: Pid, address: u64) -> Option<Step> {
+    /// Returns `None` if this node can read `address`, an argument of a futex call of thread `tid`.
+    /// Otherwise, returns what that call does instead: it fails with `EFAULT` if the program may
+    /// not read the address, and else first fetches the page.
+    fn step_unless_readable(&self, tid: Pid, address: u64) -> Option<Step> {
         if self.shadow.layout.protection(address).unwrap_or(PROT_NONE) == PROT_NONE {
             return Some(Step::fail(EFAULT));
         }
@@ -166,11 +193,15 @@ impl Node {
         (!self.cache.permits(address, Access::Read)).then_some(Step::Fetch(fault))
     }
 
-    /// Sends the messages of the wait queues, and resumes the threads whose calls have ended.
+    /// Performs the actions that the emulated futex queues have requested: sends their messages,
+    /// releases the pages that were retained for new waiters, and resumes the threads whose calls
+    /// have ended.
     pub(super) fn run_futex_commands(&mut self) -> Result<()> {
         while let Some(command) = self.futexes.poll() {
             match command {
                 FutexCommand::Send(node, message) => {
+                    // A futex message must not overtake the page messages that were queued before
+                    // it.
                     self.send_cache_messages();
                     self.send_to_peer(node, Body::Futex(message));
                 }
@@ -181,7 +212,8 @@ impl Node {
         Ok(())
     }
 
-    /// Accounts for the wait of the program's thread `id`, and ends its call with `outcome`.
+    /// Ends the emulated futex call of the program's thread `id` with `outcome`, and resumes the
+    /// thread unless it has a signal to handle. Also adds the wait to the node's statistics.
     fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
         let tid = self.threads.find(id).ok_or(Error::Gone)?;
         let waited = self
@@ -192,9 +224,13 @@ impl Node {
                 is_lock,
                 is_managed,
             } => {
+                // A wake-up of a single waiter is probably an unlock.
                 if is_lock {
                     self.usage.lock_waits += waited;
                 }
+
+                // The wake-up has come through the futex's managing node. Only the start of the
+                // wait counts as communication, because a thread that waits longer is idle anyway.
                 if is_managed {
                     self.usage.wake_latency += waited.min(LATENCY_MAX);
                 }
@@ -202,7 +238,9 @@ impl Node {
             Outcome::Passed { is_serial } => {
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 self.cache.on_barrier();
-                // Exactly one thread of all nodes is the serial one.
+
+                // Exactly one thread of all nodes is the serial one, so the barrier is recorded
+                // once.
                 if is_serial {
                     self.record_barrier()?;
                 }
@@ -214,18 +252,25 @@ impl Node {
         if !thread.has_signal {
             return self.finish_call(tid, result_of(outcome));
         }
-        // The thread must enter its signal handler before it continues.
+
+        // The thread must enter its signal handler before it continues. It stays stopped, with the
+        // result in its registers, until the original process fetches it for the delivery.
         thread.registers.finish_syscall(result_of(outcome));
         thread.state = State::Stopped;
         thread.deadline = None;
         Ok(())
     }
 
-    /// Returns the present time on the scale of a wait's timeout, in nanoseconds.
+    /// Returns what to subtract from the timeout of a futex wait with this `operation` to get the
+    /// remaining time, in nanoseconds. For an absolute timeout, that is the present time on its
+    /// clock, as the program sees it.
     fn timeout_origin(&self, operation: i32) -> i128 {
         let (clock, shift) = match operation & !FUTEX_PRIVATE_FLAG {
+            // The program's monotonic clock is ahead of this host's by `clock_shift`.
             FUTEX_WAIT_BITSET => (ClockId::Monotonic, self.clock_shift),
-            it if it == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => (ClockId::Realtime, 0),
+            flagged if flagged == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => {
+                (ClockId::Realtime, 0)
+            }
             // The timeout of `FUTEX_WAIT` is relative.
             _ => return 0,
         };

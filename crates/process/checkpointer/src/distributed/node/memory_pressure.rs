@@ -41,9 +41,13 @@ impl Capacity {
         self.exhausted_at.is_some()
     }
 
-    /// Measures the memory if that is due, and evicts pages from the `cache` of node `id` if it is
-    /// short. The node has `installed` this many bytes so far. Returns when to call this again.
-    pub(super) fn check(
+    /// Keeps `RESERVE_BYTES` of this host's memory free. Measures the available memory, and evicts
+    /// pages from the `cache` of node `id` if there is less. Returns when to call this again.
+    ///
+    /// A measurement is due after some time, or once enough pages have arrived. `installed` is the
+    /// total size of those pages so far. Fails if less than half of the reserve has been free for
+    /// `EXHAUSTION_TIMEOUT`.
+    pub(super) fn measure_and_evict(
         &mut self,
         cache: &mut Cache,
         id: NodeId,
@@ -63,31 +67,41 @@ impl Capacity {
         self.due_at = now + period;
         self.due_bytes = installed + STEP_BYTES.max(self.available / 16);
 
+        // While `exhausted_at` is set, the node handles no page faults, so that it stops growing.
         if deficit <= RESERVE_BYTES / 2 {
             self.exhausted_at = None;
         } else if now > *self.exhausted_at.get_or_insert(now) + EXHAUSTION_TIMEOUT {
             return Err(too_small());
         }
         if deficit > 0 {
+            // Evict somewhat more than necessary, so that the next page does not cause another
+            // eviction.
             self.evict(cache, id, deficit + STEP_BYTES, now);
         }
         Ok(self.due_at)
     }
 
-    /// Starts to evict `bytes` from the `cache` of node `id`, unless an eviction is in progress.
+    /// Starts to evict `bytes` of pages from the `cache` of node `id`, because its host is short of
+    /// memory. Does nothing while the previous eviction is in progress, which is until the cache
+    /// has shrunk to `eviction_goal`, or a timeout has passed.
     fn evict(&mut self, cache: &mut Cache, id: NodeId, bytes: u64, now: Micros) {
         let resident = cache.resident_bytes();
         if resident > self.eviction_goal && now <= self.eviction_deadline {
             return;
         }
+
+        // The node that takes the pages of which no other node has a copy.
         let target = self.reserve_elsewhere(id, bytes);
         let shed = cache.shed(bytes as usize, target) as u64;
-        // The threads allocate meanwhile, so half of the pages suffice.
+
+        // The threads fetch new pages meanwhile, so the cache may never shrink by the full amount.
+        // The eviction counts as finished at half of it.
         self.eviction_goal = resident.saturating_sub(shed / 2);
         self.eviction_deadline = now + EVICTION_TIMEOUT;
     }
 
-    /// Returns the node other than `id` that has the most room, and deducts `bytes` from that room.
+    /// Chooses the node to which node `id` evicts `bytes` of pages: the other one with the most
+    /// available memory. Returns `None` if even that one has little more than its own reserve.
     fn reserve_elsewhere(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
         let others = (0..)
             .zip(&mut self.of_nodes)
@@ -96,6 +110,8 @@ impl Capacity {
         if *available <= RESERVE_BYTES + STEP_BYTES {
             return None;
         }
+
+        // Deduct the pages now, so that further evictions before the next report account for them.
         *available = available.saturating_sub(bytes);
         Some(node)
     }

@@ -96,9 +96,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates a node with an empty shadow process.
+    /// Creates a *node*, which runs some of a distributed program's threads on this host, with the
+    /// settings in `offer`. This starts its *shadow process*, in which those threads will run.
+    ///
+    /// The node has no threads or pages yet. Its id and the number of nodes arrive later, with
+    /// `ToNode::Prepare`.
     pub(super) fn new(events: &mut Events, offer: &Offer) -> Result<Self> {
         let mut shadow = Shadow::new(events, offer.clock_shifts)?;
+
+        // A profile compares the contents of evicted pages with those that return.
         shadow.evicted = offer.is_profiling.then(BTreeMap::new);
         Ok(Self {
             id: 0,
@@ -190,18 +196,23 @@ impl Node {
         }));
     }
 
-    /// Does the work that is due, and returns when to call this again. At most about `credit` bytes
-    /// of pages are supplied.
+    /// Does this node's pending work: limits its memory, advances the protocols for pages, futexes
+    /// and barriers, samples or stops its threads, and reports to the coordinating host. Sends
+    /// about `credit` bytes of pages at most.
+    ///
+    /// Returns when to call this again. The caller sends the queued messages, which `poll` returns.
     pub(super) fn advance(&mut self, credit: usize) -> Result<Option<Micros>> {
         let now = self.account();
+
+        // The node has a process if threads were started since it was last cleared.
         let has_process = self.round > self.cleared_round;
         let mut deadline = None;
         if has_process {
-            deadline =
-                Some(
-                    self.capacity
-                        .check(&mut self.cache, self.id, self.shadow.installed, now)?,
-                );
+            let installed = self.shadow.installed;
+            let next_measurement =
+                self.capacity
+                    .measure_and_evict(&mut self.cache, self.id, installed, now)?;
+            deadline = Some(next_measurement);
         }
         deadline = earliest(deadline, self.advance_protocols(credit, now)?);
 
@@ -217,7 +228,9 @@ impl Node {
         }
         self.send_cache_messages();
 
-        // Examining a thread is slow, so it waits until the driver has sent all messages.
+        // Suspects are faults that may be in spin loops. Examining them is slow, and must not delay
+        // messages. If any are queued, the caller sends them first, and is asked to call this again
+        // immediately.
         if self.messages.is_empty() {
             self.examine_suspects();
             self.send_cache_messages();
@@ -228,12 +241,16 @@ impl Node {
         Ok(deadline)
     }
 
-    /// Advances the futex queues, the cache and the barrier, and returns their next deadline.
+    /// Advances the three protocols among the nodes: the futex queues, page coherence (`cache`) and
+    /// the OpenMP barrier. Sends about `credit` bytes of pages at most, and returns the next
+    /// deadline.
     fn advance_protocols(&mut self, credit: usize, now: Micros) -> Result<Option<Micros>> {
         let futex_deadline = self.futexes.advance(now);
         self.run_futex_commands()?;
 
-        // The pages that an arrival pushes precede the barrier's own messages.
+        // The order matters. Arriving at a barrier makes the cache push the pages that other nodes
+        // need next. Those are queued before the barrier's own messages, so that they arrive before
+        // the other nodes' threads continue.
         self.observe_barrier()?;
         let node_state = self.threads.node_state(&self.cache);
         let cache_deadline = self
@@ -244,8 +261,9 @@ impl Node {
         Ok(earliest(futex_deadline, cache_deadline))
     }
 
-    /// Handles the pending page faults.
+    /// Reads the pending page faults of this node's threads from the userfaultfd, and handles each.
     pub(super) fn on_faults(&mut self) -> Result<()> {
+        // First bring the time statistics, and any recording of page accesses, up to date.
         let now = self.account();
         self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {
@@ -263,7 +281,11 @@ impl Node {
         Ok(())
     }
 
-    /// Passes a fault to the measurements and to the cache, and notes whether it is in a spin loop.
+    /// Handles a page fault of one of this node's threads. The profiler and the access recorder see
+    /// it first, if they are enabled, and the cache then maps or requests the page.
+    ///
+    /// The cache also learns whether the fault is in a spin loop. It must not delay the
+    /// invalidation of such a page, because the thread is waiting for the page to change.
     fn on_fault(&mut self, fault: Fault, now: Micros) -> Result<()> {
         self.usage.faults += 1;
         if let Some(profiler) = &mut self.profiler {
@@ -280,6 +302,8 @@ impl Node {
             thread.is_spinning = false;
             self.cache.on_spin_loop(fault.address);
         } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
+            // A read of a page that bounces between nodes may be in a spin loop too. Finding out is
+            // slow, so `examine_suspects` does it after the request has been sent.
             self.suspects.push(fault);
         }
         Ok(())

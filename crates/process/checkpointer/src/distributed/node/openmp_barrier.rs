@@ -28,13 +28,18 @@ pub(super) struct Member {
 }
 
 impl Node {
-    /// Replaces the node's copy of the OpenMP team at the start of a round, and joins the barrier
-    /// among the nodes if the team spans several. `placement` has the node of each thread.
+    /// Installs this node's copy of the OpenMP `team` state, through which its threads synchronize,
+    /// before they start. `placement` has the node of each thread, by its number in the team.
+    ///
+    /// If the team spans this node and others, also sets up this node's part of the barrier among
+    /// them.
     pub(super) fn set_team(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
         let words = &self.shadow.team;
         for (word, value) in words.iter().zip(team.words()) {
             word.store(value, SeqCst);
         }
+
+        // Mark the threads that are on other nodes, and collect the team's distinct nodes.
         let mut nodes = Vec::new();
         for (id, node) in placement.iter().enumerate() {
             words[openmp::slot(id, openmp::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
@@ -46,10 +51,14 @@ impl Node {
         // The node needs a barrier only if it shares the team with another one.
         let index = nodes.iter().position(|node| *node == self.id);
         let Some(index) = index.filter(|_| nodes.len() > 1) else {
+            // Without a barrier, the cache must not hold back requests until a later phase.
             self.cache.set_arrived(None);
             return Ok(());
         };
         let threads = Vec::from_iter((0..placement.len()).filter(|id| placement[*id] == self.id));
+
+        // All nodes start from the phase (the barrier count) that the team has last completed. The
+        // threads may spin at a barrier only if each has a core.
         let phase = team.released();
         words[openmp::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
         words[openmp::REPORTED].store(phase, SeqCst);
@@ -81,8 +90,12 @@ impl Node {
         }
     }
 
-    /// Lets a thread wait and returns `true`, if its `call` waits for the team to release a phase.
-    /// That is frequent, and needs neither the thread's registers nor a result.
+    /// Handles the system `call` of thread `tid` if it is the futex wait with which the preloaded
+    /// OpenMP library waits at a barrier, and returns whether it is. The thread then stays stopped
+    /// until `complete_barrier` releases it.
+    ///
+    /// This is a fast path: such waits are frequent, and need neither the thread's registers nor a
+    /// result.
     pub(super) fn try_to_synchronize(&mut self, tid: Pid, call: &Syscall) -> bool {
         let [address, operation, value, ..] = call.arguments;
         let is_wait = call.is_64_bit()
@@ -92,15 +105,23 @@ impl Node {
         let Some(thread) = self.threads.by_tid.get_mut(&tid).filter(|_| is_wait) else {
             return false;
         };
+
+        // `value` is the number of completed barriers that the thread has seen.
         thread.state = State::Synchronizing(value as u32);
         thread.is_spinning = false;
         thread.stopped_at = self.accounted_at;
         true
     }
 
-    /// Reports arrivals and releases to the cache, so that it pushes the pages that are due.
+    /// Passes on the progress of the OpenMP barrier among the nodes. A *phase* is a count of
+    /// barriers.
+    ///
+    /// When all of this node's threads have arrived at a new phase, informs the barrier and the
+    /// cache, which then pushes the pages that other nodes need next. When all nodes have arrived,
+    /// informs the cache that the phase begins.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
-        // The node has not finished its phase while it runs serial code for another one.
+        // A node to which the primary thread has moved for serial code has not finished its phase,
+        // even if its own team members have.
         if self.id != HOME_NODE && self.runs_serial_code() {
             return Ok(());
         }
@@ -108,7 +129,7 @@ impl Node {
             return Ok(());
         };
 
-        // The node is in the phase of its slowest thread.
+        // Each thread stores its phase in the team's shared words. The slowest one decides.
         let words = &self.shadow.team;
         let phases = member
             .threads
@@ -117,6 +138,7 @@ impl Node {
         if let Some((phase, slowest)) = phases.min()
             && phase > member.arrived
         {
+            // The call site of the barrier, or zero for the join at the end of a parallel region.
             let site = words[openmp::slot(slowest, openmp::SITE)].load(SeqCst);
             let arrival = if site == 0 {
                 Arrival::Join
@@ -135,11 +157,14 @@ impl Node {
         Ok(())
     }
 
-    /// Sends the barrier's messages, and releases the threads if it is complete.
+    /// Queues this node's messages for the OpenMP barrier, which runs over a tree of nodes, and
+    /// releases the waiting threads once all nodes have arrived. The threads are only marked here,
+    /// and `resume_released` resumes them.
     pub(super) fn complete_barrier(&mut self) {
         while let Some(member) = &mut self.member
             && let Some((node, phase)) = member.barrier.poll()
         {
+            // Messages down the tree also describe the parallel region that the threads run next.
             let region = if member.barrier.parent() == Some(node) {
                 Vec::new()
             } else {
@@ -151,11 +176,13 @@ impl Node {
             self.send_to_peer(node, Body::Barrier { phase, region });
         }
 
-        // The threads of a team that is on one node release their phases themselves.
+        // `RELEASED` counts the completed barriers. If the team is on one node, there is no
+        // `member`, and the threads advance that word themselves, so it must never be lowered.
         let by_barrier = self.member.as_ref().map_or(0, |it| it.released);
         let previous = self.shadow.team[openmp::RELEASED].fetch_max(by_barrier, SeqCst);
         let released = by_barrier.max(previous);
         for (tid, thread) in &mut self.threads.by_tid {
+            // As in a futex wait, a thread sleeps while the word has the value that it has seen.
             if matches!(thread.state, State::Synchronizing(seen) if seen != released as u32) {
                 let waited = self.accounted_at.saturating_sub(thread.stopped_at);
                 self.usage.wake_latency += waited.min(LATENCY_MAX);

@@ -28,8 +28,11 @@ fn sent_signal(tid: Pid, stop: Stop) -> Option<SignalInfo> {
 }
 
 impl Node {
-    /// Starts the program's thread `id`. It may first repeat a system call, of which `timeout` is
-    /// left.
+    /// Starts the program's thread `id` on this node, by loading its registers (`context`) into a
+    /// spare or new thread of the local *shadow process*.
+    ///
+    /// If the thread was interrupted in a system call, it begins by repeating that call. `timeout`
+    /// is the remaining time if that is a timed futex wait.
     pub(super) fn start(
         &mut self,
         events: &mut Events,
@@ -48,7 +51,7 @@ impl Node {
         }
         self.threads.insert(tid, thread);
 
-        // This host's kernel must not restart the call itself.
+        // The node emulates or delegates the call, so this host's kernel must not restart it.
         context.registers.cancel_syscall();
         context.write(tid)?;
         if is_calling {
@@ -58,7 +61,9 @@ impl Node {
         }
     }
 
-    /// Handles an event of a thread of the shadow process.
+    /// Handles a `ptrace` stop of one of the threads that run the program's code on this node.
+    /// Their system calls are never executed here, but are emulated or sent to the original
+    /// process.
     pub(in crate::distributed) fn on_event(
         &mut self,
         events: &Events,
@@ -69,13 +74,20 @@ impl Node {
         let mut is_64_bit = true;
         if stop == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;
+
+            // The fast path for a wait at an OpenMP barrier.
             if self.try_to_synchronize(tid, &call) {
                 return Ok(());
             }
             is_64_bit = call.is_64_bit();
+
+            // The call may come from code that the tracer has patched into the program. The thread
+            // is then moved back to the original call site.
             stop = events.leave_handler(tid, stop);
         }
-        // The program receives its signals at home, so one that a process sends here is dropped.
+
+        // The program receives its signals in the original process. One that another process sends
+        // here is dropped, except that a stop signal is passed to the companion's parent.
         if let Some(info) = sent_signal(tid, stop) {
             sys::stop_signals::intercept(&info);
             stop = Stop::Interrupted;
@@ -84,33 +96,44 @@ impl Node {
         self.record_stop(tid, stop)?;
         match stop {
             Stop::Syscall => {
-                // The call is repeated if the thread moves before it has a result.
+                // Mark the call for a restart, so that it is repeated if the thread leaves this
+                // node before it has a result.
                 self.threads.get(tid)?.registers.set_result(-ERESTARTNOINTR);
                 if is_64_bit {
                     return self.on_call(tid);
                 }
+
+                // The threads must move back to the original process to make this call.
                 self.send(ToHome::Gather("runs 32-bit code".to_owned()));
                 Ok(())
             }
             Stop::Signal(signal) => self.on_trap(tid, signal),
             Stop::Interrupted => self.on_interrupted(tid),
+            // These threads never exit or spawn on their own, so any other event means that their
+            // process was killed.
             _ => Err(killed()),
         }
     }
 
-    /// Marks a thread as stopped, and stores its registers. An interruption is also a sample.
+    /// Marks thread `tid` as stopped, and stores its registers. A stop due to an interrupt also
+    /// serves as a sample of whether the thread is in a spin loop.
     fn record_stop(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_interrupted = stop == Stop::Interrupted;
+
+        // This compares with the previous registers, so it must precede storing the new ones.
         let is_spinning = is_interrupted && self.is_spin_loop(tid, registers);
         let spins_at = is_spinning.then_some(registers.instruction_pointer());
-        let is_for_usage = is_interrupted && self.count_sample(tid, spins_at);
+        let is_statistics_sample = is_interrupted && self.count_sample(tid, spins_at);
 
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
         thread.registers = registers;
         thread.stopped_at = self.accounted_at;
-        if !is_for_usage {
+
+        // The periodic samples only feed the statistics. They do not change whether the thread
+        // counts as idle.
+        if !is_statistics_sample {
             thread.is_spinning = is_spinning;
         }
         Ok(())
@@ -128,13 +151,17 @@ impl Node {
         Ok(())
     }
 
-    /// Resumes an interrupted thread, unless the node is stopping and the thread can leave it.
+    /// Handles thread `tid` after a `ptrace` interrupt. If the node is stopping its threads, the
+    /// thread stays stopped. Otherwise, it was only sampled, and is resumed.
     fn on_interrupted(&mut self, tid: Pid) -> Result<()> {
         let thread = self.threads.get(tid)?;
         if self.is_stopping {
             if !self.shadow.is_vdso(thread.registers.instruction_pointer()) {
                 return Ok(());
             }
+
+            // A thread cannot leave the node from within the vDSO, whose code differs between
+            // hosts. Let it run for a while before it is interrupted again.
             let backoff = thread.vdso_backoff.next(thread.registers);
             thread.runs_until = now() + backoff.as_micros() as Micros;
         }
@@ -142,7 +169,9 @@ impl Node {
         ptrace::resume_emulating(tid).context(ACTION)
     }
 
-    /// Starts the system call that the registers of a stopped thread describe.
+    /// Handles the system call that the registers of the stopped thread `tid` describe. `futex` and
+    /// `sched_yield` are emulated on this node. All other calls are delegated to the *home*, the
+    /// original process, while the thread waits.
     pub(super) fn on_call(&mut self, tid: Pid) -> Result<()> {
         let Thread { id, registers, .. } = self.threads.by_tid[&tid];
         let step = match registers.syscall_number() {
@@ -155,6 +184,8 @@ impl Node {
             Step::Wait => (State::Calling, None),
             Step::Delegate(call) => (State::Calling, Some(ToHome::Call(id, call))),
             Step::Fetch(fault) => {
+                // The call needs a page. It is evaluated again as soon as that page is here: now,
+                // or else in `on_pages`.
                 self.cache.on_fault(&mut self.shadow, fault, now())?;
                 if !self.cache.is_waiting(tid) {
                     return self.on_call(tid);
@@ -162,33 +193,44 @@ impl Node {
                 (State::Fetching, None)
             }
             Step::ChangeTeam => {
+                // The OpenMP team has changed, so the thread waits until all have been placed
+                // again.
                 self.threads.get(tid)?.registers.finish_syscall(0);
                 (State::Stopped, Some(ToHome::TeamChanged))
             }
             Step::Unsupported => {
+                // Only the kernel can execute this futex call, so all threads must move home.
                 let reason = futex::describe(registers.argument(1));
                 (State::Stopped, Some(ToHome::Gather(reason)))
             }
         };
 
         self.threads.get(tid)?.state = state;
+
+        // The message must not overtake the page messages that were queued before it.
         self.send_cache_messages();
         self.messages.extend(message);
         self.run_futex_commands()
     }
 
-    /// Returns what the deputy of thread `tid` needs to execute the call in `registers`.
+    /// Builds the request with which the original process executes the system call in `registers`
+    /// for this node's thread `tid`.
     fn describe_call(&mut self, tid: Pid, registers: Registers) -> Result<Box<Call>> {
         let number = registers.syscall_number();
-        // The home answers these calls with the CPU times that the nodes have reported.
+
+        // These calls can return CPU times, which the original process knows only from the nodes'
+        // reports, so send a current report first.
         if matches!(
             number,
             libc::SYS_clock_gettime | libc::SYS_getrusage | libc::SYS_times
         ) {
             self.report();
         }
+
+        // The call's round trip counts towards moving OpenMP's primary thread back to that host.
         self.charge_call();
 
+        // A new thread inherits all registers, including those for floating point.
         let inherited = match number {
             libc::SYS_clone | libc::SYS_clone3 => Some(Context::read(tid, registers)?),
             _ => None,

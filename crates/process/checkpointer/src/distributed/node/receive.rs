@@ -17,14 +17,17 @@ use crate::sys::{self, Pid, ptrace};
 use crate::tracer::Events;
 
 impl Node {
-    /// Handles a message from the home or from another node.
+    /// Handles a message from another node, or from the *home*, which has the original process and
+    /// coordinates the nodes. Any answers are queued for `poll`.
     pub(in crate::distributed) fn receive(
         &mut self,
         events: &mut Events,
         message: ToNode,
     ) -> Result<()> {
         self.account();
-        // News from the home ends the delay of invalidations.
+
+        // The threads may still be reading pages whose invalidation was delayed. Evict those before
+        // the threads learn anything newer from the home, such as the result of a system call.
         if !matches!(message, ToNode::Peer(_)) {
             self.cache.synchronize(&mut self.shadow)?;
         }
@@ -48,7 +51,8 @@ impl Node {
                 timeout,
             } => self.start(events, id, *context, timeout)?,
             ToNode::Return(id, result) => {
-                // The thread is unknown if the result has crossed `ToHome::Stopped`.
+                // The thread is unknown if it has left this node while the result was in transit.
+                // The home then applies the result itself.
                 if let Some(tid) = self.threads.find(id) {
                     self.finish_call(tid, result)?;
                 }
@@ -67,6 +71,7 @@ impl Node {
                 self.send(ToHome::Owned(owned));
             }
             ToNode::Save(number, pages) => {
+                // The snapshot's copy-on-write buffer may take half of the spare memory.
                 let room = self.capacity.available.saturating_sub(RESERVE_BYTES) / 2;
                 self.cache
                     .begin_snapshot(&mut self.shadow, pages, room as usize)?;
@@ -77,9 +82,10 @@ impl Node {
                 self.cache.end_snapshot();
                 self.snapshot = None;
             }
-            // The driver passes these to its uploader.
+            // The node's event loop has already passed this message to the uploader.
             ToNode::Upload(..) => {}
 
+            // OpenMP's primary thread moves, so the transfers that it has caused will not repeat.
             ToNode::Unlearn => self.cache.unlearn_phase(),
             ToNode::Available(bytes) => self.capacity.of_nodes = bytes,
             ToNode::ReportEvery(period) => self.reporter.period = period,
@@ -102,29 +108,45 @@ impl Node {
         Ok(())
     }
 
-    /// Sets the CPUs and the priorities of the companion and of the threads.
+    /// Restricts this process's calling thread and the *shadow process*, which runs the program's
+    /// threads, to `cpus`. Also gives the calling thread the higher priority, so that it handles
+    /// page faults promptly even if the program's threads spin.
     fn bind(&mut self, cpus: &Cpus) {
-        cpus.bind(0);
+        const CALLING_THREAD: Pid = 0;
+        cpus.bind(CALLING_THREAD);
+
+        // The first call changes this thread's scheduling, and returns the nice value for the
+        // others.
         let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
+
+        // Threads that are created later inherit these settings from the main thread.
         for tid in self.spare.iter().copied().chain([shadow::PID]) {
             cpus.bind(tid);
             // A failure only costs speed.
             let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
         }
+
+        // The number of CPUs that no other node uses, which decides whether waiting may spin.
         self.cpus = cpus.exclusive;
     }
 
-    /// Begins a round, and handles the messages of the nodes that have begun it earlier.
+    /// Begins round `number`. A *round* lasts from starting the program's threads on the nodes
+    /// until they stop again, for example for a checkpoint. Cached pages outlive a round, but the
+    /// futex queues and the OpenMP barrier start afresh, for `team` with the nodes in `placement`.
     fn begin_round(&mut self, number: u64, team: &Team, placement: &[NodeId]) -> Result<()> {
         assert!(
             self.threads.by_tid.is_empty(),
             "threads remain from the previous round"
         );
         self.round = number;
+
+        // The baseline for finding out whether the threads mostly wait in this round.
         self.serial.usage = self.usage;
         self.cache.thaw();
         self.futexes = Futexes::new(self.id, self.nodes);
         self.set_team(team, placement)?;
+
+        // Other nodes may have begun the round earlier, and their messages were set aside.
         for envelope in std::mem::take(&mut self.early) {
             self.on_envelope(envelope)?;
         }
@@ -140,7 +162,9 @@ impl Node {
         }
     }
 
-    /// Sends the next pages of the snapshot, or its end.
+    /// Answers a request for the next pages of the checkpoint's snapshot on this node. A message
+    /// without pages marks the snapshot's end. The request is ignored if the snapshot has already
+    /// ended.
     fn send_saved(&mut self) -> Result<()> {
         let Some(number) = self.snapshot else {
             return Ok(());
@@ -153,14 +177,20 @@ impl Node {
         Ok(())
     }
 
-    /// Discards the state of a process that has ended or has been gathered in `round`.
+    /// Discards this node's threads, pages and protocol state, and confirms that. The program has
+    /// ended, or has moved back to its original host, in `round` (the latest period in which
+    /// threads ran here).
     fn clear(&mut self, events: &mut Events, round: u64) -> Result<()> {
+        // Threads that a barrier has released count as running, but are still stopped. Resume them,
+        // so that they can be interrupted like the others.
         self.resume_released()?;
         for (tid, thread) in std::mem::take(&mut self.threads.by_tid) {
             if thread.state == State::Running {
                 ptrace::interrupt(tid).context(ACTION)?;
                 events.wait_for(tid)?;
             }
+
+            // The stopped kernel thread is kept for reuse.
             self.spare.insert(tid);
         }
         self.shadow.clear()?;
@@ -173,15 +203,21 @@ impl Node {
         self.is_stopping = false;
         self.round = round;
         self.cleared_round = round;
+
+        // Other nodes may already have sent messages for the next distribution of the threads.
         self.early.retain(|it| it.round > round);
         self.send(ToHome::Cleared);
         Ok(())
     }
 
-    /// Handles a message from another cache. Pages stay valid for all rounds of a process, while
-    /// barriers and futex queues start again in each round.
+    /// Handles a message from another node, or from the original process's memory.
+    ///
+    /// Each message has the number of its *round*, a period from starting the threads until they
+    /// stop. Barrier and futex messages apply only to their own round. Page messages stay valid in
+    /// later rounds, until the node is cleared. Outdated messages are dropped.
     fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
         match envelope.body {
+            // The sender is ahead, so the message waits for `begin_round`.
             _ if envelope.round > self.round => self.early.push(envelope),
             Body::Pages(message) if envelope.round > self.cleared_round => {
                 self.on_pages(envelope.sender, message)?;
@@ -190,6 +226,7 @@ impl Node {
                 self.on_barrier_message(envelope.sender, phase, &region);
             }
             Body::Futex(message) if envelope.round == self.round => {
+                // A woken thread must not read pages whose invalidation was delayed.
                 self.cache.synchronize(&mut self.shadow)?;
                 self.futexes.receive(envelope.sender, message);
             }
@@ -198,9 +235,11 @@ impl Node {
         Ok(())
     }
 
-    /// Passes a message to the cache, and repeats the futex calls whose pages have arrived.
+    /// Passes a page coherence message from `sender` to the cache, after updating the measurements.
+    /// Then repeats the futex calls that were waiting for a page which has now arrived.
     fn on_pages(&mut self, sender: NodeId, message: Message) -> Result<()> {
-        // The message may end a spin loop, so earlier samples no longer count.
+        // The message may change the value that a thread is spinning on, so the detection of spin
+        // loops starts over.
         self.sampler.restart_search();
         for thread in self.threads.by_tid.values_mut() {
             thread.unchanged_since = None;

@@ -56,7 +56,9 @@ impl Reporter {
 }
 
 impl Node {
-    /// Adds the time since the last call to the usage, and returns the present time.
+    /// Adds the time since the last call to the node's statistics, once for each thread, under what
+    /// that thread is doing. Call this before any thread changes its state. Returns the present
+    /// time.
     pub(super) fn account(&mut self) -> Micros {
         let now = now();
         let elapsed = now - self.accounted_at;
@@ -67,6 +69,7 @@ impl Node {
                 _ if self.cache.is_waiting(*tid) => &mut usage.faulting,
                 State::Running => &mut usage.running,
                 State::Synchronizing(_) => &mut usage.synchronizing,
+                // A `FUTEX_WAKE` for one waiter is probably an unlock.
                 _ if thread.wake_count() == Some(1) => &mut usage.locking,
                 _ if thread.registers.syscall_number() == libc::SYS_futex => {
                     &mut usage.synchronizing
@@ -74,6 +77,8 @@ impl Node {
                 _ => &mut usage.calling,
             };
             *total += elapsed;
+
+            // Waits for pages that the node fetches for the first time are also counted separately.
             if self.cache.has_cold_miss(*tid) {
                 usage.cold_misses += elapsed;
             }
@@ -90,7 +95,8 @@ impl Node {
         self.reporter.reported_at + period
     }
 
-    /// Sends the usage, the threads' new CPU time and the state of the memory to the home.
+    /// Sends this node's statistics to the coordinating host: how its threads have spent their
+    /// time, the CPU time of each since the last report, and the state of its memory.
     pub(super) fn report(&mut self) {
         let mut times = Vec::new();
         for (tid, thread) in &mut self.threads.by_tid {
@@ -98,12 +104,15 @@ impl Node {
             times.push((thread.id, total.saturating_sub(thread.cpu_time)));
             thread.cpu_time = total;
         }
+
+        // Spinning is not useful work, so its sampled share is deducted from the CPU time.
         let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
         let computing = self.sampler.without_spin_loops(nanoseconds / 1000);
         self.usage.computing += computing;
         self.usage.pushed_pages += self.cache.take_pushed_pages();
         if let Some(recorder) = &self.shadow.recorder {
-            // If the disk is full, the next access fails to be recorded too, and reports that.
+            // An error such as a full disk can be ignored here, because it recurs when the next
+            // page access is recorded, and is reported then.
             let _ = recorder.log(Record::Compute(computing));
         }
 

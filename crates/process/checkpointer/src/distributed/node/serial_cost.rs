@@ -27,10 +27,15 @@ pub(super) struct Serial {
 }
 
 impl Serial {
-    /// Adds a transfer of `bytes` from `node` in the serial section of `phase`. Returns a report
-    /// once the transfers from that node are large enough.
+    /// Counts `bytes` that OpenMP's primary thread has fetched from `node` in the serial section
+    /// that `phase` identifies. Returns a report each time those transfers reach
+    /// `SerialCost::BYTES`, from which the coordinator decides whether to move the thread to
+    /// `node`.
+    ///
+    /// `usage` has this node's current time statistics.
     fn add(&mut self, phase: Phase, node: NodeId, bytes: u64, usage: &Usage) -> Option<SerialCost> {
         if phase != self.phase {
+            // A new serial section has begun.
             self.phase = phase;
             self.costs.clear();
         }
@@ -41,6 +46,8 @@ impl Serial {
         }
         *cost = 0;
 
+        // `self.usage` has the statistics from when the threads were last started. They are stalled
+        // if they have since waited for pages and system calls longer than they have run.
         let waiting = usage.faulting + usage.calling - self.usage.faulting - self.usage.calling;
         let is_stalled = waiting > usage.running - self.usage.running;
         Some(SerialCost {
@@ -73,12 +80,17 @@ impl Node {
         self.charge(HOME_NODE, CALL_BYTES);
     }
 
-    /// Accounts for a transfer that the primary thread would have avoided on `node`.
+    /// Counts a transfer of `bytes` that OpenMP's primary thread would have avoided by running on
+    /// `node`, if that thread is running serial code here. Large totals are reported to the
+    /// coordinator, which may then move the thread.
     fn charge(&mut self, node: NodeId, bytes: u64) {
-        // A recording attributes accesses to nodes, so the thread must stay on its own.
+        // Nothing is reported while page accesses are being recorded. A recording attributes them
+        // to nodes, so the thread must not move.
         if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {
             return;
         }
+
+        // The number of completed barriers identifies the serial section.
         let phase = self.shadow.team[openmp::RELEASED].load(SeqCst);
         if let Some(cost) = self.serial.add(phase, node, bytes, &self.usage) {
             self.send(ToHome::SerialCost(cost));

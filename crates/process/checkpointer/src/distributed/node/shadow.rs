@@ -71,17 +71,22 @@ pub(in crate::distributed) struct Shadow {
 pub(super) type Page = [u8; PAGE_BYTES as usize];
 
 impl Shadow {
-    /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
+    /// Starts the *shadow process*, in which this node runs the program's threads. It has none of
+    /// them yet. Its memory is one sparse in-memory file, so that this process can install, read
+    /// and evict its pages. Its monotonic clocks are shifted by `clock_shifts` nanoseconds.
     pub(in crate::distributed) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
         if !sys::namespaces::is_isolated() {
             let text = "running threads on several stations requires user namespaces";
             return Err(Error::Incompatible(text.to_owned()));
         }
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
+
         // Linux usually schedules each session as a group. In a session of their own, the threads
-        // yield to the companion, but not to other programs. The call fails if it is repeated.
+        // yield to this process, but not to other programs. The call fails harmlessly if it is
+        // repeated.
         let _ = rustix::process::setsid();
-        // The process maps a file that is as large as the address space.
+
+        // The file and its mapping are as large as the address space, so raise the limits on both.
         for resource in [Resource::As, Resource::Fsize] {
             let mut limit = getrlimit(resource);
             limit.current = limit.maximum;
@@ -102,7 +107,9 @@ impl Shadow {
         })
     }
 
-    /// Replaces the address space of the new process with a mapping of `memory`.
+    /// Turns the new, idle process `main` into the *shadow process*, in which this node runs the
+    /// program's threads. Replaces its address space with a mapping of the sparse file `memory`, in
+    /// which each page's offset equals its address, and sets up a userfaultfd for it.
     fn prepare(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
         let mut kernel_vdso = Vdso::find(main, &procfs::maps(main.pid)?)?;
         let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
@@ -115,19 +122,23 @@ impl Shadow {
             Error::Incompatible(text.to_owned())
         })?;
 
+        // Adds the likely remedy to an error of the huge file or its mapping.
         let limited = |error| {
             Error::Incompatible(format!(
                 "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
                  'ulimit -f unlimited'"
             ))
         };
-        // Exceeding the limit would raise a signal.
+
+        // Growing the file beyond this process's limit would raise SIGXFSZ, so check the limit
+        // first.
         let resized = match sys::prlimit(0, RLIMIT_FSIZE, None).context(ACTION)?.soft {
             ..ADDRESS_END => Err(io::Error::from_raw_os_error(EFBIG)),
             _ => memory.set_len(ADDRESS_END),
         };
         resized.context(ACTION).map_err(limited)?;
         let mut shadow = Self {
+            // The OpenMP team's state is also mapped here, to read it without system calls.
             team: SharedWords::map_at(&memory, openmp::RANGE.start, openmp::WORDS)
                 .context(ACTION)?,
             memory,
@@ -193,7 +204,11 @@ impl Shadow {
         Ok(())
     }
 
-    /// Maps the file at all addresses without any access, so that they appear to be unmapped.
+    /// Resets the address space of the process that runs this node's threads, so that it appears
+    /// empty to the program.
+    ///
+    /// All usable addresses map the in-memory file, at an offset equal to the address, but with
+    /// `PROT_NONE`. Mirroring one of the program's mappings then only takes an `mprotect`.
     fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
         let mut batch = Batch::default();
         for Range { start, end } in ADDRESSES {
@@ -207,19 +222,29 @@ impl Shadow {
                 start,
             ];
             batch.call(ACTION, SYS_mmap, &arguments);
-            // Huge pages would make absent pages accessible. The call fails if there are none.
+
+            // A huge page would make the absent pages around a present one accessible. The call
+            // fails harmlessly on a kernel without huge pages.
             batch.try_call(SYS_madvise, &[start, end - start, MADV_NOHUGEPAGE as u64]);
         }
         events.run(Tracee::main(PID), &mut batch)?;
         self.layout = Layout::default();
-        let register = |it| self.userfault.register(it, MODES);
+
+        // The new mappings must report accesses to absent and to write-protected pages.
+        let register = |range| self.userfault.register(range, MODES);
         ADDRESSES.iter().try_for_each(register).context(ACTION)
     }
 
-    /// Unmaps everything but a copy of the program's `vdso`.
+    /// Prepares the process that runs this node's threads for a new program. Unmaps everything, and
+    /// then installs a copy of the program's `vdso`, with this `code`, at its original address.
+    ///
+    /// The copy's functions are redirected to this host's vDSO, because only that one matches this
+    /// host's kernel.
     pub(super) fn reset(&mut self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
         self.unmap_all(events)?;
         self.program_vdso = vdso.range.clone();
+
+        // The program has no vDSO.
         if code.is_empty() {
             return Ok(());
         }
@@ -227,19 +252,23 @@ impl Shadow {
         let main = Tracee::main(PID);
         let mut batch = Batch::default();
         let start = vdso.range.start;
+        let no_descriptor = !0;
         let access = (PROT_READ | PROT_EXEC) as u64;
         let flags = (MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED) as u64;
         batch.call(
             ACTION,
             SYS_mmap,
-            &[start, code.len() as u64, access, flags, !0],
+            &[start, code.len() as u64, access, flags, no_descriptor],
         );
         events.run(main, &mut batch)?;
         main.write(start, code).context(ACTION)?;
         vdso.redirect(main, &self.kernel_vdso)
     }
 
-    /// Applies changes of the program's layout.
+    /// Mirrors changes of the program's mappings in the process that runs this node's threads.
+    ///
+    /// That process always maps its whole address space, so each change is an `mprotect`. An
+    /// unmapped region has no protection, and becomes `PROT_NONE`.
     pub(super) fn map(&mut self, events: &mut Events, regions: Vec<Region>) -> Result<()> {
         let mut batch = Batch::default();
         for region in regions {
@@ -281,8 +310,9 @@ impl Shadow {
         u64::from_str_radix(address, 16).ok()
     }
 
-    /// Copies the first few `pages` before they are evicted, so that a profile can find out later
-    /// what has changed in them.
+    /// Saves the contents of `pages` before they are evicted. When such a page returns, the
+    /// profiler compares the two versions to distinguish true from false sharing. To bound the
+    /// cost, only the first few pages are saved, and only up to `EVICTED_MAX` in total.
     fn keep_for_profile(&mut self, pages: Pages) -> Result<()> {
         for address in pages.addresses().take(EVICTED_TOGETHER_MAX) {
             let page = Box::new(self.peek(address)?);
@@ -329,7 +359,8 @@ impl Frames for Shadow {
         })
     }
 
-    /// Reads `pages` from the in-memory file, with one call for each consecutive range.
+    /// Copies the cached `pages` from the in-memory file that backs the threads' memory, with one
+    /// read for each range of consecutive pages.
     fn read(&mut self, pages: Pages) -> Result<Contents> {
         let mut bytes = vec![0; pages.bytes()];
         let mut offset = 0;

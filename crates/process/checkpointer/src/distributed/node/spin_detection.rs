@@ -55,7 +55,11 @@ impl Sampler {
         self.search = None;
     }
 
-    /// Interrupts the running threads if a search needs a sample. Returns when it needs the next.
+    /// Samples the running threads frequently, by interrupting them, while `cache` delays other
+    /// nodes or invalidations for their sake. If the samples find that they only spin, that delay
+    /// is useless, and ends.
+    ///
+    /// Returns when the next sample is due, or `None` if no such search is needed.
     fn search(&mut self, threads: &Threads, cache: &Cache, now: Micros) -> Result<Option<Micros>> {
         if !cache.is_delaying() || threads.node_state(cache) != NodeState::Running {
             self.search = None;
@@ -66,6 +70,8 @@ impl Sampler {
             due: now + INTERVAL_MIN,
         });
         if now >= search.due {
+            // The interval equals the age of the search, so it doubles while the threads keep
+            // computing.
             search.due = now + (now - search.start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
             interrupt_runnable(threads, cache)?;
         }
@@ -74,24 +80,26 @@ impl Sampler {
 }
 
 impl Node {
-    /// Interrupts the running threads if a sample is due, and returns when the next one is.
+    /// Interrupts the running threads if a sample of their registers is due, and returns when the
+    /// next one is. The resulting `ptrace` stops reveal whether they are in spin loops.
+    ///
+    /// There are two schedules: a frequent *search* while the cache delays other nodes, and regular
+    /// samples for the node's statistics.
     pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
         let search_due = self.sampler.search(&self.threads, &self.cache, now)?;
-        if !self
-            .threads
-            .by_tid
-            .values()
-            .any(|it| it.state == State::Running)
-        {
+        let mut threads = self.threads.by_tid.values();
+        if !threads.any(|thread| thread.state == State::Running) {
             return Ok(search_due);
         }
-        // The samples for the usage are taken at regular intervals, so that they are unbiased.
+
+        // The samples for the statistics are taken at regular intervals, so that they are unbiased.
         if now >= self.sampler.due {
             self.sampler.interrupted = interrupt_runnable(&self.threads, &self.cache)?;
             let count = self.sampler.interrupted.len().max(1) as Micros;
             let period = if self.profiler.is_some() {
                 PROFILE_PERIOD
             } else {
+                // Each interrupted thread is one sample, so more threads need fewer interruptions.
                 count * self.reporter.period / SAMPLES_PER_REPORT
             };
             self.sampler.due = now + period;
@@ -99,9 +107,11 @@ impl Node {
         Ok(earliest(search_due, Some(self.sampler.due)))
     }
 
-    /// Adds an interruption of thread `tid` to the usage, and returns `true`, if it is one of the
-    /// regular samples. `spins_at` is the address of its instruction if the thread is in a spin
-    /// loop.
+    /// If thread `tid` was interrupted for one of the regular samples, adds that sample to the
+    /// node's statistics on spin loops, and returns `true`. Returns `false` for any other
+    /// interruption.
+    ///
+    /// `spins_at` is the address of the thread's instruction if it is in a spin loop.
     pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
         if !self.sampler.interrupted.remove(&tid) {
             return false;
@@ -109,8 +119,12 @@ impl Node {
         self.usage.samples += 1;
         if let Some(instruction) = spins_at {
             self.usage.spinning_samples += 1;
+
+            // A stubborn loop neither sleeps eventually, nor can it be patched to yield its core.
             self.usage.stubborn_samples += u64::from(is_stubborn(&self.shadow, instruction));
         }
+
+        // Update the exponential moving average of the share of samples in spin loops.
         let sample = f64::from(spins_at.is_some());
         self.sampler.spinning += SAMPLE_WEIGHT * (sample - self.sampler.spinning);
         true

@@ -11,18 +11,22 @@ use crate::error::{Context as _, Result};
 use crate::sys::ptrace;
 
 impl Node {
-    /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
+    /// Tries to stop all of this node's threads, by interrupting the running ones. Once all are
+    /// stopped, and no futex request is unanswered, sends their registers to the original process
+    /// and returns `true`. Until then, the caller retries.
     pub(super) fn try_to_stop(&mut self) -> Result<bool> {
         let mut is_done = !self.futexes.is_busy();
         for (tid, thread) in &self.threads.by_tid {
             match thread.state {
                 State::Running => {
+                    // A thread that was last caught in the vDSO gets some time to leave it.
                     if now() >= thread.runs_until {
                         ptrace::interrupt(*tid).context(ACTION)?;
                     }
                     is_done = false;
                 }
-                // The thread must first get its result, and leave the vDSO.
+                // A thread cannot move from within the vDSO, whose code differs between hosts. This
+                // one must first get the result of its call, and return.
                 State::Calling if self.shadow.is_vdso(thread.registers.instruction_pointer()) => {
                     is_done = false;
                 }
@@ -35,8 +39,11 @@ impl Node {
         Ok(is_done)
     }
 
-    /// Removes all threads, which must be stopped, and sends [`ToHome::Stopped`].
+    /// Removes all threads, which must be stopped, from this node. Sends their registers and futex
+    /// waits, and the node's copy of the OpenMP team's state, to the *home* (the host of the
+    /// original process) in [`ToHome::Stopped`].
     fn send_threads_home(&mut self) -> Result<()> {
+        // The threads' last CPU time can be reported only while they are here.
         self.report();
         let (waiters, ended_waits) = self.futexes.stop();
         let waiters = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
@@ -50,7 +57,9 @@ impl Node {
                 thread.id
             );
             if let State::Synchronizing(_) = thread.state {
-                // This is a spurious wake-up.
+                // The thread waits at an OpenMP barrier, whose fast path has not read its
+                // registers. End that wait with a spurious wake-up, after which the thread waits
+                // again.
                 thread.registers = ptrace::registers(tid).context(ACTION)?;
                 thread.registers.finish_syscall(0);
             }
@@ -61,6 +70,8 @@ impl Node {
                 waiter: waiters.get(&thread.id).copied(),
                 timeout: thread.deadline.map(|it| it.saturating_sub(now())),
             });
+
+            // The stopped kernel thread is kept for reuse.
             self.spare.insert(tid);
         }
 

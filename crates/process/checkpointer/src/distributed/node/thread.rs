@@ -75,12 +75,15 @@ pub(super) struct Thread {
 }
 
 impl Thread {
-    /// Creates the program's thread `id`, which the shadow thread `tid` executes.
+    /// Creates the state of the program's thread `id`, which is starting on this node with these
+    /// `registers`. `tid` is the local kernel thread that executes it.
     pub(super) fn new(id: Pid, tid: Pid, registers: Registers, now: Micros) -> Self {
         Self {
             id,
             state: State::Running,
             registers,
+            // The kernel thread may have run other threads before, whose time must not be reported
+            // again.
             cpu_time: cpu_time(tid),
             deadline: None,
             has_signal: false,
@@ -159,7 +162,9 @@ impl Threads {
         self.unblocked(State::Running, cache)
     }
 
-    /// Summarizes for `cache` whether the threads compute, wait for its pages, or are idle.
+    /// Summarizes what this node's threads are doing: `Idle` if all are blocked or spinning,
+    /// `Running` if more of them compute than wait for pages, and otherwise `Stalled`. The `cache`
+    /// uses this to detect thrashing, and to decide how long to retain pages.
     pub(super) fn node_state(&self, cache: &Cache) -> NodeState {
         let threads = self.by_tid.iter();
         let computing =

@@ -62,21 +62,26 @@ impl Deleted {
         }
     }
 
-    /// Creates the inode, and returns an `O_PATH` descriptor.
+    /// Re-creates this deleted file, directory, link or FIFO, by creating an entry and deleting it
+    /// again. Returns an `O_PATH` descriptor of the new inode.
     pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
-        // Prefer the former name. On NFS, however, a deleted directory is stale.
+        // Prefer the inode's last name, if that was a backup name of the undo log, which nothing
+        // else uses. On NFS, however, a deleted directory is stale, which `metadata` detects.
         if let Some(backup) = &self.backup
             && let Ok(file) = self.open_at(&root.resolve(backup))
             && file.metadata().is_ok()
         {
             return Ok(file);
         }
+
+        // Otherwise, use a random name in a temporary directory.
         let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
         let open_in = |parent: PathBuf| self.open_at(&parent.join(&name));
         open_in("/dev/shm".into()).or_else(|_| open_in(std::env::temp_dir()))
     }
 
-    /// Creates the inode at `path`, opens it, and deletes the entry again.
+    /// Creates an inode of the saved type at `path`, and deletes the entry again. Returns an
+    /// `O_PATH` descriptor of the deleted inode, which has the saved permissions.
     fn open_at(&self, path: &Path) -> io::Result<File> {
         let kind = FileType::from_raw_mode(self.mode);
         match kind {
@@ -84,9 +89,14 @@ impl Deleted {
             FileType::Symlink => rustix::fs::symlink(&self.target, path)?,
             _ => rustix::fs::mknodat(CWD, path, kind, 0.into(), 0)?,
         }
+
+        // Delete the entry even if it could not be opened, so that nothing is left behind.
         let opened = crate::sys::open(path, OFlags::PATH | OFlags::NOFOLLOW);
         fs::remove_file(path).or_else(|_| fs::remove_dir(path))?;
         let file = opened?;
+
+        // `fchmod` rejects an `O_PATH` descriptor, so go through `/proc`. A link has no
+        // permissions.
         if kind != FileType::Symlink {
             fs::set_permissions(procfs::path_of(&file), PermissionsExt::from_mode(self.mode))?;
         }

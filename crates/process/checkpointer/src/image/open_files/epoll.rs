@@ -25,7 +25,9 @@ impl Kind for Epoll {
         Ok(file.path == *"anon_inode:[eventpoll]")
     }
 
-    /// Lists the watched files, and finds a descriptor through which each can be added again.
+    /// Saves the interest list of the epoll instance `file`. The kernel shows only the number with
+    /// which each file was added, which may have been closed or reused since. So this searches the
+    /// job for a current descriptor, through which a restore can add the file again.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let search = Search {
             process,
@@ -34,7 +36,8 @@ impl Kind for Epoll {
             instances: OnceCell::new(),
         };
         let mut interests = Vec::new();
-        // Several files can have been added with the same number.
+        // Several files can have been added with the same number. The kernel distinguishes them by
+        // their position among the entries with that number.
         let mut counts = BTreeMap::<u64, u32>::new();
         for (added_as, event) in file.info.lines().filter_map(parse) {
             let count = counts.entry(added_as).or_default();
@@ -91,8 +94,9 @@ struct Search<'a, 'b> {
 }
 
 impl Search<'_, '_> {
-    /// Returns a descriptor for the file of `entry`, and the number that the instance has in the
-    /// same process.
+    /// Searches the job for a descriptor of the file that the epoll instance watches as `entry`. A
+    /// restore adds the file from within one process, so that process must have the instance open
+    /// too. Returns the file's descriptor, and the instance's descriptor number in that process.
     fn find(&self, entry: Entry) -> Option<(Holder, i32)> {
         // Usually, the file still has the descriptor with which it was added.
         let usual = Holder {
@@ -102,17 +106,19 @@ impl Search<'_, '_> {
         if self.is_watched(usual, entry) {
             return Some((usual, self.instance.number));
         }
+
         self.descriptors()
             .iter()
             .filter(|candidate| self.is_watched(**candidate, entry))
             .find_map(|watched| Some((*watched, *self.instances().get(&watched.pid)?)))
     }
 
-    /// Returns whether `candidate` refers to the file of `entry`.
+    /// Returns whether the descriptor `candidate` refers to the file that the epoll instance
+    /// watches as `entry` of its interest list.
     fn is_watched(&self, candidate: Holder, entry: Entry) -> bool {
         let Holder { pid, number } = candidate;
         if *HAS_KCMP {
-            // This is a `struct kcmp_epoll_slot`.
+            // This is a `struct kcmp_epoll_slot`, which selects the entry to compare with.
             let slot = [
                 self.instance.number as u32,
                 entry.added_as as u32,
@@ -122,7 +128,10 @@ impl Search<'_, '_> {
             let pids = [pid, self.instance.pid];
             return crate::sys::kcmp(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false);
         }
-        // Without `kcmp`, only a file that still has its number is found, and only once per number.
+
+        // Without `kcmp`, the process probes whether the instance has an entry for the candidate's
+        // file and number. That finds only a file that still has its original number, and cannot
+        // distinguish several entries with the same number.
         if number != entry.added_as || entry.position > 0 {
             return false;
         }
@@ -168,8 +177,10 @@ struct Interest {
     event: abi::EpollEvent,
 }
 
-/// Parses a line such as `tfd: 5 events: 19 data: 5 pos:0` into a descriptor and its event.
+/// Parses a line of an epoll instance's `fdinfo`, such as `tfd: 5 events: 19 data: 5 pos:0`, into
+/// the watched descriptor and its `epoll_event`. Returns `None` for other lines.
 fn parse(line: &str) -> Option<(u64, abi::EpollEvent)> {
+    // Values alternate with labels. The descriptor is decimal, and the others are hexadecimal.
     let mut values = line.strip_prefix("tfd:")?.split_whitespace().step_by(2);
     let mut next = |radix| u64::from_str_radix(values.next()?, radix).ok();
     let added_as = next(10)?;
@@ -181,11 +192,13 @@ fn parse(line: &str) -> Option<(u64, abi::EpollEvent)> {
 }
 
 impl Interest {
-    /// Adds the calls that make the instance watch the file. Descriptor `spare` is unused. The
-    /// calls may clear close-on-exec flags and release locks.
+    /// Adds the calls to `batch` that put one file back into an epoll instance's interest list.
+    ///
+    /// The kernel identifies an entry by the file and by the descriptor number with which it was
+    /// added. If the file now has another number, it therefore gets the old one for a moment.
+    /// `table` lists the open descriptors, and `spare` is an unused number. Moving descriptors
+    /// clears close-on-exec flags and releases locks, so the caller restores those afterwards.
     fn restore(&self, batch: &mut Batch, spare: u64, table: &Descriptors) {
-        // The kernel identifies an entry by the file and the number. If the file has moved, it
-        // gets its old number for a moment, and whatever has that number now moves to `spare`.
         let Self {
             epoll,
             added_as,
@@ -194,16 +207,22 @@ impl Interest {
         } = *self;
         let is_moved = added_as != current;
         let is_reused = is_moved && table.is_open(added_as);
+
+        // Park the file that now has the old number, and give that number to the watched file.
         if is_reused {
             renumber(batch, added_as, spare);
         }
         if is_moved {
             batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
         }
+
+        // The parked file may be the epoll instance itself.
         let epoll = if epoll == added_as { spare } else { epoll };
         let event = batch.put(&self.event);
         let arguments = [epoll, EPOLL_CTL_ADD as u64, added_as, event];
         batch.call(ACTION, SYS_epoll_ctl, &arguments);
+
+        // Put the descriptors back.
         if is_reused {
             renumber(batch, spare, added_as);
         } else if is_moved {

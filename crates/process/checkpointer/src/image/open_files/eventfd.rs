@@ -23,13 +23,14 @@ impl Kind for Eventfd {
         Ok(file.path == *"anon_inode:[eventfd]")
     }
 
-    /// Reads the count and the mode. If `/proc` does not show the mode, and the process may have an
-    /// eventfd in semaphore mode, the eventfd is probed.
+    /// Reads the count of an eventfd, and whether it is in semaphore mode.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
         let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
+            // Older kernels do not show the mode. Probing changes the count briefly, so it is done
+            // only if the tracer has seen the program request semaphore mode.
             None if process.state.observed.has_semaphores => {
-                is_semaphore(&file.duplicate().context(CAPTURE)?, count).context(CAPTURE)?
+                probe_semaphore_mode(&file.duplicate().context(CAPTURE)?, count).context(CAPTURE)?
             }
             mode => mode == Some(1),
         };
@@ -56,20 +57,22 @@ impl Eventfd {
     }
 }
 
-/// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
-/// eventfd has `count` before and afterwards.
-fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
-    // From a count of at least 2, a read takes 1 in semaphore mode, and otherwise everything.
+/// Returns whether `event` is in semaphore mode, which `/proc` shows only since Linux 6.5. The
+/// probe reads from the eventfd, and then restores its original `count`.
+fn probe_semaphore_mode(mut event: &File, count: u64) -> io::Result<bool> {
+    // A read takes 1 in semaphore mode, and otherwise the whole count. That differs only for a
+    // count of at least 2, so raise it first.
     let raised = count.max(2);
     let mut bytes = [0; 8];
     event.write_all(&(raised - count).to_ne_bytes())?;
     event.read_exact(&mut bytes)?;
     let rest = raised.saturating_sub(u64::from_ne_bytes(bytes));
 
+    // Restore the original count.
     if rest <= count {
         event.write_all(&(count - rest).to_ne_bytes())?;
     } else {
-        // The semaphore was at 0, and is at 1 now.
+        // The semaphore was at 0, and is at 1 now, so take one more.
         event.read_exact(&mut bytes)?;
     }
     Ok(rest > 0)
@@ -92,7 +95,7 @@ mod tests {
                 .open()
                 .unwrap(),
             );
-            assert_eq!(is_semaphore(&event, count).unwrap(), mode);
+            assert_eq!(probe_semaphore_mode(&event, count).unwrap(), mode);
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
             let shown = procfs::field(&info.unwrap(), "eventfd-count", 16);
             assert_eq!(shown, Some(count));

@@ -32,11 +32,12 @@ pub(crate) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Lists the descriptors of a process in ascending order.
+    /// Lists the descriptors of process `pid` in ascending order. Their `info` stays empty; a
+    /// capture reads it from `fdinfo` later.
     pub(crate) fn list(pid: Pid) -> Result<Vec<Self>> {
         let entries =
             fs::read_dir(format!("/proc/{pid}/fd")).context("list the program's descriptors")?;
-        // A running program may close a descriptor meanwhile.
+        // A running program may close a descriptor meanwhile, so entries that fail are skipped.
         let describe = |entry: io::Result<fs::DirEntry>| {
             let link = entry.ok()?.path();
             Some(Self {
@@ -94,8 +95,10 @@ impl OpenFile {
             && self.special_name().is_none()
     }
 
-    /// Describes the file if it is one of the [`SPECIAL_FILES`].
+    /// Returns a description for error messages if this is a kernel object that only looks like a
+    /// regular file, such as a POSIX message queue. See [`SPECIAL_FILES`].
     fn special_name(&self) -> Option<&'static str> {
+        // `/proc` shows all such objects directly in `/`, so other files need no `statfs`.
         if self.path.parent()? != "/" {
             return None;
         }

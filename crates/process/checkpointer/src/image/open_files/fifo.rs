@@ -40,26 +40,28 @@ impl Kind for Fifo {
         Ok(file.metadata.file_type().is_fifo() && file.flags() & libc::O_PATH == 0)
     }
 
-    /// Saves the location and the unread data of a FIFO that only the job uses.
+    /// Saves the location and the unread data of the named pipe `file`. Refuses the checkpoint if a
+    /// restore could not open the FIFO, or if a process outside the job has its other end.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let end = file.duplicate().context(CAPTURE)?;
-        // A restore opens both ends.
+        // A restore opens both ends, so it needs read and write permission.
         if rustix::fs::access(file.link(), Access::READ_OK | Access::WRITE_OK).is_err() {
             return file.refuse();
         }
-        // After a restore, the loss of that process would look like the end of the data.
+        // An outside peer is not restored, and its absence would look like the end of the data.
         if has_outside_peer(file, &end, process).context(CAPTURE)? {
             let path = file.path.display();
             let text = format!("shares the FIFO {path} with a process outside the job");
             return unsupported(text);
         }
+
         let root = process.files.root();
         let mode = file.metadata.mode();
         let node = if !is_unlinked(&file.path) {
             let file = NamedFile::new(root.locate(&file.path));
             Node::Named { file, mode }
         } else if process.files.has_name(&file.metadata) {
-            // The FIFO still has a hard link at an unknown path.
+            // The FIFO still has a hard link at an unknown path, which a restore could not find.
             return file.refuse();
         } else {
             Node::Deleted(Deleted::new(root, &file.path, mode))
@@ -81,14 +83,17 @@ impl Kind for Fifo {
                 .and_then(|it| reopen(&it, OFlags::RDWR | OFlags::NONBLOCK))
                 .context(RESTORE)?,
             Node::Named { file, mode } => {
-                // The FIFO exists unless it was on the disk of another host.
                 let path = context.root.resolve(&file.location);
+                // The FIFO exists unless it was on the disk of another host. So ignore the error;
+                // if the FIFO is still missing, opening it fails.
                 let _ = rustix::fs::mkfifoat(CWD, path, (*mode).into());
                 let flags = libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW;
                 file.open(context.root, flags)?
             }
         };
-        // A process outside the job may have retained data from before the failure.
+
+        // Discard any data from before the failure, which survives while a process outside the job
+        // has the FIFO open. The read ends with `EAGAIN` once the FIFO is empty.
         let _ = both_ends.read_to_end(&mut Vec::new());
         self.pipe.fill(&both_ends)?;
         Ok(reopen(&both_ends, OFlags::NONBLOCK)
@@ -96,15 +101,17 @@ impl Kind for Fifo {
             .into())
     }
 
-    /// Opens an end of the FIFO with `flags`, without waiting for the opposite end.
+    /// Opens another end of the FIFO `file` with `flags`, without waiting for the opposite end.
+    /// Also reproduces the hang-up that readers saw if the last writer had left.
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
-        // Opening the write end fails without a reader.
+        // A non-blocking open of the write end fails without a reader, so hold one meanwhile.
         let _reader = reopen(file, OFlags::NONBLOCK)?;
         let end = reopen(file, flags | OFlags::NONBLOCK)?;
-        // A writer that comes and goes leaves a hang-up for the existing readers.
+        // Opening a write end and closing it immediately makes `poll` report a hang-up to readers.
         if self.has_hung_up {
             reopen(file, OFlags::WRONLY)?;
         }
+        // Remove `O_NONBLOCK` unless the program had it. An `O_PATH` descriptor has no such flags.
         if !flags.contains(OFlags::PATH) {
             fcntl_setfl(&end, flags)?;
         }
@@ -112,17 +119,22 @@ impl Kind for Fifo {
     }
 }
 
-/// Returns whether the opposite of `end` is open, but not in the job.
+/// Returns whether the opposite end of the FIFO `file` is open, but in no process of the job. `end`
+/// is the companion's duplicate of `file`.
 fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Result<bool> {
+    // A reader gets `HUP` and a writer gets `ERR` if the opposite end is closed.
     if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) {
         return Ok(false);
     }
+    // Choose the permission bit that a descriptor of the opposite end would have. A reader gets no
+    // hang-up before the first writer either, so it probes for one. A descriptor for reading and
+    // writing is its own peer.
     let peer_access = match file.flags() & libc::O_ACCMODE {
         libc::O_RDONLY if may_have_writer(end)? => libc::S_IWUSR,
         libc::O_WRONLY => libc::S_IRUSR,
         _ => return Ok(false),
     };
-    // The mode of a link in `/proc` shows the access mode of the descriptor.
+    // The permission bits of a link in `/proc/PID/fd` show the access mode of the descriptor.
     let is_peer = |other: OpenFile| {
         FileId::of(&other.metadata) == FileId::of(&file.metadata)
             && fs::symlink_metadata(other.link()).is_ok_and(|link| link.mode() & peer_access != 0)

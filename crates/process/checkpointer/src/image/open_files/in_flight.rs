@@ -29,7 +29,9 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns the index of the open file description of a file that was `peeked` from a queue.
+    /// Captures a file that is in flight: sent with `SCM_RIGHTS`, but not yet received. `peeked` is
+    /// the descriptor that the companion got by peeking at the message. Returns the index of its
+    /// open file description in the image.
     pub(super) fn add_in_flight(
         &mut self,
         peeked: OwnedFd,
@@ -44,13 +46,16 @@ impl Collector {
             metadata: fs::metadata(&link).context(CAPTURE)?,
             info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
         };
+
+        // An index below the former length means that the description was captured before.
         let known = self.files.descriptions.len();
         let index = self.add(&file, process)?;
         if index < known {
             return Ok(index);
         }
 
-        // No process has the file open, but the following state is restored through a descriptor.
+        // No process has the file open, so refuse state that a restore can set only through a
+        // descriptor of the program: these three kinds of files, signal-driven I/O, and locks.
         let description = &self.files.descriptions[index];
         let needs_descriptor = matches!(
             self.files.objects[description.object],
@@ -64,6 +69,8 @@ impl Collector {
             let path = file.path.display();
             return unsupported(format!("is passing {path} through a socket"));
         }
+
+        // Keep the descriptor open, because later descriptors are compared with it.
         self.in_flight.push(peeked);
         Ok(index)
     }
@@ -75,15 +82,17 @@ impl Opener<'_> {
         self.sockets.create(process)
     }
 
-    /// Fills the queues of the sockets, after the descriptors of all processes have been restored.
+    /// Puts the saved messages back into the queues of the Unix sockets, including the files that
+    /// they carry with `SCM_RIGHTS`. The descriptors of all processes must have been restored.
     pub(crate) fn fill_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
         let mut files = BTreeMap::new();
         for index in BTreeSet::from_iter(self.files.sockets.in_flight()) {
-            // The holder's number must be known before the file is opened.
-            let mut slot = File::open("/dev/null").context(RESTORE)?.into();
-            let file = self.open(index, process, holder(&slot))?;
-            dup3(file, &mut slot, DupFlags::CLOEXEC).context(RESTORE)?;
-            files.insert(index, slot);
+            // `open` must know in advance which descriptor will hold the file, because it may fetch
+            // the file from there again. So reserve a number, and then move the file to it.
+            let mut reserved = File::open("/dev/null").context(RESTORE)?.into();
+            let file = self.open(index, process, holder(&reserved))?;
+            dup3(file, &mut reserved, DupFlags::CLOEXEC).context(RESTORE)?;
+            files.insert(index, reserved);
         }
         self.sockets.fill(&files, process)
     }

@@ -49,7 +49,8 @@ impl Kind for Inotify {
         Ok(file.path == *"anon_inode:inotify")
     }
 
-    /// Saves the watches in ascending order of their ids. Refuses an instance with queued events.
+    /// Saves the watches of the inotify instance `file`, in ascending order of their ids. Refuses
+    /// the checkpoint while events are queued, because they can be neither copied nor put back.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         if rustix::io::ioctl_fionread(file.duplicate().context(CAPTURE)?) != Ok(0) {
             return unsupported("has unread inotify events");
@@ -71,7 +72,8 @@ impl Kind for Inotify {
 }
 
 impl Inotify {
-    /// Adds the watches to `instance`. Any later step of the restore could cause events.
+    /// Adds the saved watches to the new inotify `instance`, with their former ids. This runs at
+    /// the end of a restore, because the other steps would cause events.
     pub(super) fn watch(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
         let root = process.files.root();
         for Watch { id, mask, file } in &self.0 {
@@ -85,7 +87,8 @@ impl Inotify {
                 .ok(),
                 Watched::Deleted => None,
             };
-            // Closing a substitute reports the deletion of a file that is gone.
+            // If the file is gone, watch a new, already deleted file instead. Closing that at the
+            // end of the iteration makes the kernel report the deletion to the program.
             let file = match file {
                 Some(file) => file,
                 None => {
@@ -93,10 +96,11 @@ impl Inotify {
                     substitute.open(root).context(ACTION)?
                 }
             };
-            // The kernel rejects an empty mask, and reports an unmount in any case.
+            // The kernel rejects an empty mask, so add `IN_UNMOUNT`, which it reports in any case.
             let mask = WatchFlags::from_bits_retain(mask | libc::IN_UNMOUNT);
             set_next_watch(instance, *id).context(ACTION)?;
             inotify::add_watch(instance, procfs::path_of(&file), mask).context(ACTION)?;
+            // The next checkpoint needs the path, because the kernel shows only the inode.
             process.file_calls.note_watched(&file);
         }
         Ok(())
@@ -104,11 +108,15 @@ impl Inotify {
 }
 
 impl Watch {
-    /// Parses a line such as `inotify wd:1 ino:2a sdev:800001 mask:2`, and finds the file.
+    /// Parses a line of an inotify instance's `fdinfo`, such as
+    /// `inotify wd:1 ino:2a sdev:800001 mask:2`. Returns `None` if the watched file cannot be
+    /// found.
     fn parse(line: &str, process: &Target<'_>) -> Option<Self> {
+        // `procfs::field` expects one field per line. All values are hexadecimal.
         let fields = line.replace(' ', "\n");
         let field = |name| procfs::field(&fields, name, 16);
-        // Inside the kernel, the minor number has 20 bits.
+        // The device is in the kernel's internal format, with a minor number of 20 bits. Convert it
+        // to the format of `stat`.
         let device = field("sdev")? as u32;
         let device = libc::makedev(device >> 20, device & 0xf_ffff);
         Some(Self {
@@ -120,10 +128,14 @@ impl Watch {
 }
 
 impl Watched {
-    /// Finds a watched file: at the path with which it was added, among the job's descriptors,
-    /// under another name in the same directory, or among the backups of the undo log.
+    /// Finds out how a restore can reach the file that inotify watches, of which the kernel shows
+    /// only `device` and `inode`. Returns `None` if the file cannot be found.
+    ///
+    /// The search tries the path with which the watch was added, the job's descriptors, other names
+    /// in the same directory, and the deleted files that the undo log retains as backups.
     fn find(device: u64, inode: u64, process: &Target<'_>) -> Option<Self> {
-        // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`.
+        // The tracer has recorded the path of each watch, by inode and device. On Btrfs and
+        // overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry anyway.
         let paths = process.file_calls.watched.get(&inode)?;
         let only = paths.first_key_value().filter(|_| paths.len() == 1);
         let (&device, path) = paths.get_key_value(&device).or(only)?;
@@ -140,6 +152,7 @@ impl Watched {
                 )))
             }
         };
+
         if let Some(found) = at_path(path) {
             return Some(found);
         }
@@ -151,7 +164,8 @@ impl Watched {
         {
             return Some(found);
         }
-        // If the directory has been deleted as well, the backup is inside another backup.
+        // If the directory has been deleted too, the search above misses the file's backup, so ask
+        // the undo log.
         process
             .files
             .has_backup(device, inode)

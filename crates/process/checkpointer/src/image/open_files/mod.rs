@@ -171,7 +171,9 @@ struct Description {
 }
 
 impl OpenFiles {
-    /// Asserts invariants 4 and 5 of the [image](super) for the open files.
+    /// Asserts that the references among the open files are valid: from open file descriptions to
+    /// their objects, from queued messages to descriptions, and to sockets and their peers. These
+    /// are invariants 4 and 5 of the [image](super).
     pub(super) fn assert_consistent(&self) {
         for Description { object, .. } in &self.descriptions {
             assert!(
@@ -269,9 +271,11 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// Returns the index of the open file description of `file`, which is captured if it is new.
+    /// Returns the index in the image of the open file description of the descriptor `file`.
+    /// Captures the description, unless an earlier descriptor of any process shares it.
     pub(super) fn add(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
-        // Comparing descriptions takes a system call, so only those that look alike are compared.
+        // Comparing two descriptions takes a system call, so compare only with the known ones that
+        // have the same file and offset. Each is listed with a descriptor that refers to it.
         let offset = procfs::field(&file.info, "pos", 10).unwrap_or(0);
         let key = (FileId::of(&file.metadata), offset);
         let candidates = self.descriptions.entry(key).or_default();
@@ -285,9 +289,11 @@ impl Collector {
 
         let flags = file.flags();
         let object = self.add_object(file, process)?;
+        // The tracker of modified pages must know that the program uses direct I/O.
         if flags & O_DIRECT != 0 {
             process.file_calls.uses_direct_io = true;
         }
+        // Save the recipient and the signal of signal-driven I/O, unless both are unset (zero).
         let owner = sys::descriptors::owner(file.duplicate().context(CAPTURE)?).ok();
         self.files.descriptions.push(Description {
             owner: owner.filter(|(owner, signal)| owner.id != 0 || *signal != 0),
@@ -298,10 +304,12 @@ impl Collector {
         Ok(index)
     }
 
-    /// Returns the index of the object of a new open file description.
+    /// Returns the index in the image of the object (such as a file, pipe or socket) of a new open
+    /// file description. Captures the object, or refuses the checkpoint for an unknown kind.
     fn add_object(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
         let id = FileId::of(&file.metadata);
         let capture = Object::classify(file, process)?;
+        // An object whose state belongs to its inode, such as a pipe, is captured only once.
         if let Some(index) = self.inodes.get(&id) {
             return Ok(*index);
         }
@@ -310,7 +318,9 @@ impl Collector {
         if object.is_inode() {
             self.inodes.insert(id, index);
         }
-        // The contents of unnamed files and the state of sockets are captured later.
+
+        // Note the objects that later steps complete: the contents of deleted files and memfds are
+        // stored as pages, and sockets are captured together, because they refer to each other.
         match &object {
             Object::Unnamed(unnamed) => {
                 let contents = File::open(file.link()).context(CAPTURE)?;
@@ -364,7 +374,11 @@ impl<'a> Opener<'a> {
         }
     }
 
-    /// Returns description `index`. `holder` must refer to it before the next call.
+    /// Restores the saved open file description `index`, and returns a descriptor for it.
+    ///
+    /// The companion does not keep the file open. Instead, the caller must install it as the
+    /// descriptor `holder` before the next call, so that it can be fetched from there when another
+    /// descriptor shares the description or its object (such as a pipe).
     pub(super) fn open(
         &mut self,
         index: usize,
@@ -374,32 +388,40 @@ impl<'a> Opener<'a> {
         if let Some(first) = self.descriptions.get(&index) {
             return first.duplicate().context(RESTORE);
         }
+
         self.descriptions.insert(index, holder);
         let description = &self.files.descriptions[index];
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
+        // Get any description of the object: from its previous holder, or by creating the object.
         let mut file = match self.objects.insert(description.object, holder) {
             Some(previous) => previous.duplicate().context(RESTORE)?,
             None => self.create_object(description, process)?,
         };
-        // `file` is some description of the right object. Replace it with the right one.
+
+        // Replace it with the description that the program should get, if that is another one.
         if let Some(original) = self.originals.remove(&index) {
+            // This one was created with the object, like the ends of a pipe.
             file = original;
         } else if object.is_inode() {
+            // Each description of a shared inode is opened separately, with its own flags.
             file = object.reopen(&file, flags).context(RESTORE)?;
         } else if flags == OFlags::RDWR
             && let Some((id, mapped)) = process.events.mapped.find(&file)
             && self.mapped.insert(id)
         {
+            // Checkpoints can track writes through mappings only while the file has a single
+            // description. So the first read-write description is the one that was mapped.
             file = mapped;
         }
 
+        // Restore the offset and the status flags.
         if let Object::Stream(stream) = object {
             stream.prepare(&file, flags).context(RESTORE)?;
             return Ok(file);
         }
-        // The offset of a file in `/proc` is restored with the `Notifications`.
+        // A seek in a `/proc` file generates its contents, so `Notifications::enable` does it last.
         if description.offset != 0 && !matches!(object, Object::Proc(_)) {
             file.seek(SeekFrom::Start(description.offset))
                 .context(RESTORE)?;
@@ -410,9 +432,13 @@ impl<'a> Opener<'a> {
         Ok(file)
     }
 
-    /// Creates the object of `description`. Sets each of its [originals](Creation::originals)
-    /// aside for the first saved description with the same access mode.
+    /// Creates the object of `description`, such as a file or a pipe, and returns a descriptor.
+    ///
+    /// Some objects come with [original descriptions](Creation::originals), such as the two ends of
+    /// a pipe, which reopening would not reproduce exactly. Each is set aside for the first saved
+    /// description of the object that has the same access mode.
     fn create_object(&mut self, description: &Description, process: &Target<'_>) -> Result<File> {
+        // `create` puts the originals here, each with its access mode.
         let originals = &Cell::default();
         let created = self.files.objects[description.object].create(&Creation {
             flags: description.flags & STATUS_FLAGS,
@@ -423,8 +449,9 @@ impl<'a> Opener<'a> {
             unnamed: self.unnamed,
             sockets: &self.sockets,
         })?;
+
         for (mode, original) in originals.take() {
-            // `fcntl` can add these two flags later.
+            // Ignore `O_NONBLOCK` and `O_APPEND`, because `fcntl` can add them later.
             let fits = |other: &Description| {
                 other.object == description.object
                     && other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND) == mode
@@ -443,7 +470,8 @@ impl<'a> Opener<'a> {
         }
     }
 
-    /// Adds the calls that process `pid` makes once all descriptors in its `table` exist.
+    /// Adds the calls to `batch` for the state that depends on descriptor numbers: epoll interests
+    /// and `O_ASYNC`. Process `pid` runs them once all descriptors in its `table` exist.
     pub(super) fn complete(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         for object in &self.files.objects {
             if let Object::Epoll(epoll) = object {
@@ -452,7 +480,9 @@ impl<'a> Opener<'a> {
         }
         for (index, holder) in &self.descriptions {
             let flags = self.files.descriptions[*index].flags;
-            // A signal reports the number of the descriptor through which this flag was set.
+            // The I/O signal reports the number of the descriptor through which `O_ASYNC` was set,
+            // so the process must set the flag itself. `holder` is the description's first
+            // descriptor.
             if holder.pid == pid && flags & O_ASYNC != 0 {
                 let arguments = [holder.number as u64, F_SETFL as u64, flags as u64];
                 batch.call(RESTORE, SYS_fcntl, &arguments);
@@ -469,9 +499,11 @@ pub(super) struct Notifications {
 }
 
 impl Notifications {
-    /// Restores the recipients of signal-driven I/O, the inotify watches, and the offsets in
-    /// `/proc`. `process` is any process of the job.
+    /// Restores the state of open files that must come last, because other steps of the restore
+    /// would disturb it: the recipients of signal-driven I/O, the inotify watches, and the offsets
+    /// of files in `/proc`. `process` is any process of the job.
     pub(super) fn enable(self, files: &OpenFiles, process: &mut Target<'_>) -> Result<()> {
+        // Each holder is a descriptor of a restored process for the open file description `index`.
         for (index, holder) in self.holders {
             let file = || holder.duplicate().context(RESTORE);
             let description = &files.descriptions[index];
@@ -481,7 +513,8 @@ impl Notifications {
             }
             match &files.objects[description.object] {
                 Object::Inotify(inotify) => inotify.watch(&file()?, process)?,
-                // A seek generates the contents, and fails if the process has been reaped.
+                // The seek fails if the file's process has been reaped. That is ignored, because
+                // the program could not read the file either.
                 Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),
                 _ => {}
             }

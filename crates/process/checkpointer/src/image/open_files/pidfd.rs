@@ -41,20 +41,23 @@ impl Kind for Pidfd {
         Ok(file.path == *"anon_inode:[pidfd]" || file.path.to_string_lossy().starts_with("pidfd:"))
     }
 
-    /// Saves the id of the process, or its exit status if it has been reaped.
+    /// Saves which process the pidfd `file` refers to, or that process's exit status if it has been
+    /// reaped. Refuses a pidfd for a process outside the job, which a restore cannot re-create.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
             Some(id) if proc::is_foreign(id) => {
                 unsupported("has a pidfd for a process outside the job open")
             }
             Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
-            // The field is -1 if the process has been reaped.
+            // The field is -1, which does not parse, if the process has been reaped.
             None => {
                 let file = file.duplicate().context(CAPTURE)?;
-                // A `struct pidfd_info` starts with the requested fields, and ends with the status.
+                // A `struct pidfd_info` starts with a mask of the requested fields, and ends with
+                // the status. Older kernels lack the request, so the status defaults to 0.
                 let mut info = [0; 16];
                 info[0] = PIDFD_INFO_EXIT;
                 let [.., status] = PIDFD_GET_INFO.call(&file, info).unwrap_or_default();
+                // On pidfs, each process has its own inode, by which programs can compare pidfds.
                 let has_inode =
                     rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC);
                 Ok(Self::Reaped { status, has_inode })

@@ -63,16 +63,20 @@ impl Pipe {
 
 /// Returns the capacity and the contents of a pipe, without consuming them.
 fn peek(mut pipe: File) -> io::Result<Pipe> {
-    // A new reader could wake a process, so it is only opened if necessary.
+    // A descriptor that cannot read must be reopened as a read end. A new reader could wake a
+    // process, so a write end is reopened only if there is data.
     let flags = fcntl_getfl(&pipe)?;
     if flags.contains(OFlags::PATH)
         || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)
     {
         pipe = reopen(&pipe, OFlags::NONBLOCK)?;
     }
+
     let capacity = fcntl_getpipe_size(&pipe)?;
     let mut contents = Vec::new();
     if rustix::io::ioctl_fionread(&pipe)? > 0 {
+        // Copy the data into a second pipe. The call of `tee` drops `writer`, so that `read_to_end`
+        // reaches the end of the data.
         let (mut reader, writer) = io::pipe()?;
         fcntl_setpipe_size(&writer, capacity)?;
         tee(&pipe, writer, capacity, SpliceFlags::NONBLOCK)?;

@@ -26,7 +26,8 @@ pub(crate) enum Proc {
     },
 }
 
-/// Returns whether `id` is outside the job, or a further thread of the companion.
+/// Returns whether `id` is a process or thread that a restore does not re-create: one outside the
+/// job, or a thread of the companion (the job's supervisor) other than its main thread.
 pub(super) fn is_foreign(id: Pid) -> bool {
     let companion = std::process::id() as Pid;
     // `/proc` shows this id for a process in another PID namespace.
@@ -36,9 +37,11 @@ pub(super) fn is_foreign(id: Pid) -> bool {
     if id == companion {
         return false;
     }
+    // An id that no longer exists counts as a reaped process of the job.
     let Some((pid, _)) = procfs::process_and_parent(id) else {
         return false;
     };
+    // In the job's own PID namespace, no process from outside is visible.
     pid == companion || (!is_isolated() && !procfs::processes().contains(&pid))
 }
 
@@ -67,15 +70,18 @@ impl Kind for Proc {
 }
 
 impl Proc {
-    /// Returns `None` if a restore could not open `path` with `flags`.
+    /// Describes an open `path` in `/proc/PID`, so that a restore can open it again with `flags`.
+    /// Returns `None` if that is impossible, for example because the path names a process outside
+    /// the job.
     pub(crate) fn describe(path: PathBuf, metadata: &fs::Metadata, flags: i32) -> Option<Self> {
         let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
-        // An entry of `fdinfo` may precede its descriptor.
+        // An entry of `fdinfo` exists only with its descriptor, which may be restored later.
         if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
             None
         } else if path.exists() {
             open(&path, flags).ok().map(|_| Self::Existing(path))
         } else {
+            // The path has vanished with its process.
             let is_directory = metadata.is_dir();
             Some(Self::Reaped { is_directory })
         }

@@ -30,8 +30,8 @@ fn find(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
     served.or_else(|| (1..=2).find(|index| is_output_file(file, process, *index)))
 }
 
-/// Returns whether `file` is the regular file that the caller has passed as stream `index`, which
-/// is standard output or standard error.
+/// Returns whether `file` is the job's standard output (`index` 1) or standard error (`index` 2),
+/// redirected to a regular file. The same file, opened separately by the program, does not count.
 fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
     let Some(output) = process.files.root().output_file(index - 1) else {
         return false;
@@ -39,8 +39,11 @@ fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
     if !plurix_undo::Stat::identify(output).is_ok_and(|it| it.id == FileId::of(&file.metadata)) {
         return false;
     }
-    // The descriptor of a running process cannot always be taken, and need not be.
+
+    // `info` is empty during a preliminary check of a running process, whose descriptor cannot
+    // always be duplicated. The same inode suffices there, because the capture checks again.
     let is_running = file.info.is_empty();
+    // `share_signal` detects a common open file description by its `F_SETSIG` value.
     let shares_description = || share_signal([output.as_fd(), file.duplicate()?.as_fd()]);
     is_running || shares_description().unwrap_or(false)
 }
@@ -63,13 +66,15 @@ impl Kind for Stream {
         Ok(find(file, process).is_some())
     }
 
-    /// Saves which stream this is, and its offset unless writes go to the end of the file.
+    /// Saves which of the job's standard streams `file` is. Its offset is saved only if it lies
+    /// inside the file. Otherwise, a restore continues at the end, which other processes may move.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let Some(index) = find(file, process) else {
             return file.refuse();
         };
         let offset = procfs::field(&file.info, "pos", 10);
-        let is_inside = |it: &u64| *it < file.metadata.len() && file.flags() & libc::O_APPEND == 0;
+        let is_inside =
+            |offset: &u64| *offset < file.metadata.len() && file.flags() & libc::O_APPEND == 0;
         Ok(Self {
             index,
             offset: offset.filter(is_inside),

@@ -38,15 +38,17 @@ impl Kind for Terminal {
         Ok(is_terminal)
     }
 
-    /// Determines the side, and the terminal's index in `/dev/pts`.
+    /// Determines whether `file` is the master or the slave of a pseudo-terminal, and the
+    /// terminal's index in `/dev/pts`. Its modes and data are captured later.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let side = file.duplicate().context(CAPTURE)?;
-        // The request returns the slave's device for both sides.
+        // For both sides, `TIOCGDEV` returns the slave's device, whose minor number is the index.
         match TIOCGDEV.get(side).map(u64::from) {
             Ok(device) if file.metadata.rdev() == DEV_PTMX => {
                 Ok(Self::Master(minor(device), file.holder()))
             }
             Ok(device) if major(device) == SLAVE_MAJOR => Ok(Self::Slave(minor(device))),
+            // This is a slave whose master has been closed.
             Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(Self::HungUp),
             _ => file.refuse(),
         }

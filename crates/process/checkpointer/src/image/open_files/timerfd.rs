@@ -39,7 +39,8 @@ impl Kind for Timerfd {
         Ok(file.path == *"anon_inode:[timerfd]")
     }
 
-    /// Saves the clock, the remaining time, the interval and the unread expirations.
+    /// Saves the clock, the remaining time, the interval and the unread expirations (`ticks`) of
+    /// the timerfd `file`. The timer keeps running meanwhile.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let id = procfs::field(&file.info, "clockid", 10);
         let Some(clock) = CLOCKS
@@ -48,7 +49,9 @@ impl Kind for Timerfd {
         else {
             return unsupported("has a timerfd for an alarm clock open");
         };
-        // This call counts the expirations of a periodic timer, which `fdinfo` does not.
+
+        // `timerfd_gettime` updates the count of a periodic timer's expirations. So call it first,
+        // and then read `fdinfo` again.
         let timer = file.duplicate().context(CAPTURE)?;
         let setting = timerfd_gettime(&timer).context(CAPTURE)?;
         let name = format!("fdinfo/{}", timer.as_raw_fd());
@@ -56,10 +59,12 @@ impl Kind for Timerfd {
         let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
         let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
         if remaining.is_zero() && ticks > 0 {
-            // The kernel restarts a periodic timer only when its expirations are read.
+            // The timer has expired. The kernel restarts a periodic timer only when its expirations
+            // are read, so save a full period. For a one-shot timer, that is zero.
             remaining = interval;
         } else if info.contains("it_value: (0, 0)") {
-            // The timer has expired between the two queries, and will do so again after a restore.
+            // The timer may have expired between the two queries. It will then expire again after
+            // the saved remaining time, so that expiration must not be counted twice.
             ticks = ticks.saturating_sub(1);
         }
         let flags = procfs::field(&info, "settime flags", 8).unwrap_or(0) as u32;
@@ -100,15 +105,19 @@ impl Kind for Timerfd {
 }
 
 impl Timerfd {
-    /// Returns the number of expirations since the checkpoint, and the next one, if any, on the
-    /// companion's `clock`. The kernel cannot count them, because they may precede the boot.
+    /// For an absolute timer, returns how many expirations it has missed since the checkpoint, and
+    /// the time of its next one on `clock`, which is zero if there is none. The kernel cannot count
+    /// the missed ones from the old deadline, because that may precede this host's boot.
     fn next_deadline(&self, clock: ClockId) -> (u64, Duration) {
         let elapsed = self.captured_at.elapsed().unwrap_or_default();
         let period = self.interval.as_nanos();
         let now = duration(clock_gettime(clock));
         match elapsed.checked_sub(self.remaining).map(|it| it.as_nanos()) {
+            // The deadline is still ahead.
             None => (0, now + self.remaining - elapsed),
+            // A one-shot timer has expired, and stays disarmed.
             Some(_) if period == 0 => (1, Duration::ZERO),
+            // A periodic timer has expired at the deadline, and once in each full period since.
             Some(late) => {
                 let rest = Duration::from_nanos((period - late % period) as u64);
                 (1 + (late / period) as u64, now + rest)

@@ -59,12 +59,15 @@ impl Kind for Unnamed {
         true
     }
 
-    /// Accepts the ordinary files that no earlier kind has claimed, unless they still have a name.
+    /// Returns whether `file` is a deleted regular file or a memfd, whose contents a checkpoint
+    /// stores. Files with a known name never get here, because their kinds are tried first. Refuses
+    /// the checkpoint for a file that still has another hard link, because a restored copy would be
+    /// separate from that link.
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
         if !file.is_ordinary() {
             return Ok(false);
         }
-        // NFS renames a deleted file while it is open, so its link count remains 1.
+        // NFS renames a deleted file while it is open, so its remaining link does not count.
         let is_renamed_by_nfs = file.path.to_string_lossy().contains("/.nfs");
         if !is_renamed_by_nfs && process.files.has_name(&file.metadata) {
             let path = file.path.display();
@@ -94,7 +97,9 @@ impl Kind for Unnamed {
 }
 
 impl Unnamed {
-    /// Describes `file`, which `/proc` shows as `target`.
+    /// Records the metadata with which a restore re-creates the deleted file or memfd `file`.
+    /// `target` is its path as `/proc` shows it, and `index` identifies its pages in the
+    /// checkpoint.
     fn describe(index: usize, root: &Root, file: &File, target: &Path) -> io::Result<Self> {
         let path = procfs::strip_deleted(target).unwrap_or(target);
         let origin = match path.as_os_str().as_bytes().strip_prefix(b"/memfd:") {
@@ -115,10 +120,12 @@ impl Unnamed {
         })
     }
 
-    /// Creates a file of the same size: in its former directory if possible, or else in memory.
+    /// Re-creates this deleted file or memfd with its size, but without its contents. A deleted
+    /// file becomes an `O_TMPFILE` in its former directory, or a memfd if that fails.
     pub(crate) fn allocate(&self, root: &Root) -> io::Result<File> {
         let in_memory = |name: &OsStr| {
-            // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
+            // With `vm.memfd_noexec=1`, only the flag `EXEC` makes a memfd executable. Kernels
+            // before 6.3 reject that flag, so retry without it.
             let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
             let file = memfd_create(name, flags | MemfdFlags::EXEC);
             file.or_else(|_| memfd_create(name, flags)).map(File::from)
@@ -136,7 +143,9 @@ impl Unnamed {
         Ok(file)
     }
 
-    /// Sets the times, the mode and the seals, once `file` has been mapped, filled and opened.
+    /// Gives the re-created `file` its saved times, mode and memfd seals. This must follow filling,
+    /// mapping and opening the file, which would change the times, and which the mode and the seals
+    /// could forbid.
     pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
         let time = |[tv_sec, tv_nsec]: [i64; 2]| Timespec { tv_sec, tv_nsec };
         let times = Timestamps {
@@ -147,7 +156,7 @@ impl Unnamed {
         file.set_permissions(PermissionsExt::from_mode(self.mode))?;
         if let Origin::Memfd { seals, .. } = self.origin {
             let add = |seals| fcntl_add_seals(file, SealFlags::from_bits_retain(seals));
-            // Linux 6.3 has introduced this seal, and may set it by default.
+            // The saved seals may include `F_SEAL_EXEC`, which kernels before 6.3 reject.
             add(seals).or_else(|_| add(seals & !(libc::F_SEAL_EXEC as u32)))?;
         }
         Ok(())

@@ -63,14 +63,18 @@ enum State {
 }
 
 impl State {
-    /// Describes a paused process of the job.
+    /// Returns whether a live process of the paused job is to be restored as running, or as stopped
+    /// by job control. For a stopped one, also finds whether its parent has yet to wait for the
+    /// stop.
     fn of_traced(tree: &mut ProcessTree, stat: &Stat) -> Result<Self> {
-        // No process of the job would continue one that was stopped from outside.
+        // A process that was stopped from outside the job is saved as running, because no process
+        // of the job would continue it after a restore.
         if !tree.tasks.get(stat.pid).is_suspended
             || tree.processes.get(stat.pid).is_stopped_externally
         {
             return Ok(Self::Running);
         }
+        // With `WNOWAIT`, the parent only peeks, so the program can still get the report.
         let unreported = wait(&mut tree.events, stat.ppid, stat.pid, WSTOPPED | WNOWAIT)?;
         Ok(Self::Stopped { unreported })
     }
@@ -88,14 +92,17 @@ impl State {
 }
 
 impl Hierarchy {
-    /// Describes the processes of a paused job.
+    /// Describes the process tree of a paused job, including its zombies, and plans the calls with
+    /// which a restore reconstructs its parents, process groups and sessions.
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
         let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         let companion = procfs::stat(std::process::id() as Pid)?;
+        // For each process, `members` has the input of the planner, and `nodes` the saved state.
         let mut members = BTreeMap::new();
         let mut nodes = BTreeMap::new();
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
+            // The companion, which runs the job and adopts its orphans, is recorded as `INIT`.
             let parent = if stat.ppid == companion.pid {
                 INIT
             } else {
@@ -107,9 +114,11 @@ impl Hierarchy {
                 }
                 State::of_traced(tree, &stat)?
             } else {
-                // The companion and its own children are in its session, or in one outside.
+                // An untraced process is either a zombie of the job, or a child that the companion
+                // has started for itself. The latter is in the companion's session, which `/proc`
+                // shows as 0 if its leader is outside the PID namespace.
                 let is_of_companion = [0, companion.session].contains(&stat.session);
-                // No process of the job can wait for an orphan.
+                // No process of the job can wait for an orphan, so its zombie need not be saved.
                 let is_dead_orphan = parent == INIT && stat.state == 'Z';
                 if is_of_companion || is_dead_orphan {
                     continue;
@@ -151,17 +160,23 @@ impl Hierarchy {
             .map(|(pid, _)| *pid)
     }
 
-    /// Creates all processes as stopped copies of the job's only process.
+    /// Rebuilds the process tree by executing the saved plan, starting from the single, empty
+    /// process in `tree`. The new processes are stopped, and have their former parents, groups,
+    /// sessions and controlling `terminals`. `ids` gives the ids by which the job knows them.
     pub(super) fn restore(
         &self,
         tree: &mut ProcessTree,
         terminals: &Terminals,
         ids: &Permutation,
     ) -> Result<()> {
+        // Record which new process replaces each saved id. In a PID namespace, the companion's id
+        // is always the same.
         on_restored(self.root, tree.id());
         if !sys::namespaces::is_isolated() {
             on_restored(self.companion, std::process::id() as Pid);
         }
+
+        // A session leader must get its terminal before it forks, so that its children inherit it.
         terminals.acquire(&mut tree.events, self.root)?;
         for &(saved, action) in &self.actions {
             self.perform(&mut tree.events, restored(saved), action, ids)?;
@@ -169,6 +184,7 @@ impl Hierarchy {
                 terminals.acquire(&mut tree.events, saved)?;
             }
         }
+
         terminals.restore_job_control(&mut tree.events)?;
         self.restore_states(tree)?;
         for pid in tree.processes.ids() {
@@ -177,13 +193,15 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Makes the new processes known to the tracer. Ends those that were zombies, and stops those
-    /// that were stopped.
+    /// Brings the newly forked processes into their saved states, and registers the live ones with
+    /// the tracer. Former zombies exit with their saved status, and processes that job control had
+    /// stopped are stopped again.
     fn restore_states(&self, tree: &mut ProcessTree) -> Result<()> {
         let parent_of = |node: &Node| match node.parent {
             INIT => std::process::id() as Pid,
             saved => restored(saved),
         };
+        // Key the saved states by the ids of the new processes.
         let nodes = self
             .nodes
             .iter()
@@ -198,18 +216,21 @@ impl Hierarchy {
                 tree.processes.get(pid).parent = parent_of(node);
             }
         }
-        // The first process may have been only a helper.
+        // Forget the first process if the original had exited, so that it only served to fork the
+        // others. The records of threads are created again on demand.
         tree.processes
             .by_id
             .retain(|pid, _| nodes.contains_key(pid));
         tree.tasks.by_id.clear();
 
-        // This follows all exits, which can make the kernel continue an orphaned process group.
+        // Stop processes only after all exits. An exit can orphan a process group, and the kernel
+        // would then continue its stopped members.
         for (&pid, node) in &nodes {
             if let State::Stopped { unreported } = node.state {
                 stop(&mut tree.events, pid, unreported)?;
                 tree.tasks.get(pid).is_suspended = true;
                 if unreported.is_none() {
+                    // The parent had already waited for the stop, so consume the new report.
                     wait(&mut tree.events, parent_of(node), pid, WSTOPPED)?;
                 }
             }
@@ -217,7 +238,9 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Makes the new process `pid` perform one step of the plan. `action` has the saved ids.
+    /// Makes the new process `pid` perform one `action` of the plan that rebuilds the process tree.
+    /// The ids in `action` are those from the checkpoint; `ids` converts them to those that the job
+    /// knows, which new processes should get.
     fn perform(
         &self,
         events: &mut Events,
@@ -228,10 +251,13 @@ impl Hierarchy {
         let mut batch = Batch::default();
         match action {
             Action::Fork(child) => {
+                // A temporary helper process has no saved state, and gets the usual exit signal.
                 let signal = self.nodes.get(&child).map_or(SIGCHLD, |it| it.exit_signal);
                 on_restored(child, events.create(pid, signal, ids.visible(child))?);
                 return Ok(());
             }
+            // A helper exits, with status 0 and no name. Unless its parent is the companion
+            // (`INIT`), the parent is made to reap it, so that no zombie remains.
             Action::Exit(INIT) => return terminate(events, pid, 0, ""),
             Action::Exit(parent) => {
                 terminate(events, pid, 0, "")?;
@@ -255,13 +281,16 @@ fn namespaces(pid: Pid) -> impl PartialEq {
     NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
 }
 
-/// Makes `parent` call `waitid(2)` without blocking. Returns the status of `child`, if any.
+/// Makes the stopped process `parent` call `waitid(2)` for `child` with `flags`, without blocking.
+/// Returns the reported `si_status`, or `None` if there is nothing to report.
 fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Option<c_int>> {
     let mut batch = Batch::default();
     let flags = (flags | WNOHANG | __WALL) as u64;
     let arguments = [P_PID.into(), child as u64, 0, flags];
+    // The call stores its output through argument 2.
     let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
-    // For a child of the companion, the call is skipped, and its output remains zero.
+    // The companion is not a tracee, and cannot run the batch. For its children, the output remains
+    // zero, which yields `None`.
     if parent as u32 != std::process::id() {
         events.run(Tracee::main(parent), &mut batch)?;
     }
@@ -270,38 +299,48 @@ fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Op
     Ok((info.sender == child).then_some(status as c_int))
 }
 
-/// Makes a new process a zombie with the given `status` and `name`.
+/// Makes the new, stopped process `pid` a zombie with the command `name` and the wait `status`. It
+/// exits with the status's exit code, or is killed by the status's signal.
 fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result<()> {
     let mut batch = Batch::default();
     let name = batch.put(format!("{name}\0").as_bytes());
     batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
-    // This limit prevents a core dump even if `kernel.core_pattern` is a pipe.
+    // The signal must not cause a core dump. A limit of 1, unlike 0, prevents that even if
+    // `kernel.core_pattern` is a pipe.
     let limit = batch.put(&[1_u64; 2]);
     batch.try_call(SYS_setrlimit, &[RLIMIT_CORE.into(), limit]);
     events.run(Tracee::main(pid), &mut batch)?;
 
-    // If the status has a signal, that kills the process before it reaches the call.
+    // Point the process at an `exit_group` call in the tracer's injected code.
     let mut registers = ptrace::registers(pid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_exit_group);
     registers.set_argument(0, WEXITSTATUS(status) as u64);
     ptrace::set_registers(pid, registers).context(ACTION)?;
+
+    // If the status has a signal, deliver it with all others blocked, which kills the process
+    // before it reaches the call. For a normal exit, `signal` is 0, and nothing is delivered.
     let signal = WTERMSIG(status);
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     ptrace::resume(pid, signal).context(ACTION)?;
     events.wait_for_exit(pid)
 }
 
-/// Puts a new process into a group stop. It can still make system calls for the companion.
+/// Puts the new process `pid` into a job control stop. If possible, `signal` causes the stop, so
+/// that the parent's `wait` reports the same signal as before; the default is SIGSTOP. The process
+/// can still make system calls for the restore.
 fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
-    // Only SIGSTOP is certain to have an effect, because the process group may be orphaned.
+    // An orphaned process group ignores all stop signals but SIGSTOP. The group is certainly not
+    // orphaned if the nearest ancestor outside it is in the same session.
     let stat = procfs::stat(pid)?;
     let mut ancestors = std::iter::successors(Some(stat.clone()), |it| procfs::stat(it.ppid).ok());
     let controller = ancestors.find(|it| it.pgrp != stat.pgrp);
     let is_controlled = controller.is_some_and(|it| it.session == stat.session);
     let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
+
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
-    // The SIGSTOP is reported first. The companion then delivers `signal` in its place.
+    // Resume twice: first without a signal, until `ptrace` reports the SIGSTOP, and then with
+    // `signal` in its place, which causes the stop.
     for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (signal, Stop::Suspended)] {
         ptrace::resume(pid, signal).context(ACTION)?;
         if events.wait_for(pid)? != expected {
@@ -311,11 +350,14 @@ fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
     Ok(())
 }
 
-/// Discards the signals that the construction of the tree has caused.
+/// Makes the new process `pid` discard the pending signals that rebuilding the process tree has
+/// caused, such as SIGCHLD, so that the program never sees them. Requests from outside the job to
+/// terminate remain pending.
 fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
     let mut batch = Batch::default();
     for info in ptrace::pending_signals(pid, ptrace::Queue::Process).context(ACTION)? {
         if !sys::stop_signals::is_external(&info) {
+            // Waiting for the signal with a zero timeout removes it from the queue.
             let set = batch.put(&signal_bit(info.signal));
             let timeout = batch.put(&Time::default());
             batch.try_call(SYS_rt_sigtimedwait, &[set, 0, timeout, SIGSET_BYTES]);

@@ -51,9 +51,14 @@ struct Planner<'a> {
     actions: Vec<(Pid, Action)>,
 }
 
-/// Returns the actions that turn `root`, the only process and a session leader, into `members`.
-/// Returns `None` for a tree that this planner cannot construct.
+/// Plans how a restore rebuilds a process tree. It starts with only `root`, a session leader, and
+/// must end with exactly `members`, each with its parent, group and session. Temporary helper
+/// processes stand in for leaders and parents that have exited.
+///
+/// Returns the list of actions, each with the process that performs it, or `None` for a tree that
+/// this planner cannot construct.
 pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pid, Action)>> {
+    // If the root still exists, it must be a child of the companion, and lead its session.
     let is_original = |it: &Member| (it.parent, it.session) == (INIT, root);
     if !members.get(&root).is_none_or(is_original) {
         return None;
@@ -64,19 +69,24 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
         origins: BTreeMap::new(),
         actions: Vec::new(),
     };
+
+    // Choose which process forks each member.
     planner.add(root, INIT);
     for (&pid, member) in members {
         if pid != root {
             planner.choose_creator(pid, member.parent)?;
         }
     }
-    // A helper founds each group whose leader has exited.
+    // If the leader of a group has exited, a member forks a helper with the leader's id, which
+    // founds the group. `add` ignores a leader that already has a creator.
     for (&pid, member) in members {
         planner.add(member.group, pid);
     }
+
     let order = planner.fork_all()?;
     planner.join_groups()?;
-    // Descendants exit first, so that each helper is still below its adopter.
+    // Helpers exit in the reverse order of their creation, so that each is still a descendant of
+    // the process that must adopt its children.
     let helpers = order.into_iter().filter(|it| !members.contains_key(it));
     for pid in helpers.rev() {
         planner.remove_helper(pid)?;
@@ -94,14 +104,18 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns the session in which member `pid` must be forked, if that matters. For a leader, it
-    /// is that of the children which it has forked before `setsid`.
+    /// Returns the session that process `pid` must be in when a restore forks it, or `None` if any
+    /// will do. A session is identified by the id of its leader.
+    ///
+    /// A process cannot join a session, so that is normally its saved session. A leader starts its
+    /// own with `setsid`, so its first session matters only if it has left a child behind in it.
     fn first_session(&self, pid: Pid) -> Option<Pid> {
         let session = self.members.get(&pid)?.session;
         if session != pid || pid == self.root {
             return Some(session);
         }
-        // A session is older than `pid` if it extends beyond the subtree of `pid`.
+        // Look for a child whose session existed before `pid`, and must have been inherited through
+        // it: the root's session, or one that has members outside the subtree of `pid`.
         let is_older = |session: Pid| {
             let is_outside = |(id, member): (&Pid, &Member)| {
                 member.session == session && !self.is_in_subtree(*id, pid)
@@ -121,10 +135,12 @@ impl Planner<'_> {
         std::iter::successors(Some(pid), parent).any(|it| it == ancestor)
     }
 
-    /// Decides which process forks `pid`, so that it gets its session and ends up below `parent`.
+    /// Decides which process forks `pid` in a restore, so that `pid` inherits the right session and
+    /// ends up as a child of `parent`. Returns `None` if no id is left for a helper process.
     fn choose_creator(&mut self, pid: Pid, parent: Pid) -> Option<()> {
         let session = self.first_session(pid);
-        // The parent will do if it is in that session, or was before its own `setsid`.
+        // The parent itself will do if it is in that session. It also does if it was in that
+        // session before its own `setsid`; then it forks `pid` early, before that call.
         if let Some(member) = self.members.get(&parent) {
             let is_early = session.is_some_and(|it| it != member.session);
             if !is_early || session == self.first_session(parent) {
@@ -133,9 +149,11 @@ impl Planner<'_> {
             }
         }
 
-        // Otherwise the session's leader forks a helper, which forks `pid` and leaves an orphan.
+        // Otherwise, the session's leader forks a temporary helper, which forks `pid` and exits.
+        // `parent` adopts the orphan as a subreaper; the companion (`INIT`) does so by default.
         let leader = session.unwrap_or(self.root);
         let adopter = (parent != INIT).then_some(parent);
+        // If the leader has exited, another helper with its id starts the session.
         if !self.members.contains_key(&leader) {
             self.add(leader, adopter.unwrap_or(self.root));
         }
@@ -154,12 +172,15 @@ impl Planner<'_> {
         (FIRST_PID as Pid..Pid::MAX).find(|id| !used.contains(id))
     }
 
-    /// Creates all processes and sessions. Returns the processes in the order of their creation.
+    /// Adds the `fork` and `setsid` actions for all processes to the plan, breadth-first from the
+    /// root. `self.origins` has the creator of each process. Returns the processes in the order of
+    /// their creation, or `None` if the creators form a cycle.
     fn fork_all(&mut self) -> Option<Vec<Pid>> {
         let mut order = vec![self.root];
         for index in 0..self.origins.len() {
-            // The order ends early if some creators form a cycle.
+            // Processes in a cycle are never reached from the root, so `order` runs out.
             let pid = *order.get(index)?;
+            // Early children are forked before `setsid`, so that they stay in the former session.
             let (early, late): (Vec<Pid>, Vec<Pid>) = self
                 .origins
                 .keys()
@@ -177,14 +198,16 @@ impl Planner<'_> {
         Some(order)
     }
 
-    /// Creates the process groups, and moves the members into them. Returns `None` if founders
-    /// would have to join each other's groups.
+    /// Adds the `setpgid` actions to the plan that create the process groups, and move each process
+    /// into its saved group. A group's founder is the process whose id the group has. Returns
+    /// `None` if founders would have to join each other's groups.
     fn join_groups(&mut self) -> Option<()> {
-        // A new process is already in the group of its session's leader.
+        // A new process is already in the group of its session's leader, so only the others move.
         let mut waiting = self.members.clone();
         waiting.retain(|_, member| member.group != member.session);
 
-        // The id of a group is that of its founder, which may belong in another group.
+        // Each founder first creates its group. It may itself belong in another group, so it waits
+        // for its final move like the others. `unjoined` has the groups without a final member yet.
         let mut unjoined = BTreeSet::from_iter(waiting.values().map(|member| member.group));
         for &founder in &unjoined {
             self.actions.push((founder, Action::JoinGroup(founder)));
@@ -194,7 +217,8 @@ impl Planner<'_> {
         }
 
         while !waiting.is_empty() {
-            // The founder of a group may leave only after a member has joined.
+            // An empty group ceases to exist, so its founder may leave only after a member has
+            // joined.
             let can_move =
                 |(pid, member): &(&Pid, &Member)| member.group == **pid || !unjoined.contains(pid);
             let (&pid, &Member { group, .. }) = waiting.iter().find(can_move)?;
@@ -205,8 +229,11 @@ impl Planner<'_> {
         Some(())
     }
 
-    /// Lets helper `pid` exit, so that its adopter, or else the companion, gets its children.
-    /// Returns `None` if the adopter is not an ancestor of the helper.
+    /// Adds the actions to the plan with which the temporary process `pid` exits. Its children go
+    /// to its adopter, the process that should be their parent, which is a subreaper for that
+    /// moment. Without an adopter, they go to the companion (`INIT`).
+    ///
+    /// Returns `None` if the adopter is not an ancestor of the helper, and so cannot adopt them.
     fn remove_helper(&mut self, pid: Pid) -> Option<()> {
         let Origin {
             creator, adopter, ..

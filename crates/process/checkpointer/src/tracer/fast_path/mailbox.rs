@@ -61,7 +61,8 @@ pub(crate) mod state {
     pub(crate) const REFUSE: u64 = 7;
 }
 
-/// Further values of [`word::LOCK`].
+/// The values of [`word::LOCK`] that identify no thread.
+const OPEN: u64 = 0;
 const CLOSED: u64 = u64::MAX;
 const ABANDONED: u64 = u64::MAX - 1;
 /// The mailbox opens after this many calls of one thread that are less than [`IDLE_AFTER`] apart.
@@ -100,12 +101,16 @@ struct Streak {
 }
 
 impl Mailbox {
+    /// Creates a closed mailbox in `file`, which the job's processes map too.
+    ///
+    /// Through the mailbox, a thread passes its changes to directories to `recorder` without a
+    /// ptrace stop. The server thread that polls the mailbox is started later, by `on_stop`.
     pub(super) fn new(file: &File, recorder: Arc<Recorder>) -> io::Result<Self> {
         let words = SharedWords::map(file, (OFFSET + BYTES) as usize / 8)?;
         let shared = Arc::new(Shared {
             words,
             abandoned_result: Mutex::default(),
-            // The server and the thread would take turns at polling.
+            // The server and the calling thread both poll, which is pointless on a single core.
             is_disabled: (rustix::thread::sched_getaffinity(None)?.count() < 2).into(),
             recorder,
         });
@@ -114,6 +119,7 @@ impl Mailbox {
             shared,
             server: None,
             streak: Streak {
+                // No thread has this id, so the first call starts a new streak.
                 tid: 0,
                 calls: 0,
                 latest_at: Instant::now(),
@@ -121,10 +127,16 @@ impl Mailbox {
         })
     }
 
-    /// Notes a call of thread `tid` that has stopped, and opens the mailbox if more will follow.
+    /// Notes that thread `tid` has stopped for a change to a directory. After a streak of such
+    /// calls in quick succession, wakes or starts the server thread. The server opens the mailbox,
+    /// through which further calls are recorded without a ptrace stop.
     pub(in crate::tracer) fn on_stop(&mut self, tid: Pid) {
-        let continues = self.streak.tid == tid && self.streak.latest_at.elapsed() < IDLE_AFTER;
-        let calls = if continues { self.streak.calls + 1 } else { 1 };
+        let extends_streak = self.streak.tid == tid && self.streak.latest_at.elapsed() < IDLE_AFTER;
+        let calls = if extends_streak {
+            self.streak.calls + 1
+        } else {
+            1
+        };
         self.streak = Streak {
             tid,
             calls,
@@ -139,7 +151,7 @@ impl Mailbox {
         }
         let shared = Arc::clone(&self.shared);
         let builder = std::thread::Builder::new().name("plurix-mailbox".to_owned());
-        // Without a server, the calls keep stopping.
+        // A failure to start the server only costs time: the calls keep stopping.
         if let Ok(server) = builder.spawn(move || shared.run()) {
             self.server = Some(server.thread().clone());
         }
@@ -182,12 +194,16 @@ impl Shared {
         self.word(word::LOCK).load(SeqCst) == ABANDONED
     }
 
-    /// Opens the mailbox and serves it, each time that the tracer wakes this thread.
+    /// The main loop of the server thread. Opens the mailbox, serves the calls that the program
+    /// posts there until polling no longer pays off, and then sleeps until the tracer unparks it.
     fn run(&self) {
+        // A measure of how long other threads have recently kept this one from its core.
         let mut preempted = Duration::ZERO;
         loop {
-            self.word(word::LOCK).store(0, SeqCst);
+            self.word(word::LOCK).store(OPEN, SeqCst);
             self.serve_until_idle(&mut preempted);
+            // The cores are oversubscribed, so polling slows the job down. Stay closed for a while,
+            // and halve the measure so that the next attempt has a chance.
             if preempted > PREEMPTED_MAX {
                 std::thread::sleep(BACKOFF);
                 preempted /= 2;
@@ -196,8 +212,11 @@ impl Shared {
         }
     }
 
-    /// Serves calls, and closes the mailbox once polling it is no longer worthwhile. `preempted`
-    /// accumulates the time for which other threads had the core, less half of the remaining time.
+    /// Polls the mailbox and serves the system calls that the program posts there. Closes the
+    /// mailbox and returns once it is idle, disabled, or competing with other threads for a core.
+    ///
+    /// `preempted` measures that competition. It grows by the time for which other threads had this
+    /// core, and shrinks by half of the time for which they did not.
     fn serve_until_idle(&self, preempted: &mut Duration) {
         let lock = self.word(word::LOCK);
         let state = self.word(word::STATE);
@@ -206,9 +225,10 @@ impl Shared {
         let mut cache = None;
         loop {
             let is_posted = self.poll(state::POSTED);
+            // The calling thread has stopped or died in mid-call, and will not unlock the mailbox.
             if self.is_abandoned() {
                 state.store(state::IDLE, SeqCst);
-                lock.store(0, SeqCst);
+                lock.store(OPEN, SeqCst);
             } else if is_posted {
                 state.store(state::SERVING, SeqCst);
                 self.reply(self.serve(&mut cache));
@@ -218,19 +238,21 @@ impl Shared {
             let must_close = served_at.elapsed() > IDLE_AFTER
                 || *preempted > PREEMPTED_MAX
                 || self.is_disabled.load(SeqCst);
-            if must_close && lock.compare_exchange(0, CLOSED, SeqCst, SeqCst).is_ok() {
+            // Closing fails while a thread holds the lock, whose call must be served first.
+            if must_close && lock.compare_exchange(OPEN, CLOSED, SeqCst, SeqCst).is_ok() {
                 return;
             }
             if is_posted && !must_close {
                 continue;
             }
 
+            // Offer the core to other threads. A slow return shows that one of them has taken it.
             let yielded_at = Instant::now();
             std::thread::yield_now();
-            let previous = std::mem::replace(&mut polled_at, Instant::now());
+            let previous_poll = std::mem::replace(&mut polled_at, Instant::now());
             *preempted = match polled_at - yielded_at {
                 delay if delay > TIME_SLICE => *preempted + delay,
-                _ => preempted.saturating_sub((polled_at - previous) / 2),
+                _ => preempted.saturating_sub((polled_at - previous_poll) / 2),
             };
         }
     }
@@ -253,24 +275,33 @@ impl Shared {
         })
     }
 
-    /// Records the posted call, and returns the final state. `cache` is that of the latest thread.
+    /// Records the system call that a thread has posted in the mailbox, and returns the reply for
+    /// that thread: `PROCEED` (make the call), `RETURN` (take the result from the mailbox), or
+    /// `REFUSE` (repeat the call with a ptrace stop).
+    ///
+    /// `cache` holds the directories that the previous caller has used. It is replaced if the
+    /// caller is another thread.
     fn serve(&self, cache: &mut Option<DirectoryCache>) -> u64 {
         let [pid, tid, number, arguments @ ..]: [u64; 9] =
-            std::array::from_fn(|it| self.word(word::CALL + it).load(SeqCst));
+            std::array::from_fn(|index| self.word(word::CALL + index).load(SeqCst));
         let tracee = Tracee {
             pid: pid as Pid,
             tid: tid as Pid,
         };
         let call = Syscall::new(number as i64, arguments);
         if cache.as_ref().is_none_or(|it| it.tracee != tracee) {
-            // This fails for a thread in another PID namespace, which knows itself by another id.
+            // This fails for a thread in another PID namespace, because the ids that it has posted
+            // are not valid here. Its call is refused below.
             *cache = DirectoryCache::new(tracee).ok();
         }
         let cache = match cache {
             Some(cache) if !self.is_disabled.load(SeqCst) => cache,
             _ => return state::REFUSE,
         };
+
+        // A panic must not end this thread, because the caller would wait for a reply forever.
         let failure = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
+            // The recorder has let the thread make its call already, so it must not do so again.
             Ok(Ok(Outcome::Proceed)) if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
                 return state::RETURN;
             }
@@ -283,44 +314,58 @@ impl Shared {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "an assertion of the undo log has failed".to_owned(),
         };
-        // The repeated call reports this to the tracer.
+        // Store the failure in the recorder. The tracer gets it from there when the thread repeats
+        // the refused call with a stop.
         self.recorder.fail(failure);
         state::REFUSE
     }
 
-    /// Passes `call` to the undo log, which may [execute](Self::execute) it.
+    /// Passes a `call` that was posted in the mailbox to the undo log, which saves the old state
+    /// and may let the thread [execute](Self::execute) the call meanwhile. The outcome `Retry`
+    /// makes the thread repeat the call with a ptrace stop.
     fn record(&self, cache: &mut DirectoryCache, call: &Syscall) -> Result<Outcome> {
         let tracee = cache.tracee;
         let request = match Request::decode(tracee, call) {
-            // Only the companion can back up a directory with its inode.
+            // To back up a directory with its inode, the companion must make the call in the
+            // thread's place, which the mailbox does not permit.
             None | Some(Request::RemoveDirectory(_)) => return Ok(Outcome::Retry),
             Some(request) => request,
         };
+
+        // Records one request, or returns `None` if it changes nothing that needs a record.
         let mut perform = |request: &Request| {
             let Some(operation) = request.resolve(tracee, Some(&mut *cache))? else {
                 return Ok(None);
             };
             let mut thread = Thread {
                 tid: tracee.tid,
+                // A change to a directory writes to no descriptor.
                 descriptor: -1,
                 is_alone: false,
-                // An abandoned call is repeated, so the recorder must not make it for the thread.
+                // Claiming different rights keeps the recorder from making the call itself. A
+                // thread that stops meanwhile repeats its call, which would then run twice.
                 same_rights: Arc::new(OnceLock::from(false)),
                 execute: &mut || self.execute(),
             };
             Ok::<_, Error>(Some(self.recorder.perform(&mut thread, &operation)?))
         };
-        // Most files of a busy thread are new, and the recorder looks up the name anyway.
+
+        // Most files that a busy thread opens with `O_CREAT` are new, so try the call as a creation
+        // first, which saves a lookup. If the name exists, the recorder answers `Retry` before the
+        // thread has made the call, and the general request follows.
+        let has_executed = || self.word(word::STATE).load(SeqCst) != state::SERVING;
         if let Some(creation) = request.as_creation()
             && let Some(outcome) = perform(&creation)?
-            && (outcome != Outcome::Retry || self.word(word::STATE).load(SeqCst) != state::SERVING)
+            && (outcome != Outcome::Retry || has_executed())
         {
             return Ok(outcome);
         }
         Ok(perform(&request)?.unwrap_or(Outcome::Proceed))
     }
 
-    /// Lets the thread make its call, and waits for the result.
+    /// Asks the thread that waits at the mailbox to make its system call now, and waits for the
+    /// result. If the thread stops meanwhile, the tracer supplies the result. Returns `None` if the
+    /// thread has died.
     fn execute(&self) -> Option<i64> {
         self.reply(state::EXECUTE);
         let start = Instant::now();
@@ -328,6 +373,7 @@ impl Shared {
             if self.is_abandoned() {
                 return *self.abandoned_result();
             }
+            // The call may block on a slow file system, so go from yielding to ever longer sleeps.
             let waited = start.elapsed();
             if waited < IDLE_AFTER {
                 std::thread::yield_now();

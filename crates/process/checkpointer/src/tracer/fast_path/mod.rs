@@ -38,38 +38,50 @@ pub(super) struct FastPath {
     pub(super) mailbox: Mailbox,
 }
 
-/// Establishes the invariant for a thread that has reported `stop`. Returns the stop to handle.
+/// Ensures that a thread which has reported `stop` is not inside the fast path's handler (the
+/// injected code that makes frequent calls without a stop), and holds none of its locks in the
+/// `shared` memory. Returns the stop that the tracer must handle, which is usually `stop`.
 pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop {
     match stop {
+        // The handler never creates threads or processes, so this thread is outside it.
         Stop::Spawned => stop,
-        // A thread can end in the handler only with its process, whose own event comes last.
-        // `execve` ends the main thread without a report.
+        // A thread can die in the handler only together with its process, whose own event comes
+        // last and has the process id as `tid`. `execve` ends the other threads too. In both cases,
+        // release all locks of that process.
         Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => {
             if let Some(shared) = shared {
                 shared.grants.release_all(tid);
-                let is_owner = |it| it % (1 << slot::PID_BITS) == tid as u64;
+                // The low bits of a lock's value are the id of the owning process.
+                let is_owner = |lock| lock % (1 << slot::PID_BITS) == tid as u64;
                 shared.output.release(is_owner);
                 shared.mailbox.abandon(is_owner, None);
             }
             stop
         }
-        // After an error, the thread's next event is its death.
+        // An error means that the thread is being killed. Its next event releases the locks.
         _ => leave_handler(shared, Tracee::main(tid), stop).unwrap_or(stop),
     }
 }
 
-/// Moves a thread that is in the handler to its call site. Returns the stop to handle.
+/// Moves a stopped thread out of the fast path's handler, the injected code that makes system calls
+/// for the program, so that signal handlers and checkpoints see only the program's code.
+///
+/// The thread is placed after its original call if that has taken effect, and otherwise before it,
+/// so that it repeats the call. Its locks in the `shared` memory are released. Returns the stop
+/// that the tracer must handle.
 fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::Result<Stop> {
     let mut registers = ptrace::registers(tracee.tid)?;
     let offset = registers.instruction_pointer().wrapping_sub(HANDLER);
     if offset >= handler::BYTES as u64 {
-        // The handler of a signal may unwind the stack, which it cannot from a trampoline.
+        // The thread is outside the handler, but may be in a trampoline that leads there. A signal
+        // handler could not unwind the stack from a trampoline, so leave that too.
         if let Stop::Signal(_) = stop {
             call_site::leave_trampoline(tracee, registers)?;
         }
         return Ok(stop);
     }
 
+    // Find the result of the call. `None` means that the thread must repeat the call.
     let position = Position::at(offset, stop);
     let current_result = registers.result();
     let frame = handler::unwind(tracee, &mut registers)?;
@@ -90,12 +102,18 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
     };
 
     if let Some(shared) = shared {
+        // The mailbox's server may be waiting for this call's result. It sees a call that will be
+        // repeated as a failed one.
         let result = result.unwrap_or(-i64::from(EINTR));
-        shared.mailbox.abandon(|it| it == frame.owner, Some(result));
+        shared
+            .mailbox
+            .abandon(|owner| owner == frame.owner, Some(result));
     }
     if let Some(result) = result {
         // If the call was interrupted, the kernel restarts it at the original instruction.
         handler::return_from_call(&mut registers, frame.site, result);
+        // Past `DONE`, any system call in progress is the handler's own. The kernel must not
+        // execute or restart it at the program's call site.
         if offset > handler::DONE {
             registers.cancel_syscall();
         }
@@ -107,10 +125,11 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
         shared
             .grants
             .release(frame.lock.wrapping_sub(GRANTS), frame.owner);
-        shared.output.release(|it| it == frame.owner);
+        shared.output.release(|owner| owner == frame.owner);
     }
 
-    // The original call reports an invalid buffer as `EFAULT`.
+    // The handler faults (a positive code) if the program has passed an invalid buffer. Drop that
+    // signal, so that the repeated call fails with `EFAULT`, as it would natively.
     let is_fault =
         matches!(stop, Stop::Signal(SIGSEGV | SIGBUS)) && ptrace::signal_info(tracee.tid)?.code > 0;
     Ok(if is_fault { Stop::Interrupted } else { stop })
@@ -130,9 +149,13 @@ enum Position {
 }
 
 impl Position {
-    /// Classifies a `stop` at `offset` in the handler's code.
+    /// Determines how far the injected handler has got with the program's system call, for a thread
+    /// that has reported `stop` at `offset` in the handler's code.
+    ///
+    /// `DONE` is the offset just after the instruction that makes the call. At `BUFFERED`, the
+    /// handler has copied output to shared memory instead of making the call.
     fn at(offset: u64, stop: Stop) -> Self {
-        // A seccomp stop has the address after the instruction, but precedes the call.
+        // A seccomp stop also has the address after the instruction, but precedes the call.
         if offset == handler::DONE && stop != Stop::Seccomp {
             Self::AtCallExit
         } else if offset > handler::DONE {
@@ -145,9 +168,12 @@ impl Position {
     }
 }
 
-/// Takes back a granted call for `length` bytes if its `result` is a failure that the companion
-/// can remedy: by freeing the space of backups, or by emulating `fchown`. Returns whether the
-/// thread must repeat the call, which then stops.
+/// Takes back a call that the fast path has made under a *grant* (a permission to change one file
+/// without a stop), if the tracer can remedy its failure: by deleting backups on a full disk, or by
+/// emulating `fchown`.
+///
+/// `length` is the number of bytes that the call was to write. Returns `true` if the thread must
+/// repeat the call, this time with a stop.
 fn withdraw_failure(
     tracee: Tracee,
     call: &Registers,
@@ -155,6 +181,7 @@ fn withdraw_failure(
     result: i64,
     length: i64,
 ) -> bool {
+    // The lock that the thread holds is in the grant table only if the call has used a grant.
     let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
     if !is_granted {
         return false;
@@ -162,25 +189,34 @@ fn withdraw_failure(
     if result < 0 {
         return matches!(-result as c_int, ENOSPC | EDQUOT) || frame.number == SYS_fchown;
     }
+
+    // A short write suggests a full disk, except for `copy_file_range`, where it is normal.
     let is_short = (1..length).contains(&result) && frame.number != SYS_copy_file_range;
     is_short && withdraw_short_write(tracee, call, frame.lock, result).is_some()
 }
 
-/// Makes a write repeatable that was cut short after `count` bytes, under the slot at `grant`.
-/// Returns `None` if that is impossible.
+/// Reverts the effects of a short write of `count` bytes on the file's size and offset, so that the
+/// thread can repeat the whole `call`. Returns `None` if that is impossible.
+///
+/// `grant` is the address, in the program, of the shared entry that has permitted the write without
+/// a stop. The entry has the size of the file before the write.
 fn withdraw_short_write(
     mut tracee: Tracee,
     call: &Registers,
     grant: u64,
     count: i64,
 ) -> Option<()> {
+    // The caller knows only the thread's id, but fetching a descriptor needs the process's.
     tracee.pid = crate::procfs::status(tracee.tid).ok()?.tgid;
     let mut file = tracee.descriptor(call.argument(0) as c_int).ok()?;
     let words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
     let previous_size = words[slot::SIZE];
+
+    // A repeated append would duplicate the bytes, so cut them off. Any other write simply
+    // overwrites them when it is repeated.
     let flags = rustix::fs::fcntl_getfl(&file).ok()?;
     if flags.contains(rustix::fs::OFlags::APPEND) {
-        // Another process may have appended as well.
+        // If another process has appended as well, truncating would destroy its bytes.
         if file.metadata().ok()?.len() != previous_size + count as u64 {
             return None;
         }

@@ -19,6 +19,8 @@ use crate::tracer::{Events, Host, Tasks};
 
 /// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
+/// The value of [`LOCK`] while the tracer resets the buffer.
+const LOCKED_BY_TRACER: u64 = u64::MAX;
 /// The offset that follows the last complete record.
 pub(crate) const END: usize = 1;
 /// The maximum of [`END`], which is zero while the buffer is closed.
@@ -46,10 +48,16 @@ pub(in crate::tracer) struct OutputBuffer {
 }
 
 impl OutputBuffer {
+    /// Creates the shared-memory buffer in which the program's threads leave their output, so that
+    /// writing it needs no ptrace stop. The buffer is empty, and closed until `open` is called.
+    ///
+    /// `streams` identifies standard output and standard error, if they are relayed.
     pub(super) fn new(streams: &[Option<FileId>]) -> io::Result<Self> {
         let file = File::from(memfd_create("plurix-output", MemfdFlags::CLOEXEC)?);
         file.set_len(BYTES)?;
         let words = SharedWords::map(&file, BYTES as usize / 8)?;
+
+        // Publish the streams' identities, by which the injected code recognizes writes to them.
         let keys = streams.iter().flat_map(|it| it.unwrap_or_default().key());
         for (word, key) in words[STREAMS..].iter().zip(keys) {
             word.store(key, Relaxed);
@@ -80,26 +88,35 @@ impl OutputBuffer {
         Some(self.closes_at?.saturating_duration_since(Instant::now()))
     }
 
-    /// Passes the records to `host`. Unless a thread is adding one, also closes the buffer if that
-    /// is due and the output has slowed down, or if the host is congested.
+    /// Passes the output that the program has left in the shared buffer to `host`, and empties the
+    /// buffer. `is_alone` is set if the job has only one thread.
+    ///
+    /// Also closes the buffer if its period has expired without bulk output, or if the host is
+    /// congested. Writes then stop for the tracer again, so that it need not poll the buffer.
     fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let is_due = self.delay() == Some(Duration::ZERO);
-        if !is_due && self.words[END].load(Acquire) == START {
+        let is_empty = || self.words[END].load(Acquire) == START;
+        if !is_due && is_empty() {
             return Ok(());
         }
+
+        // Deliver large amounts without the lock, so that the program can keep adding records.
         let is_bulk = self.end() >= self.drained + BULK_BYTES;
-        // The program can add records meanwhile, until the buffer is full.
         while self.end() >= self.drained + BULK_BYTES {
             self.deliver(host, is_alone)?;
         }
+
+        // Resetting the buffer needs the lock. If a thread holds it, a later drain does the reset.
         let is_congested = host.is_congested();
-        let locked = self.words[LOCK].compare_exchange(0, !0, Acquire, Relaxed);
-        let is_locked = locked.is_ok();
+        let locked = self.words[LOCK].compare_exchange(0, LOCKED_BY_TRACER, Acquire, Relaxed);
+        let has_lock = locked.is_ok();
+        // An error is returned only at the end, after the lock has been released.
         let delivered = self.deliver(host, is_alone);
         if is_congested || (is_due && !is_bulk) {
+            // A limit of zero closes the buffer.
             self.words[LIMIT].store(0, Relaxed);
-            // The thread that holds the lock may still add its record.
-            self.closes_at = if is_locked {
+            // A thread that holds the lock may still add its record, so drain once more later.
+            self.closes_at = if has_lock {
                 None
             } else {
                 Some(Instant::now() + PERIOD)
@@ -107,7 +124,7 @@ impl OutputBuffer {
         } else if is_bulk {
             self.closes_at = Some(Instant::now() + BULK_PERIOD);
         }
-        if is_locked {
+        if has_lock {
             self.drained = START;
             self.words[END].store(START, Relaxed);
             self.words[LOCK].store(0, Release);
@@ -119,11 +136,13 @@ impl OutputBuffer {
         self.words[END].load(Acquire).min(BYTES)
     }
 
-    /// Passes the new records to `host`.
+    /// Passes the records that the program has added to the shared buffer since the last call to
+    /// `host`. Each record has a header with the stream (0 for standard output, 1 for standard
+    /// error) and the length, followed by the bytes.
     fn deliver(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let end = self.end() as usize;
         while (self.drained as usize) < end {
-            // A truncated header keeps these invalid values.
+            // If the header is truncated, these invalid values remain and fail the check below.
             let mut fields = [u32::MAX; 2];
             let start = self.drained as usize + size_of_val(&fields);
             if start <= end {
@@ -131,6 +150,7 @@ impl OutputBuffer {
                     .read(self.drained as usize, fields.as_mut_bytes());
             }
             let [stream, length] = fields.map(|it| it as usize);
+            // The program can write anywhere in the buffer, so the header cannot be trusted.
             if stream > 1 || start + length > end {
                 return Err(io::Error::other("it has overwritten the buffer"))
                     .context("read the program's output");

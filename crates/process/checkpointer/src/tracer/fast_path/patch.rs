@@ -55,8 +55,12 @@ struct SiteKey {
 pub(in crate::tracer) struct HotSites(BTreeSet<SiteKey>);
 
 impl HotSites {
-    /// Counts a stop of `process` for system call `call` at `site`, and returns the site's count.
-    /// The count of a site that is known to be hot starts at [`STOPS_MIN`].
+    /// Counts a ptrace stop of `process` for system call `call` at the address `site`, and returns
+    /// the site's count. The caller patches the site once the count reaches [`STOPS_MIN`].
+    ///
+    /// `self` remembers the sites that have stopped often in any process. Later processes with the
+    /// same executable patch those immediately, because a short-lived one would otherwise exit
+    /// before it gains anything.
     fn count_stop(&mut self, process: &mut Process, call: c_long, site: u64) -> u64 {
         let key = || SiteKey {
             executable: process.executable.path.clone(),
@@ -66,6 +70,7 @@ impl HotSites {
         let stops = process.stops.entry(site).or_default();
         *stops += 1;
         if *stops == 1 && self.0.contains(&key()) {
+            // An earlier process has shown that this site is hot.
             *stops = STOPS_MIN;
         } else if *stops == LEARNED_STOPS && self.0.len() < LEARNED_MAX {
             self.0.insert(key());
@@ -85,9 +90,12 @@ struct Patch {
 }
 
 impl Patch {
-    /// Examines the site of `call`. Returns `None` if nothing can or needs to be changed.
+    /// Determines what must change in the process so that `call` can use the fast path: replacing
+    /// an instruction at the call site, *attaching* (mapping) the memory that is shared with the
+    /// tracer, or both. Returns `None` if nothing can or needs to be changed.
     fn plan(tracee: Tracee, call: &Syscall) -> Option<Self> {
         let site = call.instruction - SYSCALL_BYTES;
+        // If the state is unreadable, the process lacks the fast path's code.
         let state = tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED);
         let code = Surroundings::read(tracee, site);
         let patch = Self {
@@ -95,7 +103,9 @@ impl Patch {
             instruction: code.replaceable(),
             must_attach: state == DETACHED && handler::needs_shared_memory(call.number),
         };
-        // A restored process is patched, but not attached.
+
+        // Attaching alone helps a site that is patched already. This happens after a restore,
+        // because checkpoints contain the patched code but not the shared memory.
         let has_work =
             patch.instruction.is_some() || (patch.must_attach && code.is_patched(tracee));
         (has_work && state != DISABLED).then_some(patch)
@@ -123,13 +133,15 @@ pub(in crate::tracer) fn is_disabled(tracee: Tracee) -> bool {
     tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED) == DISABLED
 }
 
-/// Returns a free page near `site` into which neither the heap nor the stack is likely to grow.
+/// Returns the address of an unmapped page for trampolines, within the reach of a jump from `site`.
+/// Each gap between the mappings in `maps` offers one candidate, and the nearest wins.
 pub(crate) fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
     let mut candidates = Vec::new();
     let mut gap_start = ADDRESS_MIN;
     for next in maps {
         if gap_start < next.range.start {
-            // The stack grows down into a gap, and the heap grows up into it.
+            // Keep clear of growing memory: the stack grows down from the top of a gap, and the
+            // heap grows up from the bottom.
             if next.is_named("[stack]") {
                 candidates.push(gap_start);
             } else {
@@ -151,28 +163,37 @@ fn has_fast_path(call: &Syscall) -> bool {
 }
 
 impl ProcessTree {
-    /// Counts a stop, and patches its site if it stops often. Returns `true` if the thread will
-    /// then repeat its call.
+    /// Counts the ptrace stop of `tracee` for `call`. If the call site stops often, patches it to
+    /// enter the fast path, which is injected code that makes such calls without a stop.
+    ///
+    /// Returns `true` if the thread has been set up to repeat its call, so that the caller must
+    /// only resume it. After `false`, the caller handles the call as usual.
     pub(in crate::tracer) fn patch_if_hot(
         &mut self,
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<bool> {
-        if !has_fast_path(call) || self.home.is_some() {
+        let may_run_on_other_hosts = self.home.is_some();
+        if !has_fast_path(call) || may_run_on_other_hosts {
             return Ok(false);
         }
         let is_memory_shared = self.processes.is_any_borrowing_memory();
         let process = self.processes.get(tracee.pid);
         let site = call.instruction - SYSCALL_BYTES;
         let stops = self.hot_sites.count_stop(process, call.number, site);
-        if stops < STOPS_MIN || process.obstacle.is_some() {
+        let has_injected_code = process.obstacle.is_none();
+        if stops < STOPS_MIN || !has_injected_code {
             return Ok(false);
         }
+
+        // Cache the process id for the fast path, which saves it a system call. Skip that while the
+        // child of a `vfork` may share this memory, because it would read the wrong id.
         if handler::needs_shared_memory(call.number) && !is_memory_shared {
             set_pid(tracee, tracee.pid);
         }
 
-        // Attempts that fail are repeated with exponential backoff.
+        // Trying only at powers of two gives failed attempts an exponential backoff. Patching also
+        // needs the process's own, fully restored memory, and no obstacle such as a sandbox.
         let may_patch = stops.is_power_of_two()
             && process.borrows_memory_since.is_none()
             && self.tasks.check_loaded().is_ok()
@@ -190,15 +211,19 @@ impl ProcessTree {
         Ok(true)
     }
 
-    /// Applies `patch`, and makes the thread repeat `call`, in the handler if possible.
+    /// Applies `patch`, which redirects a call site to the fast path's injected handler, and sets
+    /// up the thread to start `call` again when it is resumed.
     fn patch_and_repeat(&mut self, tracee: Tracee, call: &Syscall, patch: Patch) -> Result<()> {
+        // Patching runs other system calls in this thread, so its own call must start over.
         tracee.repeat_syscall(call.number)?;
         match self.apply_patch(tracee, patch) {
-            // A process that has reached one of its limits keeps the slow path.
+            // A process that has reached a resource limit keeps stopping at this site, but works.
             Err(Error::System { .. }) => return Ok(()),
             result => result?,
         }
-        // Repeating the call in the handler saves a stop, unless the thread stops at every call.
+
+        // Enter the handler directly, which saves another stop. That gains nothing for a watched
+        // thread, which stops at every call.
         if !self.tasks.get(tracee.tid).is_watched() {
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             handler::enter(&mut registers, patch.site);
@@ -207,13 +232,16 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Stops the other threads of a process until their events are handled. Returns `false` if that
-    /// takes too long, or if a pause has begun.
+    /// Stops the other threads in the process of `tracee`, so that none executes code while it is
+    /// being patched. Their events stay queued, and the event loop resumes them later.
+    ///
+    /// Returns `false` if they do not stop in time, or if a checkpoint has begun to pause the job.
     fn stop_siblings(&mut self, tracee: Tracee) -> Result<bool> {
         if self.tasks.iter().any(|task| task.is_paused) {
             return Ok(false);
         }
         let mut running = self.tasks.threads(tracee.pid);
+        // A parked thread waits for an I/O thread, and only the tracer lets it continue.
         running.retain(|&tid| tid != tracee.tid && !self.io_threads.is_parked(tid));
         for &tid in &running {
             self.tasks.interrupt(&mut self.processes, tid)?;
@@ -228,13 +256,16 @@ impl ProcessTree {
         Ok(true)
     }
 
-    /// Returns the memory that all processes share with the tracer. The first call creates it.
-    fn fast_path(&mut self) -> Result<&FastPath> {
+    /// Returns the memory that the fast path of all processes shares with the tracer: the table of
+    /// files that may be written without a stop, the output buffer, and the mailbox for changes to
+    /// directories. The first call creates the latter two.
+    fn ensure_fast_path(&mut self) -> Result<&FastPath> {
         match &mut self.events.fast_path {
             Some(fast_path) => Ok(fast_path),
             absent => {
                 let recorder = &self.files.recorder;
-                let output = OutputBuffer::new(&self.streams[1..]).context(ACTION)?;
+                let stdout_and_stderr = &self.streams[1..];
+                let output = OutputBuffer::new(stdout_and_stderr).context(ACTION)?;
                 let mailbox = Mailbox::new(&output.file, Arc::clone(recorder)).context(ACTION)?;
                 Ok(absent.insert(FastPath {
                     grants: Arc::clone(recorder.grant_table()),
@@ -245,8 +276,11 @@ impl ProcessTree {
         }
     }
 
-    /// Changes the code of a process whose threads are all stopped.
+    /// Makes a call site enter the fast path, in a process whose threads are all stopped. As
+    /// `patch` requires, this maps the memory that is shared with the tracer (*attaching*), and
+    /// replaces an instruction with a jump to a new trampoline.
     fn apply_patch(&mut self, tracee: Tracee, patch: Patch) -> Result<()> {
+        // First create the mappings, with system calls that the process makes itself.
         let maps = procfs::maps(tracee.pid)?;
         let mut batch = Batch::default();
         let mut trampoline = None;
@@ -254,10 +288,11 @@ impl ProcessTree {
             trampoline = allocate_trampoline(tracee, &maps, patch.site, &mut batch);
         }
         if patch.must_attach {
-            map_shared_memory(self.fast_path()?, &mut batch);
+            map_shared_memory(self.ensure_fast_path()?, &mut batch);
         }
         self.events.run(tracee, &mut batch)?;
 
+        // Then write to the read-only code, which is possible through `/proc/PID/mem`.
         let memory = tracee.open_memory().context(ACTION)?;
         if patch.must_attach {
             let state = HANDLER + handler::STATE;
@@ -270,7 +305,8 @@ impl ProcessTree {
     }
 }
 
-/// Adds the calls that map the memory of `fast_path` into a process.
+/// Adds the system calls to `batch` with which a traced process maps the shared files of
+/// `fast_path`, each at its fixed address.
 fn map_shared_memory(fast_path: &FastPath, batch: &mut Batch) {
     let access = (PROT_READ | PROT_WRITE) as u64;
     let flags = (MAP_SHARED | MAP_FIXED) as u64;
@@ -278,6 +314,8 @@ fn map_shared_memory(fast_path: &FastPath, batch: &mut Batch) {
         (&fast_path.grants.file, GRANTS, GrantTable::BYTES),
         (&fast_path.output.file, OUTPUT, output_buffer::BYTES),
     ] {
+        // The process opens the companion's descriptor through `/proc`. `stub::OPENED` stands for
+        // the resulting descriptor in the calls that follow.
         let path = batch.put(format!("{}\0", procfs::path_of(file).display()).as_bytes());
         batch.call(ACTION, stub::OPEN, &[path, O_RDWR as u64]);
         batch.call(
@@ -289,19 +327,23 @@ fn map_shared_memory(fast_path: &FastPath, batch: &mut Batch) {
     }
 }
 
-/// Returns an unused address for the trampoline of `site`. If necessary, `batch` maps its page.
-/// Returns `None` unless the site is in private, read-only code.
+/// Returns an unused address for the trampoline through which the call at `site` will jump to the
+/// fast path. Prefers an existing page of trampolines, and otherwise adds a call to `batch` that
+/// maps a new page.
+///
+/// Returns `None` if no page is within the reach of a jump, or if the site is not in private,
+/// read-only code and therefore must not be patched.
 fn allocate_trampoline(tracee: Tracee, maps: &[Vma], site: u64, batch: &mut Batch) -> Option<u64> {
     let is_code = |vma: &&Vma| vma.protection == PROT_READ | PROT_EXEC && !vma.is_shared;
-    if !maps
+    let is_patchable = maps
         .iter()
         .filter(is_code)
-        .any(|vma| vma.range.contains(&site))
-    {
+        .any(|vma| vma.range.contains(&site));
+    if !is_patchable {
         return None;
     }
 
-    // A page of trampolines is anonymous, and starts with one.
+    // A page of trampolines is recognized by being anonymous and starting with a trampoline.
     let is_trampoline = |address| call_site::site_of(tracee, address).is_some();
     for vma in maps.iter().filter(is_code) {
         let page = vma.range.start;

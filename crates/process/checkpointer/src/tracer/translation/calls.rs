@@ -61,12 +61,16 @@ impl Translated {
         self.set_arguments(&self.original)
     }
 
-    /// Translates the `result` of the call, and what it has written to memory.
+    /// Completes the translation of a call that has returned `result`. The ids and times in that
+    /// result, and in the memory that the call has written, are converted from the kernel's to
+    /// those that the restored job knows.
     pub(in crate::tracer) fn finish(&self, result: i64) -> Result<()> {
-        // The program may have unmapped the memory meanwhile.
-        let _ = clocks::after(self, result).and_then(|()| ids::correct_outputs(self, result));
+        // A failure is harmless: the program has unmapped the memory meanwhile.
+        let _ =
+            clocks::correct_time(self, result).and_then(|()| ids::correct_outputs(self, result));
         let visible = ids::visible_result(&self.original, result);
         if visible != result {
+            // The call has returned already, so this only replaces its result.
             ptrace::skip_syscall(self.tracee.tid, visible).context(ACTION)?;
         }
         Ok(())
@@ -74,7 +78,13 @@ impl Translated {
 }
 
 impl ProcessTree {
-    /// Converts the ids, deadlines and paths in a `call` that `tracee` is about to start.
+    /// Converts the process ids, deadlines and `/proc` paths in a `call` that `tracee` is about to
+    /// start, from those that the job knows to the kernel's. They differ after a restore on a host
+    /// without namespaces.
+    ///
+    /// Changes the thread's registers, and returns the call as the kernel will execute it. If the
+    /// tracer can answer the call itself, or the conversion fails, returns the call's result
+    /// instead.
     pub(in crate::tracer) fn translate(
         &mut self,
         tracee: Tracee,
@@ -83,6 +93,7 @@ impl ProcessTree {
         if !(translates_ids() || shifts_clocks()) || !call.is_64_bit() {
             return Ok(Translation::Execute(call));
         }
+        // Calls that only ask for the caller's id, such as `getpid`, need no kernel.
         if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call))
         {
             return Ok(Translation::Return(result));
@@ -100,6 +111,8 @@ impl ProcessTree {
         }
         translated.set_arguments(&translated.real)?;
 
+        // Keeping the translation makes the thread stop again when the call returns, where its
+        // arguments are restored and its results are converted back.
         let is_changed = translated.real.arguments != call.arguments;
         let has_result = ids::has_result(&call) || call.number == SYS_clock_gettime;
         self.tasks.get(tracee.tid).translated = (is_changed || has_result).then_some(translated);
@@ -121,9 +134,9 @@ impl ProcessTree {
         let script = &self.tasks.get(call.tracee.tid).script;
         // The path of a script's copy has the companion's real id.
         if !script.as_ref().is_some_and(|it| it.is_opening()) {
-            paths::before(call, &self.processes.get(call.tracee.pid).executable)?;
+            paths::convert_path(call, &self.processes.get(call.tracee.pid).executable)?;
         }
-        clocks::before(call)?;
-        ids::before(call)
+        clocks::convert_deadline(call)?;
+        ids::convert_arguments(call)
     }
 }

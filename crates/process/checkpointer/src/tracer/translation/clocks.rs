@@ -54,15 +54,20 @@ struct Deadline {
 }
 
 impl Deadline {
-    /// Returns `None` if `call` has no deadline, or an unknown timer.
+    /// Describes the absolute deadline of `call`: its clock, the index of the argument that points
+    /// to it, and the number of `timespec` values there, of which the deadline is the last.
+    ///
+    /// Returns `None` if the call has no absolute deadline, or names an unknown timer.
     fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
         let [first, flags, ..] = call.arguments.map(|it| it as c_int);
         let is_absolute = flags & TIMER_ABSTIME != 0;
         let (clock, argument, time_count) = match call.number {
+            // This operation takes an absolute time, on the monotonic clock unless a flag is set.
             SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
                 (CLOCK_MONOTONIC, 3, 1)
             }
             SYS_clock_nanosleep if is_absolute => (first, 2, 1),
+            // Timers take an `itimerspec`: an interval, followed by the deadline.
             SYS_timerfd_settime if is_absolute => (clock_of_timerfd(tracee, first)?, 2, 2),
             SYS_timer_settime if is_absolute => (clock_of_timer(tracee, first)?, 2, 2),
             _ => return None,
@@ -87,8 +92,11 @@ fn clock_of_timer(tracee: Tracee, id: c_int) -> Option<clockid_t> {
     Some(procfs::field(fields, "ClockID", 10)? as clockid_t)
 }
 
-/// Converts the deadline of `call` from the job's clock to the kernel's.
-pub(super) fn before(call: &mut Translated) -> io::Result<()> {
+/// Converts the absolute deadline of a `call` that is about to start from the job's clock to the
+/// kernel's. After a restore, the job's monotonic clocks are ahead of the kernel's by a shift.
+///
+/// The call gets a converted copy, so that the program's own memory stays unchanged.
+pub(super) fn convert_deadline(call: &mut Translated) -> io::Result<()> {
     let Some(deadline) = Deadline::of(call.tracee, &call.original) else {
         return Ok(());
     };
@@ -101,7 +109,8 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
     call.tracee
         .read_bytes(address, times[..deadline.time_count].as_mut_bytes())?;
     let time = &mut times[deadline.time_count - 1];
-    // The kernel must still reject an invalid time, and zero disarms a timer.
+    // Leave an invalid time unchanged so that the kernel still rejects it, and zero so that it
+    // still disarms a timer.
     let is_valid = time.seconds >= 0 && (0..SECOND as i64).contains(&time.fraction);
     if is_valid && *time != Time::default() {
         *time = shifted(*time, -shift);
@@ -109,12 +118,14 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
     call.replace(deadline.argument, &times)
 }
 
-/// Converts the time that `call` has read from the kernel's clock to the job's.
-pub(super) fn after(call: &Translated, result: i64) -> io::Result<()> {
+/// Converts the time that a successful `clock_gettime` has stored from the kernel's clock to the
+/// job's, so that monotonic clocks continue across a restore. Does nothing for any other `call`.
+pub(super) fn correct_time(call: &Translated, result: i64) -> io::Result<()> {
     let [clock, address, mark, ..] = call.original.arguments;
     let shift = clock_shift(clock as clockid_t);
     let has_read = call.original.number == SYS_clock_gettime && result == 0;
-    // The patched vDSO marks its own calls, whose results it shifts itself.
+    // The patched vDSO shifts the results of its own calls, so they must not be shifted twice. It
+    // marks those calls in the otherwise unused third argument.
     let is_from_vdso = mark == SHIFTED.into();
     if has_read && shift != 0 && !is_from_vdso {
         let time = call.tracee.read(address)?;

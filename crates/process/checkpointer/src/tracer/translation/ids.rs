@@ -33,11 +33,13 @@ pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
     }
 }
 
-/// Returns whether argument `index` of `call` is the id of a thread, a process or a process group.
+/// Returns whether argument `index` of `call` is the id of a thread, a process or a process group,
+/// which must be translated in a restored job. The table of system calls has the answer, except for
+/// the calls in which it depends on another argument.
 fn is_id_argument(call: &Syscall, index: usize) -> bool {
     let [first, second, ..] = call.arguments.map(|it| it as c_int);
     match call.number {
-        // The first argument selects a process with 1, and a group with 2.
+        // The first argument gives the kind of id: 1 for a process, and 2 for a process group.
         SYS_waitid | SYS_ioprio_get | SYS_ioprio_set => index == 1 && matches!(first, 1 | 2),
         SYS_getpriority | SYS_setpriority => index == 1 && first != PRIO_USER as c_int,
         SYS_fcntl => index == 2 && second == F_SETOWN,
@@ -47,8 +49,9 @@ fn is_id_argument(call: &Syscall, index: usize) -> bool {
     }
 }
 
-/// Converts the ids in the arguments of `call`, and in the memory that they point to.
-pub(super) fn before(call: &mut Translated) -> io::Result<()> {
+/// Converts the process and thread ids in a `call` that is about to start, from those that the
+/// restored job knows to the kernel's (`real`) ones.
+pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
     let tracee = call.tracee;
     let Syscall {
         number, arguments, ..
@@ -60,11 +63,16 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
             call.real.arguments[index] = real(id) as u64;
         }
     }
+
+    // A negative clock id encodes the process or thread whose CPU time the clock measures.
     if let SYS_clock_gettime | SYS_clock_getres | SYS_clock_nanosleep | SYS_timer_create = number
         && first < 0
     {
         call.real.arguments[0] = map_cpu_clock(first, real) as u64;
     }
+
+    // These calls pass an id in memory. They get a converted copy, so that the program's own memory
+    // stays unchanged.
     match (number, second) {
         (SYS_ioctl, _) if second == TIOCSPGRP as c_int => {
             call.replace(2, &real(tracee.read(arguments[2])?))
@@ -82,15 +90,17 @@ pub(super) fn before(call: &mut Translated) -> io::Result<()> {
     }
 }
 
-/// Returns the address of the id that `call` writes to memory, apart from those in a `siginfo_t`.
-fn output(call: &Syscall) -> Option<u64> {
+/// Returns the address at which `call` stores the id of a process, a group or a session, so that
+/// the tracer can translate it for a restored job. `signal_output` covers the ids in a `siginfo_t`.
+fn id_output_address(call: &Syscall) -> Option<u64> {
     let [_, second, third, fourth, ..] = call.arguments;
     match (call.number, second as c_int) {
-        (SYS_ioctl, it) if [TIOCGPGRP, TIOCGSID].contains(&(it as _)) => Some(third),
+        (SYS_ioctl, request) if [TIOCGPGRP, TIOCGSID].contains(&(request as _)) => Some(third),
         (SYS_fcntl, F_GETOWN_EX) => Some(third + std::mem::offset_of!(FileOwner, id) as u64),
         (SYS_fcntl, F_GETLK | F_OFD_GETLK) => {
             Some(third + std::mem::offset_of!(flock, l_pid) as u64)
         }
+        // The process id is the first field of `struct ucred`.
         (SYS_getsockopt, SOL_SOCKET) if third as c_int == SO_PEERCRED => Some(fourth),
         _ => None,
     }
@@ -115,7 +125,7 @@ fn returns_id(call: &Syscall) -> bool {
 
 /// Returns whether `call` returns an id, or writes one to memory.
 pub(super) fn has_result(call: &Syscall) -> bool {
-    returns_id(call) || output(call).or(signal_output(call)).is_some()
+    returns_id(call) || id_output_address(call).or(signal_output(call)).is_some()
 }
 
 /// Returns the result that the program sees if the kernel returns `result` for `call`.
@@ -127,12 +137,14 @@ pub(super) fn visible_result(call: &Syscall, result: i64) -> i64 {
     }
 }
 
-/// Converts the ids that `call` has written to memory.
+/// Converts the process and thread ids that a successful `call` has stored in the program's memory,
+/// from the kernel's to those that the restored job knows (`visible`).
 pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> {
     let (tracee, call) = (call.tracee, &call.original);
     if result < 0 {
         return Ok(());
     }
+    // `clone` has stored the id of the child, which is also its result, through its third argument.
     if call.number == SYS_clone && call.arguments[0] as c_int & CLONE_PARENT_SETTID != 0 {
         correct_word(tracee, call.arguments[2], result as Pid)?;
     }
@@ -142,7 +154,7 @@ pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> 
         let address = address + std::mem::offset_of!(SignalInfo, sender) as u64;
         tracee.write(address, &visible(tracee.read(address)?))?;
     }
-    if let Some(address) = output(call) {
+    if let Some(address) = id_output_address(call) {
         tracee.write(address, &visible(tracee.read(address)?))?;
     }
     Ok(())
@@ -157,17 +169,22 @@ fn correct_word(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
     Ok(())
 }
 
-/// If `tracee` is at its first stop, converts the id that the kernel has stored for it.
+/// If `tracee` is a new thread at its first stop, converts the thread id that `clone(2)` has stored
+/// in memory to the id that the restored job knows (`visible`). This must happen before the thread
+/// runs and reads that id.
 pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
     if visible(tracee.tid) == tracee.tid {
         return Ok(());
     }
     let registers = ptrace::registers(tracee.tid).context("inspect a new thread")?;
+    // A new thread's registers show a `clone` that has returned zero.
     let is_child_of_clone = registers.syscall_number() == SYS_clone && registers.result() == 0;
     if !is_child_of_clone {
         return Ok(());
     }
     let [flags, _, of_parent, of_child, ..] = registers.arguments();
+    // Each word is listed with the flags under which this thread sees its id there. It sees the
+    // parent's word only if they share their memory.
     let words = [
         (CLONE_PARENT_SETTID | CLONE_VM, of_parent),
         (CLONE_CHILD_SETTID, of_child),

@@ -44,13 +44,18 @@ impl Permutation {
         IDS.get().cloned().unwrap_or_default()
     }
 
-    /// Extends distinct pairs of a real and a visible id to all ids.
+    /// Builds a bijection between the kernel's (*real*) ids and those that a restored job knows
+    /// (*visible*), from the `(real, visible)` pair of each restored thread. Ids that are not
+    /// listed map to themselves.
     fn new(pairs: impl IntoIterator<Item = (Pid, Pid)>) -> Self {
         let mut visible =
             BTreeMap::from_iter(pairs.into_iter().filter(|(real, visible)| real != visible));
         let invert = |map: &BTreeMap<_, _>| map.iter().map(|(from, to)| (*to, *from)).collect();
         let real: BTreeMap<_, _> = invert(&visible);
-        // A real id whose number is taken gets one of the numbers that have become free.
+
+        // If a number is a visible id but not a listed real one, the kernel may give it to another
+        // process, which would then clash with a restored thread. Show each such process under a
+        // number that is free: a listed real id that is no visible id.
         let displaced = real.keys().filter(|it| !visible.contains_key(it));
         let free = visible.keys().filter(|it| !real.contains_key(it));
         let rest = Vec::from_iter(displaced.copied().zip(free.copied()));

@@ -13,7 +13,9 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::syscall_policy::Id;
 use crate::tracer::{Executable, Tracee};
 
-/// Converts the ids in `path`, which is relative to `directory`, if that is in `/proc`.
+/// Applies `convert` to each process or thread id in `path`, that is, to each number directly below
+/// `/proc` or below a `task` directory in it. A relative `path` starts at `directory`, and stays
+/// relative. Paths outside `/proc` are unchanged.
 pub(crate) fn map_proc_path(
     directory: &Path,
     path: &Path,
@@ -33,8 +35,9 @@ pub(crate) fn map_proc_path(
     mapped
 }
 
-/// Answers a `call` that reads the link `/proc/self` or `/proc/thread-self` with the visible ids.
-/// Returns `None` for any other call.
+/// Emulates a `readlink` call for `/proc/self` or `/proc/thread-self`, so that the link has the ids
+/// that the restored job knows (`visible`) instead of the kernel's. Returns the call's result, or
+/// `None` if the kernel should execute the call.
 pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
     let call = arch::to_portable(call);
     if call.number != SYS_readlinkat {
@@ -47,13 +50,16 @@ pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
         "/proc/thread-self" => format!("{pid}/task/{}", visible(tracee.tid)),
         _ => return None,
     };
+    // Like the kernel, truncate the text to the buffer, whose size is a 32-bit argument.
     let length = target.len().min(capacity as u32 as usize);
     tracee.write(buffer, &target.as_bytes()[..length]).ok()?;
     Some(length as i64)
 }
 
-/// Converts the ids in the path of `call`, whose caller runs `executable`.
-pub(super) fn before(call: &mut Translated, executable: &Executable) -> io::Result<()> {
+/// Converts the process ids in the `/proc` path of a `call` that is about to start, from those that
+/// the restored job knows to the kernel's. `executable` is the program that the calling process
+/// runs.
+pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io::Result<()> {
     let Translated {
         tracee, original, ..
     } = *call;
@@ -62,11 +68,14 @@ pub(super) fn before(call: &mut Translated, executable: &Executable) -> io::Resu
         return Ok(());
     }
     let arguments = policy.paths[0];
+    // The kernel reports an unreadable path itself.
     let Ok(path) = tracee.read_path(original.arguments[arguments.path]) else {
         return Ok(());
     };
     let mut mapped = real_path(tracee, arguments.directory_in(&original.arguments), &path);
 
+    // If the restore could not set this process's `exe` link, the link leads to another program.
+    // Open or execute the right one through its path instead.
     let opens_file = matches!(arch::to_portable(&original).number, SYS_execve | SYS_openat);
     if executable.has_wrong_link
         && opens_file
@@ -81,9 +90,12 @@ pub(super) fn before(call: &mut Translated, executable: &Executable) -> io::Resu
     Ok(())
 }
 
-/// Returns `path` with real ids. `directory` is the descriptor at which it starts, or `AT_FDCWD`.
+/// Returns `path` with each process id in `/proc` converted from the one that the restored job
+/// knows to the kernel's (`real`). A relative path starts at the descriptor `directory`, which may
+/// be `AT_FDCWD`.
 fn real_path(tracee: Tracee, directory: c_int, path: &Path) -> PathBuf {
-    // Reading the directory's own path takes a system call, which few paths need.
+    // Finding out where a relative path starts takes a system call. Skip that unless the path
+    // contains a number that the conversion would change.
     let mut numbers = path.iter().filter_map(|it| it.to_str()?.parse().ok());
     let start = if path.is_absolute() || numbers.all(|id| real(id) == id) {
         Ok(PathBuf::new())

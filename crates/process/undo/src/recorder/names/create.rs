@@ -13,7 +13,8 @@ use crate::recorder::{INSPECT, Recorder};
 use crate::{Caller, Creation, Entry, FileId, Location, Outcome, Result, Stat, slot};
 
 impl Recorder {
-    /// Records and performs a call that creates an object at `entry`.
+    /// Records and performs a call that creates a file, directory or other object at `entry`, so
+    /// that a rollback can delete it again.
     pub(in crate::recorder) fn create(
         &self,
         caller: &mut dyn Caller,
@@ -21,17 +22,20 @@ impl Recorder {
         creation: Creation,
     ) -> Result<Outcome> {
         let _directory = self.reservations.reserve(entry.stat.id);
-        // The path of an existing entry must be resolved again, since the call may truncate a file.
+        // Without `O_EXCL`, `open` accepts an existing file, and may truncate it. If one has
+        // appeared, the call is retried, so that its path is resolved and classified again.
         let opens_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
-        let name = self.name(caller, entry)?;
+        let name = self.examine_entry(caller, entry)?;
         let Some(name) = name.filter(|it| !self.shared_paths.contains(&it.location)) else {
+            // The path is never rolled back, so the creation needs no record.
             return Ok(match Stat::at(&entry.directory, &entry.name) {
                 Ok(Some(_)) if opens_existing => Outcome::Retry,
                 _ => Outcome::Proceed,
             });
         };
 
-        // Creating a directory that a rollback has left in place only makes it visible again.
+        // A rollback may have left this directory in place, but hidden from the program. Creating
+        // it then only makes it visible again, and succeeds without a system call.
         let was_retained = creation == Creation::Directory
             && self.state().retained_directories.remove(&name.location);
         match name.occupant {
@@ -44,11 +48,13 @@ impl Recorder {
             None => {}
         }
 
+        // Record the directory's state and the intended change, and wait for the log.
         self.claim_directory(&name)?;
-        self.announce_target(&name)?;
+        self.announce_new_occupant(&name)?;
         self.admit(&[&name])?;
         let result = caller.execute();
         let Some(created) = name.look_up().filter(|_| name.was_changed(result)) else {
+            // Nothing was created, so record that the name is still unused.
             self.confirm_binding(&name, None);
             return self.check_space(result);
         };
@@ -56,13 +62,14 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
-    /// Records the object that the job has `created` at `name`, and grants writes to a new file.
+    /// Records that the job has `created` an object at `name`, in the log and for the next
+    /// checkpoint. If `open` has created it, also tries to grant fast-path writes to the new file.
     fn on_created(&self, name: &Name<'_>, created: &Stat, creation: Creation) -> Result<()> {
         let _file = self.reservations.reserve(created.id);
-        // The inode may be that of a deleted file with a grant.
+        // The inode may be reused from a deleted file, whose grant must not apply to this one.
         let revoked = self.revoke(created.id);
         let version = match creation {
-            // Bytes in a file that the job has only opened are those of another process.
+            // `open` creates an empty file, so any bytes in it are those of another process.
             Creation::Open(_) => created.version.with_size(0),
             Creation::Directory | Creation::Other => created.version,
         };
@@ -73,11 +80,14 @@ impl Recorder {
         state
             .inventory_changes
             .on_changed(&self.scratch_space, &name.location, Role::Created);
+
+        // If the identity is reused, the new file has no appends from before a rollback.
         state.shared_logs.forget(created.id);
         drop(state);
         self.confirm_binding(name, Some(created.id));
 
-        // With a grant, the first write needs no request.
+        // With a grant, even the first write needs no request. A file whose writes a server could
+        // reject later gets none here, because `grant_writes` must set up that check.
         let device = created.id.device;
         let file_system = self.file_system(&name.entry.directory, &name.directory);
         if let Creation::Open(open_flags) = creation
@@ -86,13 +96,15 @@ impl Recorder {
             && self.can_grant(device, file_system)
             && !self.needs_confirmation(device, file_system)
         {
+            // `slot::APPENDS` has the value of `O_APPEND`.
             let flags = slot::IS_NEW | (open_flags as u64 & slot::APPENDS);
             self.grant(previous, created, flags, &Coverage::New)?;
         }
         Ok(())
     }
 
-    /// Records and performs a call that makes `entry` a hard link to `file`.
+    /// Records and performs a call that makes `entry` a hard link to `file`, so that a rollback can
+    /// remove the link again.
     pub(in crate::recorder) fn link(
         &self,
         caller: &mut dyn Caller,
@@ -101,17 +113,23 @@ impl Recorder {
     ) -> Result<Outcome> {
         let stat = Stat::of(file).context(INSPECT)?;
         let Some(node) = self.introduce(caller, file, &stat)? else {
+            // The file is not known under any name, as with `O_TMPFILE`.
             return self.link_unnamed(caller, stat.id, entry);
         };
         let _directory = self.reservations.reserve(entry.stat.id);
-        let Some(name) = self.name(caller, entry)?.filter(|it| it.occupant.is_none()) else {
+        let name = self.examine_entry(caller, entry)?;
+        let Some(name) = name.filter(|it| it.occupant.is_none()) else {
+            // The directory is never rolled back, or the call fails, as it does if the name exists.
             return Ok(Outcome::Proceed);
         };
 
+        // `link` advances the file's status change time, so first check it for other writers.
         self.verify_status(&stat);
         self.claim_directory(&name)?;
-        self.announce_target(&name)?;
-        // A rollback could not tell an unrecorded link to an old file from that of another process.
+        self.announce_new_occupant(&name)?;
+
+        // For a file that predates the epoch, the record must be durable first. A rollback could
+        // not tell an unrecorded link to it from a link that another process has made.
         if !self.state().changes[node].is_new() {
             self.journal.require();
         }
@@ -138,7 +156,11 @@ impl Recorder {
         Ok(outcome)
     }
 
-    /// Notes for the next checkpoint that file `id` has the name `link` in addition to `source`.
+    /// Notes for the next checkpoint that file `id`, whose name is `source`, now also has the hard
+    /// link `link`.
+    ///
+    /// Names in scratch space (temporary or host-local directories) need extra care, because a
+    /// restore may have to re-create them.
     fn on_linked(&self, id: FileId, source: Option<&Location>, link: &Location) {
         let names = source.into_iter().chain([link]);
         let (scratch, permanent): (Vec<_>, Vec<_>) =
@@ -153,8 +175,9 @@ impl Recorder {
         if let Some(source) = source
             && !scratch.is_empty()
         {
-            // A restore that knows both names can link them again.
+            // List the source in the checkpoint too, so that a restore can link both names again.
             changes.on_changed(&self.scratch_space, source, Role::Changed);
+            // Remember the name that survives the loss of the scratch space.
             if let Some(&anchor) = permanent.first() {
                 state.hard_links.anchors.insert(id.inode, anchor.clone());
             }

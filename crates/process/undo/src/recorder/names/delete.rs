@@ -68,8 +68,11 @@ impl Recorder {
         self.delete_if(caller, entry, Stat::is_directory)
     }
 
-    /// Records and performs the deletion of `entry`. The call needs no record if the path is
-    /// shared, or if it must fail because `has_right_kind` rejects the object.
+    /// Records and performs `unlink(2)` or `rmdir(2)` of `entry`. `has_right_kind` checks if
+    /// that call accepts the type of the object.
+    ///
+    /// The call proceeds without a record if it is bound to fail, or if the path is never rolled
+    /// back, as with `--shared`.
     fn delete_if(
         &self,
         caller: &mut dyn Caller,
@@ -77,7 +80,7 @@ impl Recorder {
         has_right_kind: fn(&Stat) -> bool,
     ) -> Result<Outcome> {
         let _directory = self.reservations.reserve(entry.stat.id);
-        if let Some(name) = self.name(caller, entry)?
+        if let Some(name) = self.examine_entry(caller, entry)?
             && let Some(victim) = name.occupant.filter(has_right_kind)
             && !self.shared_paths.contains(&name.location)
         {
@@ -87,9 +90,11 @@ impl Recorder {
         }
     }
 
-    /// Deletes `name`, and keeps its occupant `victim` as a backup if a rollback needs that.
+    /// Records and performs the deletion of the directory entry `name`, which refers to `victim`.
+    /// Keeps `victim` as a backup if a rollback would have to restore it.
     fn delete(&self, caller: &mut dyn Caller, name: &Name<'_>, victim: &Stat) -> Result<Outcome> {
-        // A bind mount can make a directory its own entry, which is reserved already.
+        // A bind mount can make a directory its own entry. The directory is reserved already, so
+        // reserving it again would deadlock.
         let _victim =
             (victim.id != name.directory.id).then(|| self.reservations.reserve(victim.id));
         let is_old = self.claim_directory(name)?;
@@ -99,13 +104,17 @@ impl Recorder {
             is_directory: victim.is_directory(),
             backup: backup.as_ref(),
         };
+
+        // Record the intended change, and wait until the log permits it.
         self.announce_binding(name);
         if deletion.needs_sync() {
             self.journal.require();
         }
         self.admit(&[name])?;
 
-        let result = if self.delete_for(caller, name, victim, deletion)? {
+        // Delete the entry from this process if possible, or else let the thread make its call.
+        // After any failure, record that the entry still refers to `victim`.
+        let result = if self.try_delete_directly(caller, name, victim, deletion)? {
             Some(0)
         } else {
             self.execute_with_backup(caller, name, backup)
@@ -117,18 +126,23 @@ impl Recorder {
         }
         self.confirm_binding(name, None);
         self.on_deleted(name, victim);
+
+        // The thread must skip its call if this process has made the deletion.
         Ok(Outcome::Return(0))
     }
 
-    /// Deletes `name` on behalf of `caller`, which saves the thread a second stop. Returns `false`
-    /// if the thread must make its own call (invariant 8).
-    fn delete_for(
+    /// Tries to delete `name` from this process, which saves the thread `caller` a second ptrace
+    /// stop. Returns `false` if the entry still exists. The thread must then make its own call,
+    /// which also gives it the kernel's error, if any.
+    fn try_delete_directly(
         &self,
         caller: &mut dyn Caller,
         name: &Name<'_>,
         victim: &Stat,
         deletion: Deletion<'_>,
     ) -> Result<bool> {
+        // The thread must not gain the right to delete a file (invariant 8). A `Mutant` is a
+        // deliberate bug that only tests enable.
         if !Mutant::OwnRights.is_active() && !caller.has_same_rights() {
             return Ok(false);
         }
@@ -141,8 +155,11 @@ impl Recorder {
         }
     }
 
-    /// Prepares for `victim` to lose `name`. Returns the name of its backup, if a rollback needs
-    /// one. Call this before the change to `name` is announced.
+    /// Prepares for `victim` to lose the directory entry `name`: ends its fast-path writes, and
+    /// decides whether a rollback needs a backup of it. Returns the name for that backup, if so.
+    ///
+    /// Call this before the change to `name` is announced, because the backup's name depends on
+    /// whether the job has changed the entry before.
     pub(super) fn prepare_deletion<'a>(
         &self,
         name: &Name<'a>,
@@ -154,6 +171,8 @@ impl Recorder {
         let Some(node) = changes.get(victim.id) else {
             return Ok(None);
         };
+
+        // A rollback deletes a newly created file anyway, and a forfeited epoch has no rollback.
         if node.is_new() || changes.is_forfeited {
             return Ok(None);
         }
@@ -164,13 +183,17 @@ impl Recorder {
         let other_names = Vec::from_iter(names.filter(|it| *it != name.location));
         drop(state);
 
-        // Granted writes may have changed the file since the request examined it.
+        // Fast-path writes may have changed the file since `victim` was read, so record its final
+        // version while it still has a name.
         if revoked.is_some()
             && let Some(current) = name.look_up()
         {
             self.verify(&current);
         }
-        // Programs publish a file with `link` and `unlink`. A backup would raise its link count.
+
+        // A file needs no backup if another of its names keeps it alive for a rollback. This
+        // matters to programs that publish a file with `link` and `unlink`, because a backup would
+        // raise the link count that they see.
         let preserves_file = |other: &Location| {
             !self.scratch_space.is_scratch(other)
                 && !self.shared_paths.contains(other)
@@ -192,13 +215,16 @@ impl Recorder {
         }
     }
 
-    /// Deletes `name` by moving `victim` to a backup. Returns `false` if that fails.
+    /// Deletes the entry `name` by renaming its object `victim` to `backup` in a hidden backup
+    /// directory. Returns `false` if the entry is unchanged, so that the thread must make its own
+    /// call.
     fn move_to_backup(
         &self,
         name: &Name<'_>,
         victim: &Stat,
         backup: &BackupName<'_>,
     ) -> Result<bool> {
+        // `rmdir` must fail for a directory with entries, whereas a rename would succeed.
         if victim.is_directory() && !name.is_empty_directory() {
             return Ok(false);
         }
@@ -210,7 +236,8 @@ impl Recorder {
                 &directory.handle,
                 backup.encode(),
             ) {
-                // The job deletes its own working directory, which contains this one. Try another.
+                // The backup directory is inside the victim, as when the job deletes its own
+                // working directory. `CrossesDevices` makes `store_backup` try another one.
                 Err(Errno::INVAL) => return Err(io::ErrorKind::CrossesDevices.into()),
                 result => result?,
             }
@@ -220,8 +247,10 @@ impl Recorder {
         Ok(moved.is_ok())
     }
 
-    /// Lets the thread make a call that deletes the occupant of `name`, after making its `backup`.
-    /// Returns the result of the call.
+    /// Lets the thread make a call that removes or replaces the entry `name`. If a `backup` is
+    /// wanted, first links or copies the entry's object to that name in a backup directory.
+    ///
+    /// Returns the result of the call, or `None` if the thread has died.
     pub(super) fn execute_with_backup(
         &self,
         caller: &mut dyn Caller,
@@ -238,31 +267,36 @@ impl Recorder {
         })?;
         let directory = match stored {
             Ok(directory) => Some(directory),
+            // This error makes the thread retry after a checkpoint has freed space.
             Err(error) if is_full(&error) && self.can_free_space() => {
                 return Err(error).context("back up a file");
             }
+            // Continue without a backup. That is harmless if the call fails too.
             Err(_) => None,
         };
 
+        // A copy can take long, so check again that the job may change files.
         self.journal.admit()?;
         let result = caller.execute();
         let is_deleted = name.was_changed(result);
         match directory {
             Some(directory) if is_deleted => directory.add(&victim),
             Some(directory) => {
-                // A superfluous backup only wastes space.
+                // The call has failed. If removing the backup fails too, it only wastes space.
                 let path = directory.path(&backup);
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
             }
-            // No rollback can restore the object.
+            // The object is gone without a backup, so no rollback is possible in this epoch.
             None if is_deleted => self.forfeit_until_checkpoint()?,
             None => {}
         }
         Ok(result)
     }
 
-    /// Creates `backup` in `directory` as a hard link to the occupant of `name`, or else as a copy.
-    /// Fails with `EXDEV` if the directory is on another mount.
+    /// Creates `backup` in `directory` as a hard link to `victim`, the object at `name`. Makes a
+    /// copy instead if linking is impossible, as it is for directories.
+    ///
+    /// Fails with `EXDEV` if `directory` is on another mount, so that the caller tries another one.
     fn link_or_copy(
         &self,
         name: &Name<'_>,
@@ -273,7 +307,8 @@ impl Recorder {
         let link =
             |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
         let linked = match link(name.entry.directory.as_fd(), name.entry.name.as_ref()) {
-            // The entry's descriptor may belong to a mount of the thread's container.
+            // The entry's descriptor may belong to a mount in the thread's container. The path
+            // under which this process sees the same file may be on the backup's mount.
             Err(Errno::XDEV) if self.root.refers_to(&name.location, victim.id.inode) => {
                 link(CWD, &self.root.resolve(&name.location))
             }
@@ -282,7 +317,7 @@ impl Recorder {
         match linked {
             Ok(()) | Err(Errno::XDEV) => Ok(linked?),
             Err(_) => {
-                // Do not copy a file for a call that is bound to fail.
+                // Without write access to the directory, the deletion will fail, so skip the copy.
                 accessat(
                     &name.entry.directory,
                     ".",

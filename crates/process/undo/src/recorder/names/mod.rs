@@ -77,9 +77,10 @@ impl Name<'_> {
 }
 
 impl Recorder {
-    /// Returns the present metadata of the reserved directory of `entry`.
+    /// Returns the current metadata of the directory that contains `entry`, which must be reserved.
     fn examine_directory(&self, entry: &Entry) -> io::Result<Stat> {
-        // Another thread may have changed the directory before the reservation.
+        // `entry.stat` was read before the directory was reserved, so another thread may have
+        // changed it since. If the recorded version still matches, skip the system call.
         let has_version = |node: &Node| node.is_tracked() && node.version == entry.stat.version;
         let is_current = self
             .state()
@@ -93,8 +94,16 @@ impl Recorder {
         }
     }
 
-    /// Examines `entry`. Returns `None` if it is not rolled back, or if any call for it must fail.
-    fn name<'a>(&self, caller: &mut dyn Caller, entry: &'a Entry) -> Result<Option<Name<'a>>> {
+    /// Looks up the directory `entry` that a call is about to change: its path, its directory's
+    /// node in the change set, and the object that it refers to. The directory must be reserved.
+    ///
+    /// Returns `None` if the call needs no records, because the entry is never rolled back or
+    /// cannot even be examined. Fails with `Error::Protected` if the entry belongs to Plurix.
+    fn examine_entry<'a>(
+        &self,
+        caller: &mut dyn Caller,
+        entry: &'a Entry,
+    ) -> Result<Option<Name<'a>>> {
         let (Ok(directory), Ok(occupant)) = (
             self.examine_directory(entry),
             Stat::at(&entry.directory, &entry.name),
@@ -107,7 +116,8 @@ impl Recorder {
         let known = self.state().changes.location(node);
         let parent = match known {
             Some(parent) => parent,
-            // The job has deleted the directory, or another process has moved it.
+            // The change set has no path for the directory, because the job has deleted it or
+            // another process has moved it. Find and record its current path.
             None => {
                 let Some(parent) = self.locate(caller, &entry.directory) else {
                     return Ok(None);
@@ -129,14 +139,21 @@ impl Recorder {
         }))
     }
 
-    /// Claims the directory of `name`, and introduces the occupant. Returns whether that is old.
+    /// Records what a rollback needs before the entry `name` changes: the original state of its
+    /// directory, and the object that the entry refers to (its occupant).
+    ///
+    /// Returns `true` if there is an occupant that predates this epoch.
     fn claim_directory(&self, name: &Name<'_>) -> Result<bool> {
         self.claim(name.node, &name.entry.directory, &name.directory)?;
         let Some(occupant) = name.occupant else {
             return Ok(false);
         };
+
+        // The call advances the occupant's status change time, so first check it for other writers.
         self.verify_status(&occupant);
         let state = &mut *self.state();
+
+        // Record the occupant, unless the change set already has it under this name.
         let recorded = state.changes.binding(name.node, &name.entry.name).current;
         if recorded.is_none() || recorded != state.changes.find(occupant.id) {
             let parent = state.changes.location(name.node);
@@ -152,33 +169,40 @@ impl Recorder {
         self.announce(name.directory.id, event);
     }
 
-    /// Announces that `name` will refer to another object. Unless the log already records what the
-    /// name has referred to, that needs a sync (invariant 1).
-    fn announce_target(&self, name: &Name<'_>) -> Result<()> {
+    /// Records that the job is about to make the entry `name` refer to another object.
+    ///
+    /// A rollback must know what the entry referred to before (invariant 1). The change therefore
+    /// waits for a sync, unless the log already has that information: from a complete listing of
+    /// the directory, or from an earlier change to the entry.
+    fn announce_new_occupant(&self, name: &Name<'_>) -> Result<()> {
         let state = self.state();
         let directory = &state.changes[name.node];
-        let is_claimed = directory.is_listed()
+        let is_already_logged = directory.is_listed()
             || state
                 .changes
                 .binding(name.node, &name.entry.name)
                 .is_changed;
-        // A listing claims all names. It pays once the syncs for single names have cost as much.
-        let listing_cost = name.directory.allocated_bytes / LISTED_BYTES_PER_SYNC;
+
+        // One listing avoids the syncs for all further names. It is made once the entries handled
+        // so far, at about one sync each, have cost as much as the listing would.
+        let cost_in_syncs = name.directory.allocated_bytes / LISTED_BYTES_PER_SYNC;
         let is_worth_listing =
-            !directory.sharing.is_contended && directory.entries.len() as u64 >= listing_cost;
+            !directory.sharing.is_contended && directory.entries.len() as u64 >= cost_in_syncs;
         drop(state);
 
-        if !is_claimed && is_worth_listing && self.is_lazy() {
+        // Without a lazy lease, every change waits for a sync anyway.
+        if !is_already_logged && is_worth_listing && self.is_lazy() {
             self.record_listing(name)?;
         }
         self.announce_binding(name);
-        if !is_claimed {
+        if !is_already_logged {
             self.journal.require();
         }
         Ok(())
     }
 
-    /// Records the hashes of all names in the directory of `name`.
+    /// Records the hashes of all names in the directory that contains `name`. A rollback can then
+    /// tell new names from old ones, so that creating a name no longer needs a sync of its own.
     fn record_listing(&self, name: &Name<'_>) -> Result<()> {
         let list = || -> io::Result<Vec<u64>> {
             let entries = fs::read_dir(procfs::path_of(&name.entry.directory))?;
@@ -186,7 +210,8 @@ impl Recorder {
                 .map(|entry| Ok(hash_name(&entry?.file_name())))
                 .collect()
         };
-        // The names in an unreadable directory are claimed one by one.
+
+        // An unreadable directory gets no listing, and each name in it keeps needing a sync.
         let Ok(hashes) = list() else { return Ok(()) };
         let end_of_listing: &[u64] = &[];
         for chunk in hashes.chunks(NAMES_MAX).chain([end_of_listing]) {
@@ -201,12 +226,15 @@ impl Recorder {
         self.confirm_bindings(&[(name, occupant)]);
     }
 
-    /// Like [`confirm_binding`](Self::confirm_binding), and examines each directory only once.
+    /// Records the result of a call that may have changed directory entries. `bindings` pairs each
+    /// entry with the object that it refers to now, or with `None` if it does not exist.
     fn confirm_bindings(&self, bindings: &[(&Name<'_>, Option<FileId>)]) {
         for (name, occupant) in bindings {
             let event = Event::Bound(name.entry.name.clone(), *occupant);
             self.record_event(name.directory.id, event);
         }
+
+        // Record each directory's new version once, so that it is not blamed on another process.
         for same_directory in bindings.chunk_by(|(one, _), (next, _)| one.node == next.node) {
             let (name, _) = same_directory[0];
             if let Ok(directory) = Stat::of(&name.entry.directory) {
@@ -215,13 +243,16 @@ impl Recorder {
         }
     }
 
-    /// Waits until the announced changes to `names` may start.
+    /// Waits until the log is durable enough for the announced changes to the entries `names` to
+    /// start.
     ///
     /// # Errors
     /// [`Error::Busy`] if another process has changed one of the entries during a sync.
     fn admit(&self, names: &[&Name<'_>]) -> Result<()> {
         let must_wait = self.journal.must_wait();
         self.journal.admit()?;
+        // A sync is slow enough for another process to replace an entry, which invalidates the
+        // preparations. Record the announced changes as not made, and let the call be retried.
         if must_wait && names.iter().any(|name| name.has_other_occupant()) {
             for name in names {
                 self.confirm_binding(name, name.occupant_id());

@@ -25,8 +25,9 @@ enum Effect {
 }
 
 impl Effect {
-    /// Returns the effect of renaming `moved` with `flags` to a name that has `occupant`, or `None`
-    /// if the call fails or changes nothing.
+    /// Predicts what renaming `moved` with the `renameat2(2)` `flags` does to `occupant`, the
+    /// object that has the new name at present. Returns `None` if the call fails or changes
+    /// nothing.
     fn of(moved: &Stat, occupant: Option<Stat>, flags: c_uint) -> Option<Self> {
         match occupant {
             // The kernel ignores a rename between two hard links to one file.
@@ -41,7 +42,8 @@ impl Effect {
 }
 
 impl Recorder {
-    /// Records and performs `renameat2(2)` with `flags`.
+    /// Records and performs `renameat2(2)` with `flags`. A call that is bound to fail, changes
+    /// nothing, or concerns only paths that are never rolled back proceeds without records.
     pub(in crate::recorder) fn rename(
         &self,
         caller: &mut dyn Caller,
@@ -50,10 +52,14 @@ impl Recorder {
         flags: c_uint,
     ) -> Result<Outcome> {
         let _directories = self.reservations.reserve_both([from.stat.id, to.stat.id]);
-        let (Some(from), Some(to)) = (self.name(caller, from)?, self.name(caller, to)?) else {
+        let (Some(from), Some(to)) = (
+            self.examine_entry(caller, from)?,
+            self.examine_entry(caller, to)?,
+        ) else {
             return Ok(Outcome::Proceed);
         };
-        // The page servers find their files by path.
+
+        // Refuse to move the job's `--dir`, because the page servers access its files by path.
         let protected = if self.contains_job_directory(&from) {
             Some(&from)
         } else if flags & RENAME_EXCHANGE != 0 && self.contains_job_directory(&to) {
@@ -69,6 +75,7 @@ impl Recorder {
             return Ok(Outcome::Proceed);
         }
 
+        // The call has an effect only if the source exists and both names are on one file system.
         if let Some(moved) = from.occupant
             && let Some(effect) = Effect::of(&moved, to.occupant, flags)
             && from.directory.id.device == to.directory.id.device
@@ -86,7 +93,8 @@ impl Recorder {
             && job_directory.is_some_and(|it| it.is_below(&self.root, &name.location))
     }
 
-    /// Lets the thread rename `moved` between the records of both names.
+    /// Lets the thread rename `moved` from the entry `from` to the entry `to`. Records how to undo
+    /// that before the call, and the outcome after it. Both directories must be reserved.
     fn execute_rename(
         &self,
         caller: &mut dyn Caller,
@@ -95,26 +103,34 @@ impl Recorder {
         moved: &Stat,
         effect: Effect,
     ) -> Result<Outcome> {
+        // Keep other requests from changing a file that is about to be replaced.
         let _victim = match effect {
             Effect::Replace(victim) if victim.is_file() => {
                 Some(self.reservations.reserve(victim.id))
             }
             _ => None,
         };
+
+        // An object is old if it predates this epoch, so that a rollback must put it back.
         let is_source_old = self.claim_directory(from)?;
         let is_target_old = self.claim_directory(to)?;
         let backup = match effect {
             Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
             Effect::Move | Effect::Exchange(_) => None,
         };
+
+        // Scratch space can be lost with the host, so back up what moves there.
         if self.scratch_space.is_scratch(&to.location)
             && !self.scratch_space.is_scratch(&from.location)
         {
-            self.copy_out_of_scratch(&from.location)?;
+            self.back_up_tree(&from.location)?;
         }
 
-        self.announce_target(to)?;
+        self.announce_new_occupant(to)?;
         self.announce_binding(from);
+
+        // The records must be durable first if an old object moves or is replaced, or if other
+        // recorded paths may change. A backup whose name has its origin is a record in itself.
         let changes_paths = moved.is_directory() || matches!(effect, Effect::Exchange(_));
         let is_recorded_by_backup = backup.as_ref().is_some_and(BackupName::records_deletion);
         if is_source_old || changes_paths || (is_target_old && !is_recorded_by_backup) {
@@ -122,15 +138,18 @@ impl Recorder {
         }
         self.admit(&[from, to])?;
 
+        // Keep other requests from recording paths that this call is about to change.
         let _paths = changes_paths.then(|| self.paths.write());
         let result = self.execute_with_backup(caller, to, backup);
         if !result.as_ref().is_ok_and(|it| to.was_changed(*it)) {
+            // The rename has not happened, so record that both entries are unchanged.
             self.confirm_bindings(&[(to, to.occupant_id()), (from, Some(moved.id))]);
             return self.check_space(result?);
         }
         self.confirm_rename(from, to, moved, effect);
 
-        // The job may have moved its working directory.
+        // Paths inside the job's working directory are relative, so only an absolute one can have
+        // moved that directory itself. The host must know its new path.
         if changes_paths
             && from.location.path().has_root()
             && let Some(path) = self.root.path()
@@ -140,11 +159,13 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
-    /// Records that the job has renamed `moved`.
+    /// Records what the entries `from` and `to` refer to after a successful rename of `moved`, and
+    /// updates the paths that the recorder remembers beyond this epoch.
     fn confirm_rename(&self, from: &Name<'_>, to: &Name<'_>, moved: &Stat, effect: Effect) {
         if let Effect::Exchange(Some(partner)) = effect {
             self.confirm_bindings(&[(to, Some(moved.id)), (from, Some(partner.id))]);
-            // An exchange equals three renames with a name that the job cannot use.
+            // `on_renamed` handles one move at a time, so describe the exchange as three moves
+            // through a temporary name. The job cannot use a name with this prefix.
             let spare = to.location.sibling(BACKUP_PREFIX);
             self.on_renamed(&partner, &to.location, &spare);
             self.on_renamed(moved, &from.location, &to.location);
@@ -169,9 +190,13 @@ impl Recorder {
         state.hard_links.on_renamed(moved, from, to);
     }
 
-    /// Backs up the old objects at and below `top`, which are about to move into scratch space and
-    /// can be lost with it. A hard link would be visible: `gzip` rejects a file that has several.
-    fn copy_out_of_scratch(&self, top: &Location) -> Result<()> {
+    /// Backs up the tree at `top` before the job moves it into scratch space (a temporary or
+    /// host-local directory), where it can be lost with the host. Only objects that predate this
+    /// epoch need a backup, because a rollback deletes the others.
+    ///
+    /// Backups are copies where possible. The program would notice a hard link: `gzip`, for
+    /// example, rejects a file that has several.
+    fn back_up_tree(&self, top: &Location) -> Result<()> {
         let mut pending = vec![top.clone()];
         while let Some(location) = pending.pop() {
             let path = self.root.resolve(&location);
@@ -195,10 +220,12 @@ impl Recorder {
             drop(state);
 
             let name = BackupName::without_origin(stat.id).encode();
-            // After an inner error, a rollback reports the file if it is then missing.
+            // A failed backup is ignored. It matters only if the object is really lost, and the
+            // rollback then reports it as missing.
             let _ = self.store_backup(top, stat.id.device, |directory| {
                 directory.add(&stat);
-                // A copy would not be linked to the file's other names.
+                // A file that already has several names is linked, since a copy would not share
+                // their inode.
                 if stat.links > 1 && !stat.is_directory() {
                     fs::hard_link(&path, directory.path(&name))
                 } else {

@@ -43,15 +43,18 @@ impl Address {
         Ok(Self::parse(&peer.unwrap_or_default()))
     }
 
-    /// Parses a `sockaddr`.
+    /// Parses the bytes of a `sockaddr` of the Unix, IPv4, IPv6 or netlink family. Anything else,
+    /// including the address of an unbound Unix socket, is `Unnamed`.
     pub(super) fn parse(bytes: &[u8]) -> Self {
         let Some((family, rest)) = bytes.split_first_chunk() else {
             return Self::Unnamed;
         };
         match (u16::from_ne_bytes(*family).into(), rest) {
+            // An abstract name starts with a NUL byte, and a path ends with one.
             (AF_UNIX, [0, name @ ..]) => Self::Abstract(name.to_vec()),
             (AF_UNIX, [path @ .., 0]) => Self::Path(OsString::from_vec(path.to_vec())),
-            // The port follows the family. In IPv6, a flow label precedes the IP address.
+            // The port directly follows the family, at the start of `rest`. The IP address comes
+            // next, at byte 4, or in IPv6 after a flow label, at byte 8.
             (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[4..], rest)),
             (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[8..], rest)),
             (AF_NETLINK, _) => Self::Netlink {

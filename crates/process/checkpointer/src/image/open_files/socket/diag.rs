@@ -38,20 +38,33 @@ pub(super) struct UnixStatus {
     pub(super) backlog: u32,
 }
 
-/// Returns the status of the Unix socket with the number `inode`.
+/// Asks `sock_diag(7)` about the Unix socket with the number `inode`: its state, its peer, its
+/// file, and for a listener the clients in its accept queue.
 pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
-    // These are the types of attributes. The kernel always sends the last one.
+    // These are the `UNIX_DIAG_*` attribute types: the socket's file, its peer, its incoming
+    // connections, its queue lengths, and its shutdown state, which is sent without a request.
     const VFS: u32 = 1;
     const PEER: u32 = 2;
     const ICONS: u32 = 3;
     const RQLEN: u32 = 4;
     const SHUTDOWN: u32 = 6;
     const MESSAGE_BYTES: usize = 16;
+    const ANY_STATE: u32 = !0;
+    const NO_COOKIE: u32 = !0;
 
-    // This is a `unix_diag_req`: the family, any state, the inode, the attributes, and no cookie.
+    // The request is a `unix_diag_req`, with a bit for each wanted attribute.
     let shown = 1 << VFS | 1 << PEER | 1 << ICONS | 1 << RQLEN;
-    let replies = query(0, &[AF_UNIX as u32, !0, inode, shown, !0, !0]);
-    // The reply is a `unix_diag_msg`, followed by attributes.
+    let request = [
+        AF_UNIX as u32,
+        ANY_STATE,
+        inode,
+        shown,
+        NO_COOKIE,
+        NO_COOKIE,
+    ];
+    let replies = query(0, &request);
+
+    // The only reply is a `unix_diag_msg`, whose third byte is the state. Attributes follow it.
     let reply = &replies.or_else(|error| unavailable("unix_diag", &error))?[0];
     let values = attributes(&reply[MESSAGE_BYTES..]);
     let clients = values.get(&ICONS).into_iter().flat_map(|it| it.chunks(4));
@@ -61,6 +74,7 @@ pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
         file: values.get(&VFS).map(|it| word(it, 0)),
         peer: values.get(&PEER).map(|it| word(it, 0)),
         clients: clients.map(|it| word(it, 0)).collect(),
+        // For a listener, the second queue length is the limit of the accept queue.
         backlog: word(values[&RQLEN], 1),
     })
 }
@@ -77,7 +91,8 @@ pub(super) struct InetStatus {
 }
 
 impl InetStatus {
-    /// Parses an `inet_diag_msg` and the attributes that follow it.
+    /// Parses what `sock_diag(7)` reports about a TCP or UDP socket of the address `family`: a
+    /// `struct inet_diag_msg`, followed by attributes.
     fn parse(family: c_int, message: &[u8]) -> Self {
         // These are the offsets of its fields in bytes, and its size.
         const STATE: usize = 1;
@@ -91,6 +106,7 @@ impl InetStatus {
         const INET_DIAG_SHUTDOWN: u32 = 8;
 
         let values = attributes(&message[MESSAGE_BYTES..]);
+        // The kernel counts a received FIN as one unread byte, which is subtracted below.
         let has_fin = message[STATE] == state::CLOSE_WAIT;
         Self {
             state: message[STATE],
@@ -107,11 +123,13 @@ impl InetStatus {
     }
 }
 
-/// Lists this host's sockets of `protocol` that have the local `port`.
+/// Lists all sockets of this host, over IPv4 and IPv6, that have `protocol` (TCP or UDP) and the
+/// local `port`. This includes those without a descriptor, such as unaccepted connections.
 pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
     let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6] {
-        // This is an `inet_diag_req_v2`: the family and protocol, any state, and the local port.
+        // This is an `inet_diag_req_v2` in 32-bit words: the family and the protocol, a mask that
+        // selects all states, and the local port. The rest is zero.
         let mut request = [0; 14];
         request[..3].copy_from_slice(&[(family | protocol << 8) as u32, !0, port.to_be().into()]);
         let replies = query(NLM_F_DUMP, &request);
@@ -128,7 +146,8 @@ fn unavailable<T>(module: &str, error: &io::Error) -> Result<T> {
     ))
 }
 
-/// Sends one request, and returns the payloads of the replies.
+/// Sends one `request` to `sock_diag(7)`, and returns the payloads of the replies. `flags` is
+/// `NLM_F_DUMP` to list all matching sockets, or 0 to ask about a single one.
 fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     const SOCK_DIAG_BY_FAMILY: c_int = 20;
     const HEADER: usize = size_of::<nlmsghdr>();
@@ -138,6 +157,7 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
         protocol: NETLINK_SOCK_DIAG,
     };
     let mut socket = File::from(class.open()?);
+
     // This is an `nlmsghdr`: the length, the type and the flags, a sequence number, and a port.
     let length = HEADER + size_of_val(request);
     let kind_and_flags = SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16;
@@ -150,6 +170,8 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     while flags == NLM_F_DUMP || replies.is_empty() {
         let received = socket.read(&mut buffer)?;
         let mut rest = &buffer[..received];
+        // Split the datagram into messages, each of which starts with its length. `word` returns 0
+        // once `rest` is empty, which ends the loop.
         while let length @ HEADER.. = word(rest, 0) as usize {
             let kind = word(rest, 1) as c_int & 0xffff;
             let error = word(&rest[HEADER..], 0) as c_int;

@@ -29,9 +29,10 @@ impl Class {
         }
     }
 
-    /// Creates a socket at `address`. For TCP, the port remains available to the job's other
-    /// sockets.
+    /// Creates a socket of this type and protocol, and binds it to `address`. For TCP, it sets
+    /// `SO_REUSEADDR`, so that the job's other sockets can be bound to the same port.
     pub(super) fn open_at(self, address: SocketAddr) -> io::Result<OwnedFd> {
+        // An IPv6 address needs an IPv6 socket, whereas an IPv4 address works with either family.
         let family = match address {
             SocketAddr::V6(_) => AF_INET6,
             SocketAddr::V4(_) => self.family,
@@ -39,6 +40,7 @@ impl Class {
         let socket = Self { family, ..self }.open()?;
         let is_tcp = self.kind == SOCK_STREAM;
         options::set(&socket, (SOL_SOCKET, SO_REUSEADDR), is_tcp.into())?;
+        // Let an IPv6 socket accept IPv4-mapped addresses. An IPv4 socket rejects the option.
         let _ = options::set(&socket, (SOL_IPV6, IPV6_V6ONLY), 0);
         net::bind(&socket, &self.address(address))?;
         Ok(socket)
@@ -46,7 +48,9 @@ impl Class {
 }
 
 impl Restorer<'_> {
-    /// Creates a socket that others find by its address, which therefore must not change.
+    /// Re-creates the TCP or UDP socket `endpoint` at exactly its former address, as a listener
+    /// needs, because clients find it by that address. If the port is still in use, for example by
+    /// the failed original of the job, this retries for a limited time.
     pub(super) fn bind_exactly(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = self.open_inet(endpoint)?;
         let name = endpoint.name.inet();
@@ -61,11 +65,14 @@ impl Restorer<'_> {
             ));
         }
 
-        // These options permit an address that this host lacks, and leave port 0 unassigned.
+        // `IP_FREEBIND` permits an address that this host lacks. The other option keeps a saved
+        // port 0 unassigned. Dropping `options` resets both.
         let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
         let options = Override::new(&socket, &enabled);
         let start = Instant::now();
         while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
+            // Closed connections can block the port for minutes, and an exiting process only
+            // briefly.
             let has_closed_connections = end_time_wait(endpoint.class, name.port());
             let timeout = if has_closed_connections {
                 LINGER_TIMEOUT
@@ -81,14 +88,17 @@ impl Restorer<'_> {
         Ok(socket)
     }
 
-    /// Creates an unbound socket that can share its port with the same sockets as before.
+    /// Creates the unbound TCP or UDP socket for `endpoint`, with the options that it needs to
+    /// share its port with the same sockets as before. A later step sets the saved values.
     pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = endpoint.class.open()?;
         endpoint.options.restore_before_bind(&socket)?;
         for name in [SO_REUSEADDR, SO_REUSEPORT] {
             let id = (SOL_SOCKET, name);
-            // The restored connections of a TCP listener are bound to its port.
+            // A TCP listener shares its port with its restored connections.
             let is_needed = endpoint.transport == Transport::Tcp && name == SO_REUSEADDR;
+            // Sockets share a port only if all of them have the option, so set it if any saved
+            // socket on this port had it.
             let had_option = |(_, other): (_, &Endpoint)| {
                 other.name.inet().port() == endpoint.name.inet().port()
                     && other.options.changed.contains_key(&id)
@@ -100,7 +110,8 @@ impl Restorer<'_> {
         Ok(socket)
     }
 
-    /// Warns if `socket` has not got the address of the socket that it replaces.
+    /// Records a warning for the user if the restored `socket` has another local address than the
+    /// saved `endpoint` that it replaces.
     pub(super) fn check_name(&mut self, socket: &OwnedFd, endpoint: &Endpoint) -> io::Result<()> {
         if Address::of(socket)? != endpoint.name {
             let kind = match endpoint.transport {
@@ -116,10 +127,11 @@ impl Restorer<'_> {
     }
 }
 
-/// Ends the TIME-WAIT state of the connections between `port` and other ports of this host. Returns
-/// whether closed connections, and no listener, had the port.
+/// Tries to free `port`, by ending the TIME-WAIT state of its connections to other ports of this
+/// host. Returns whether waiting for the port can help: closed connections had it, and no listener.
 ///
-/// Such a socket answers a new SYN with an old ACK, which provokes a reset (RFC 1337).
+/// Each such connection gets a new SYN from its former peer's address. It answers with an old ACK,
+/// which provokes a reset that ends the TIME-WAIT state (RFC 1337).
 pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
     let sockets = diag::inet(class.protocol, port).unwrap_or_default();
     if sockets.iter().any(|status| status.state == state::LISTEN) {
@@ -134,8 +146,10 @@ pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
         .iter()
         .filter(|status| status.state == state::TIME_WAIT)
     {
+        // Only the SYN matters, not the connection. For a remote peer, even binding fails.
         let _ = send_syn(status);
     }
+    // A closed connection has no descriptor, and therefore the inode number 0.
     sockets.iter().any(|status| status.inode == 0)
 }
 

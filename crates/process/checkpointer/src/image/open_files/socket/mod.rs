@@ -102,7 +102,8 @@ impl Class {
         })
     }
 
-    /// Returns the transport of such a socket, or refuses the checkpoint if there is none.
+    /// Classifies a socket with this family, type and protocol as Unix, TCP, UDP or netlink.
+    /// Refuses the checkpoint for any other socket, because it cannot be restored.
     fn transport(self) -> Result<Transport> {
         match (self.family, self.kind, self.protocol) {
             (AF_UNIX, ..) => Ok(Transport::Unix),
@@ -161,13 +162,15 @@ enum State {
 }
 
 impl Endpoint {
-    /// Reads the state that all transports have in common.
+    /// Reads the state that all kinds of sockets have in common, such as addresses and options. The
+    /// queued data, the file and the peer are filled in by later steps of the capture.
     fn new(socket: &OwnedFd) -> Result<Self> {
         let class = Class::of(socket).context(CAPTURE)?;
         if is_ready(socket, PollFlags::PRI) {
             return unsupported("has unread out-of-band data in a socket");
         }
-        // The code for each transport refines these two values.
+        // The state, with its backlog, and the shutdown bits are only first approximations. The
+        // code for Unix, TCP and UDP sockets refines them later.
         let state = match options::get(socket, (SOL_SOCKET, SO_ACCEPTCONN)) {
             Ok(1) => State::Listening { backlog: 0 },
             _ => State::Unconnected,
@@ -224,20 +227,25 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Captures the sockets that `collector` has found, and adds the files in their queues to it.
+    /// Captures all sockets that `collector` has found among the job's descriptors. First reads
+    /// each socket on its own, and then determines how they are connected. Files that queued
+    /// messages carry are added to `collector`.
     pub(super) fn capture(collector: &mut Collector, process: &mut Target<'_>) -> Result<Self> {
         let mut sockets = Self::default();
+        // The companion holds a descriptor for each socket until the end of the capture.
         let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
-        // A queue can contain further sockets.
+        // A queued message can carry further sockets, which extend the list during the loop.
         while let Some((inode, holder)) = collector.sockets.pop() {
-            // A restore may also hold a stand-in and a file for each socket.
+            // A restore holds up to three descriptors for each socket: the socket, a temporary
+            // peer, and the socket's file.
             if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
                 let text = "has too many sockets for the limit on open files (ulimit -Hn)";
                 return unsupported(text);
             }
             let socket = holder.duplicate().context(CAPTURE)?.into();
             let mut endpoint = Endpoint::new(&socket)?;
+            // The data of a TCP connection is captured later, because that involves both ends.
             if matches!(endpoint.transport, Transport::Unix | Transport::Udp)
                 && !endpoint.is_listening()
             {
@@ -247,10 +255,13 @@ impl Sockets {
             sockets.endpoints.insert(inode, endpoint);
             handles.insert(inode, socket);
         }
+
         sockets.capture_unix(&handles, process)?;
         sockets.capture_udp(&handles)?;
         sockets.capture_netlink(&handles)?;
         sockets.capture_tcp(&handles)?;
+
+        // A restore cannot reconnect to a peer outside the job, and will warn about that.
         let endpoints = sockets.endpoints.values();
         let outside = endpoints.filter(|it| it.state == State::Outside);
         sockets.warnings.extend(outside.map(outside_warning));
@@ -356,8 +367,9 @@ impl<'a> Restorer<'a> {
         self.restore_netlink().context(RESTORE)
     }
 
-    /// Queues the messages of Unix sockets, which contain `files`. Then applies the state that
-    /// would have prevented sending, and closes the companion's descriptors.
+    /// Completes the restored sockets. Queues the saved messages of Unix sockets; `files` has the
+    /// files that they carry, by the index of their open file description. Then applies the options
+    /// and shutdowns, which could have prevented sending.
     pub(super) fn fill(
         &mut self,
         files: &BTreeMap<usize, OwnedFd>,
@@ -383,6 +395,8 @@ impl<'a> Restorer<'a> {
                 }
             }
         }
+
+        // Close the companion's descriptors, and pass on the warnings about lost state.
         self.handles.clear();
         self.routes.clear();
         process

@@ -13,16 +13,21 @@ use crate::sys::socket::option;
 const KERNEL: Address = Address::Netlink { port: 0, groups: 0 };
 
 impl Sockets {
-    /// Refuses the netlink sockets whose state binding a new socket cannot reproduce.
+    /// Checks that each netlink socket can be restored by merely binding a new one, which sets its
+    /// port and its first 32 multicast groups. Refuses the checkpoint otherwise.
     pub(super) fn capture_netlink(&self, handles: &Handles) -> Result<()> {
         for (inode, endpoint) in self.of(Transport::Netlink) {
             let socket = &handles[&inode];
-            // This is a bitmap. An address holds only its first four bytes.
+            // This is a bitmap of the groups. The address for `bind` holds only its first four
+            // bytes.
             let groups =
                 option(socket, (SOL_NETLINK, NETLINK_LIST_MEMBERSHIPS), 256).context(CAPTURE)?;
-            if endpoint.peer_name != KERNEL || groups.iter().skip(4).any(|byte| *byte != 0) {
+            let has_high_group = groups.iter().skip(4).any(|byte| *byte != 0);
+            if endpoint.peer_name != KERNEL || has_high_group {
                 return unsupported("has a netlink socket with a peer or a group above 32");
             } else if is_ready(socket, PollFlags::IN) && groups.iter().all(|byte| *byte == 0) {
+                // Without groups, unread data is the reply to a request, for which the program
+                // would wait forever. Lost notifications only cause a warning.
                 return unsupported("has an unread reply in a netlink socket");
             }
         }
@@ -31,7 +36,8 @@ impl Sockets {
 }
 
 impl Restorer<'_> {
-    /// Creates the netlink sockets with their groups, and with their ports if those are free.
+    /// Re-creates the netlink sockets. Each one that was bound joins its former multicast groups,
+    /// and gets its former port if that is free.
     pub(super) fn restore_netlink(&mut self) -> io::Result<()> {
         for (inode, endpoint) in self.saved.of(Transport::Netlink) {
             let socket = endpoint.class.open()?;
@@ -39,6 +45,7 @@ impl Restorer<'_> {
                 && (port != 0 || groups != 0)
             {
                 let bind = |port| net::bind(&socket, &SocketAddrNetlink::new(port, groups));
+                // Port 0 lets the kernel choose another port, about which `check_name` warns.
                 bind(port).or_else(|_| bind(0))?;
                 self.check_name(&socket, endpoint)?;
                 if groups != 0 {

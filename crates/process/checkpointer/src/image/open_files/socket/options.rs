@@ -67,18 +67,22 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Reads the filter of `socket`, and the options that the program has changed.
+    /// Reads the classic BPF filter of `socket`, and the options that the program has changed.
+    /// Those are found by comparison with a new socket of the same `class`. The other options are
+    /// not saved, so that they follow the defaults of the host that restores the job.
     pub(super) fn capture(socket: &OwnedFd, class: Class) -> Result<Self> {
+        // The kernel returns a classic filter, or an empty one, but fails for an eBPF filter.
         let Ok(filter) = option(socket, (SOL_SOCKET, SO_GET_FILTER), BPF_MAXINSNS as u32) else {
             return unsupported("has a socket with an eBPF filter");
         };
         let fresh = class.open().context(CAPTURE)?;
         let locks = get(socket, BUFFER_LOCK).unwrap_or(0);
-        let is_chosen = |id, value: &Vec<u8>| match id {
-            // TCP tunes these sizes itself, unless the program has set them.
+        let is_set_by_program = |id, value: &Vec<u8>| match id {
+            // TCP tunes the buffer sizes itself, so a difference proves nothing. The kernel locks a
+            // size when the program sets it.
             SEND_BUFFER if is_tcp(class) => locks & SEND_LOCK != 0,
             RECEIVE_BUFFER if is_tcp(class) => locks & RECEIVE_LOCK != 0,
-            // An accepted socket reports properties of the SYN here.
+            // An accepted TCP socket reports properties of the SYN here, which are not settings.
             (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF | IPV6_MULTICAST_HOPS)
                 if is_tcp(class) =>
             {
@@ -88,7 +92,9 @@ impl Options {
         };
         let ids = after_bind().chain(BEFORE_BIND);
         let values = ids.filter_map(|id| Some((id, read(socket, id)?)));
-        let changed = values.filter(|(id, value)| is_chosen(*id, value)).collect();
+        let changed = values
+            .filter(|(id, value)| is_set_by_program(*id, value))
+            .collect();
         Ok(Self { changed, filter })
     }
 
@@ -102,19 +108,21 @@ impl Options {
         Ok(())
     }
 
-    /// Sets the options, and resets those that the restore has used. Returns a warning for each
-    /// value that this host rejects.
+    /// Gives the bound `socket` its saved filter and options. Returns a warning for each value that
+    /// this host rejects.
     pub(super) fn restore(&self, socket: &OwnedFd, class: Class) -> io::Result<Vec<String>> {
         if !self.filter.is_empty() {
             let length = self.filter.len() / size_of::<sock_filter>();
-            // This is a `sock_fprog`.
+            // This is a `struct sock_fprog`: the number of instructions, and their address.
             let program = [length, self.filter.as_ptr() as usize];
             set_option(socket, (SOL_SOCKET, SO_ATTACH_FILTER), program.as_bytes())?;
         }
+
         let mut warnings = Vec::new();
         for id @ (level, name) in after_bind() {
             let value = match (self.changed.get(&id), id) {
                 (Some(value), _) => &value[..],
+                // The restore may have enabled these to bind the socket, so turn them off again.
                 (None, (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT)) if class.family != AF_UNIX => {
                     &[0; 4]
                 }
@@ -166,7 +174,9 @@ pub(super) struct Override<'a> {
 }
 
 impl<'a> Override<'a> {
-    /// Gives `socket` the option `values`, and remembers the former ones.
+    /// Temporarily gives `socket` the option `values`. Dropping the returned guard restores the
+    /// former ones. An option that cannot be read or set is skipped, because not every kernel and
+    /// every kind of socket has it.
     pub(super) fn new(socket: &'a OwnedFd, values: &[(OptionId, c_int)]) -> Self {
         let mut former = Vec::new();
         for &(id, value) in values {

@@ -26,7 +26,8 @@ pub(super) struct Message {
     pub(super) files: Vec<usize>,
 }
 
-/// Copies the messages in the queue of `socket`, and adds the files in them to `collector`.
+/// Copies the unread messages of a Unix or UDP `socket`, without consuming them. Files that they
+/// carry with `SCM_RIGHTS` are added to `collector`.
 pub(super) fn capture(
     socket: &OwnedFd,
     inode: Inode,
@@ -34,10 +35,12 @@ pub(super) fn capture(
     collector: &mut Collector,
     process: &mut Target<'_>,
 ) -> Result<Vec<Message>> {
-    // Only the owner of a PID namespace can send a message in the name of another process.
+    // A restore sends each message again. It can do so in the name of the original sender only in
+    // the job's own PID namespace, which matters if the program asks for credentials.
     let loses_credentials = !is_isolated()
         && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
-    // Ask for the sender of each message, but not for a pidfd that each peek would create.
+    // While peeking, turn off the program's peek offset, and ask for the sender of each message,
+    // but not for a pidfd that each peek would create. The guard restores the options.
     let options = [
         (PEEK_OFFSET, -1),
         ((SOL_SOCKET, SO_PASSCRED), 1),
@@ -46,7 +49,9 @@ pub(super) fn capture(
     let _options = Override::new(socket, &options);
     let parts = peek_queue(socket, class)?;
 
-    // The kernel shows an empty datagram only once, unless it is the first in the queue.
+    // A peek with an offset shows an empty datagram only once, unless it is the first in the queue.
+    // This capture has seen it, but later ones would miss it. So mark the socket, and refuse
+    // further checkpoints until its queue has been empty.
     let unreadable = &mut process.file_calls.sockets.unreadable;
     if parts.is_empty() {
         unreadable.remove(&inode);
@@ -74,11 +79,13 @@ pub(super) fn capture(
     Ok(messages)
 }
 
-/// Copies the queue of a socket of any type, or refuses the checkpoint.
+/// Copies the receive queue of a stream or datagram socket, without consuming it. Refuses the
+/// checkpoint if that is impossible.
 fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
     let parts = match class.kind {
         SOCK_STREAM => peek_stream(socket),
-        // Peeking would consume a pending error.
+        // Peeking at datagrams would consume a pending error. With an error, therefore, only an
+        // empty queue can be captured.
         _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
         _ if unread(socket) == 0 => Ok(Vec::new()),
         _ => return unsupported("has a socket with both unread datagrams and an error"),
@@ -101,15 +108,18 @@ fn peek_at(socket: &OwnedFd, offset: c_int, length: usize) -> io::Result<Part> {
     Ok(Part { data, details })
 }
 
-/// Copies the queue of a stream socket. A new part starts wherever files are attached.
+/// Copies the receive queue of a Unix stream socket, without consuming it. The data is split into
+/// parts so that each message that carries files starts a part, and a restore can attach the files
+/// at the same position.
 fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
-    // Reading beyond the end would consume a pending error.
+    // Stop at the end of the data, because peeking beyond it would consume a pending error.
     let end = unread(socket);
     let mut offset = 0;
     let mut parts = Vec::new();
     while offset < end {
         let mut part = peek_at(socket, offset as c_int, end - offset)?;
-        // The kernel joins a message that has files to the preceding data.
+        // A peek returns a message with files together with the data before it. If there is such
+        // data, keep only that; the next iteration then peeks at the message itself.
         if !part.details.files.is_empty() {
             options::set(socket, PEEK_OFFSET, offset as c_int)?;
             if let start @ 1.. = last_message_start(socket, part.data.len())? {
@@ -117,24 +127,28 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
                 part.details.files.clear();
             }
         }
+        // Advance even after an empty result, so that the loop ends.
         offset += part.data.len().max(1);
         parts.push(part);
     }
     Ok(parts)
 }
 
-/// Copies each datagram in the queue.
+/// Copies each datagram in the receive queue of `socket`, without consuming it. `SO_PEEK_OFF`
+/// selects a datagram by the total length of those before it.
 fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
     let mut end = 0;
     loop {
+        // The value -1 turns the offset off, which yields the first datagram even if it is empty.
         let offset = if parts.is_empty() { -1 } else { end };
-        // A peek without a buffer reports the length of the datagram.
+        // A probe without a buffer reports the length of the datagram.
         let part = match peek_at(socket, offset, 0) {
+            // There are no more datagrams.
             Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => {
                 return Ok(parts);
             }
-            // Only the credentials distinguish an empty message from the end of the connection.
+            // The end of a connection looks like an empty message, but has no sender's credentials.
             Ok(probe) if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() => {
                 return Ok(parts);
             }
@@ -144,6 +158,7 @@ fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
                 drop(probe);
                 peek_at(socket, offset, length)?
             }
+            // The probe has already returned all of an empty datagram, or else it has failed.
             empty => empty?,
         };
         end += part.data.len() as c_int;

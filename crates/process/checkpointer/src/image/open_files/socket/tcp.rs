@@ -47,8 +47,10 @@ impl Info {
 }
 
 impl Sockets {
-    /// Determines the state of each TCP socket, and captures the data on its way to it.
+    /// Determines the state of each TCP socket of the job, and saves the data that has been sent to
+    /// it but not yet read. `handles` has the companion's descriptor of each socket.
     pub(super) fn capture_tcp(&mut self, handles: &Handles) -> Result<()> {
+        // Find the connections within the job first, and then classify the remaining sockets.
         let mut states = self.find_tcp_pairs(handles)?;
         let mut warnings = Vec::new();
         for (inode, endpoint) in self.of(Transport::Tcp) {
@@ -73,7 +75,8 @@ impl Sockets {
         Ok(())
     }
 
-    /// Returns the states of the TCP sockets whose peers the job has open as well.
+    /// Finds the TCP connections of which the job has both ends open, by matching each socket's
+    /// local and peer address with the reversed pair. Returns `State::Connected` for each such end.
     fn find_tcp_pairs(&self, handles: &Handles) -> Result<BTreeMap<Inode, State>> {
         let mut connections = BTreeMap::new();
         for (inode, endpoint) in self.of(Transport::Tcp) {
@@ -90,12 +93,15 @@ impl Sockets {
         Ok(states)
     }
 
-    /// Returns the state of a socket whose peer, if any, the job has no descriptor for.
+    /// Returns the state to save for a TCP socket that is not connected to another open socket of
+    /// the job. `info` is its `TCP_INFO`.
     fn classify_tcp(&self, endpoint: &Endpoint, socket: &OwnedFd, info: &Info) -> Result<State> {
         match info.state {
             LISTEN => Ok(State::Listening {
                 backlog: info.backlog,
             }),
+            // The kernel's state `CLOSE` covers three cases: a failed connection whose error is
+            // still pending, a connection that has ended, and a socket that was never connected.
             CLOSE if is_ready(socket, PollFlags::ERR) => Ok(State::Reset),
             CLOSE if is_ready(socket, PollFlags::RDHUP) => Ok(State::Closed),
             CLOSE => Ok(State::Unconnected),
@@ -104,8 +110,9 @@ impl Sockets {
         }
     }
 
-    /// Returns the state of a connection whose peer is on this host. That peer is open in a process
-    /// outside the job, has been closed, or waits in an accept queue.
+    /// Returns the state to save for a TCP connection whose peer is on this host, but not open in
+    /// the job. That peer is open in a process outside the job, has been closed, or waits in an
+    /// accept queue.
     fn classify_local_connection(
         &self,
         endpoint: &Endpoint,
@@ -114,6 +121,7 @@ impl Sockets {
     ) -> Result<State> {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
+        // Look for the peer among the host's sockets, and for a listener of the job at its address.
         let peer = diag::inet(IPPROTO_TCP, peer_name.port())?
             .into_iter()
             .find(|other| other.name == peer_name && other.peer_name == name);
@@ -121,15 +129,18 @@ impl Sockets {
             .of(Transport::Tcp)
             .find(|(_, other)| other.is_listening() && serves(&other.name, peer_name));
         match (peer, listener) {
-            // Some process has a descriptor for the peer.
+            // A socket has an inode only while it is open, here in a process outside the job.
             (Some(peer), _) if peer.inode != 0 => Ok(State::Outside),
             // The peer's FIN has arrived.
             _ if matches!(info.state, CLOSE_WAIT | CLOSING | LAST_ACK) => Ok(State::Closed),
-            // The peer is closed, but its FIN waits behind data that does not fit yet.
+            // The peer is closed, but its FIN waits behind data that does not fit into the receive
+            // queue. Make room, so that all of the data arrives and can be captured.
             (Some(peer), _) if peer.shutdown == FULL_SHUTDOWN => {
                 tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
                 Ok(State::Closed)
             }
+            // The job has not accepted the connection yet. Without data, a restore can simply
+            // connect again. The order of the accept queue is unknown, so all positions are 0.
             (Some(peer), Some((listener, _)))
                 if is_unaccepted(&peer)
                     && peer.unread == 0
@@ -140,12 +151,14 @@ impl Sockets {
                     position: 0,
                 })
             }
+            // Data in an unaccepted connection cannot be read without accepting it.
             (_, Some(_)) => refuse_unaccepted(&endpoint.peer_name),
             (_, None) => Ok(State::Outside),
         }
     }
 
-    /// Returns whether the accept queue of `listener` has connections that cannot be restored.
+    /// Returns whether the accept queue of `listener` has connections from outside the job, which a
+    /// restore loses. Refuses the checkpoint if a queued connection may hold data from the job.
     fn has_outside_clients(&self, listener: &Endpoint) -> Result<bool> {
         let is_of_job = |client: SocketAddr| {
             self.of(Transport::Tcp)
@@ -157,7 +170,9 @@ impl Sockets {
                 && serves(&listener.name, server.name)
                 && !is_of_job(server.peer_name)
         });
-        // A closed client on this host may have been part of the job.
+
+        // A client on this host that has sent data and closed its socket may have been in the job.
+        // Its data must not be lost, but cannot be read before the connection is accepted.
         let may_have_data_of_job = |server: &InetStatus| {
             server.state == CLOSE_WAIT && server.unread > 0 && is_local(server.peer_name.ip())
         };
@@ -172,8 +187,12 @@ fn is_unaccepted(status: &InetStatus) -> bool {
     status.inode == 0 && matches!(status.state, ESTABLISHED | CLOSE_WAIT)
 }
 
-/// Adds the data that is on its way to `socket`, and whether the socket can still send.
+/// Completes the saved `endpoint` of the TCP `socket` with the data that has been sent to it but
+/// not yet read, and with the shutdowns that a restore must repeat. `handles` has the companion's
+/// descriptors of the job's sockets.
 fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
+    // An upper layer protocol, such as kernel TLS, cannot be restored. That is acceptable only for
+    // a connection that a restore resets anyway.
     let has_upper_layer = endpoint
         .options
         .changed
@@ -191,17 +210,19 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
             tcp_queue::capture(sender, &Info::of(sender)?, socket)?
         }
         State::Closed => tcp_queue::peek_all(socket)?,
+        // The connection will be reset or has no data, so a partial copy suffices.
         _ => tcp_queue::peek(socket).context(CAPTURE)?,
     };
     endpoint.queue.push(Message {
         data: data.into(),
         ..Message::default()
     });
+
     let info = Info::of(socket)?;
-    // The restored peer sends its FIN again, after the data. A shutdown would overtake the data.
-    if !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2)
-        || endpoint.state == State::Outside
-    {
+    // If the peer has ended the stream, its replacement does so again after the data. Shutting down
+    // the receiving side would overtake that data, so that is repeated only if the program did it.
+    let has_peer_ended = !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2);
+    if has_peer_ended || endpoint.state == State::Outside {
         endpoint.shutdown = 0;
     }
     if info.has_sent_fin() {
@@ -211,36 +232,46 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
 }
 
 impl Restorer<'_> {
-    /// Creates the TCP sockets: binds all of them, restores the connections, starts to listen, and
-    /// then puts the unaccepted connections back into their queues.
+    /// Re-creates the job's TCP sockets. Listeners start to listen only after the connections have
+    /// been restored, because no other socket can be bound to a port once a socket listens on it.
     pub(super) fn restore_tcp(&mut self) -> Result<()> {
         let sockets = self.saved.of(Transport::Tcp);
+        // A paired socket is created together with its peer, or with a temporary stand-in for it.
+        // The single ones are listeners, unconnected sockets, and clients that were not accepted.
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_paired(*inode));
-        // No other socket can be bound to a port once a socket listens on it.
+
+        // Bind the single sockets.
         for &(inode, endpoint) in &single {
             let socket = match endpoint.state {
+                // A client may get another address, because nothing connects to it.
                 State::Unaccepted { .. } => bind_preferably(endpoint.class, endpoint.name.inet()),
                 _ => self.bind_exactly(endpoint),
             };
             self.handles
                 .insert(inode, socket.map_err(|error| endpoint.cannot_bind(error))?);
         }
+
+        // Restore the connections. A socket exists already if its peer came first.
         for (inode, endpoint) in paired {
             if !self.handles.contains_key(&inode) {
                 self.restore_connection(inode, endpoint).context(RESTORE)?;
             }
         }
+
         for (inode, endpoint) in &single {
             if let State::Listening { backlog } = endpoint.state {
                 net::listen(&self.handles[inode], backlog as i32)
                     .map_err(|error| endpoint.cannot_bind(error.into()))?;
             }
         }
+
+        // Put the unaccepted clients back into the accept queues.
         for (inode, endpoint) in &single {
             if let State::Unaccepted { .. } = endpoint.state {
                 let server = endpoint.class.address(localize(endpoint.peer_name.inet()));
-                // The listener may have an address that this host lacks.
+                // This fails if the listener has an address that this host lacks. The client is
+                // then replaced with one whose connection has been reset.
                 if net::connect(&self.handles[inode], &server).is_err() {
                     let text = format!(
                         "the program's connection to {} was reset",
@@ -254,17 +285,21 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Creates socket `inode` with a peer, and fills their queues. If the peer is not part of the
-    /// job, it is closed afterwards, which ends or resets the connection.
+    /// Restores the TCP socket `inode` as one end of a new connection on this host, and queues its
+    /// unread data. If the peer belongs to the job, it is restored too. Otherwise, a temporary
+    /// stand-in sends the data and is closed on return, which ends or resets the connection.
     fn restore_connection(&mut self, inode: Inode, endpoint: &Endpoint) -> io::Result<()> {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
         let any_port = SocketAddr::new(name.ip(), 0);
+        // A stand-in tries to get the peer's address only if the peer had closed the connection.
         let (peer_class, peer_name) = match endpoint.state {
             State::Connected(peer) => (self.saved.endpoints[&peer].class, peer_name),
             State::Closed if peer_name.port() != 0 => (endpoint.class, peer_name),
             _ => (endpoint.class, any_port),
         };
+
+        // If the former addresses cannot be connected, let the kernel choose both ports.
         let (socket, peer_socket) = connect_pair(endpoint.class, name, peer_class, peer_name)
             .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))?;
 
@@ -282,8 +317,10 @@ impl Restorer<'_> {
                 self.handles.insert(peer, peer_socket);
             }
             state => {
-                // A reset may discard the data that does not fit. A FIN follows that data.
+                // Deliver as much as possible before the close. Failure is acceptable: a FIN
+                // follows the remaining data, and a reset may discard it.
                 let _ = tcp_queue::flush(&peer_socket, &socket);
+                // A linger time of zero makes the close send a reset instead of a FIN.
                 let linger = (state != State::Closed).then_some(Duration::ZERO);
                 sockopt::set_socket_linger(&peer_socket, linger)?;
             }
@@ -317,11 +354,13 @@ fn connect_pair(
     let name = Address::of(&listener)?.inet();
     net::connect(&client, &client_class.address(name))?;
     loop {
-        // Any other process can connect to the listener as well. Its connection is reset.
+        // Any other process can connect to the temporary listener as well, so accept until the
+        // connection is that of `client`.
         let server = net::accept_with(&listener, SocketFlags::CLOEXEC)?;
         if Address::of_peer(&server)? == Address::of(&client)? {
             return Ok((server, client));
         }
+        // A linger time of zero resets the foreign connection when `server` is dropped.
         sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
     }
 }

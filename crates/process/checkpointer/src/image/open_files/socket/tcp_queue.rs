@@ -46,30 +46,41 @@ fn maximum_size(name: &str) -> usize {
     maximum.and_then(|it| it.parse().ok()).unwrap_or(4 << 20)
 }
 
-/// Returns the data that `sender` has written and `receiver` has not read. If possible, the data is
-/// read and then written again. Otherwise, all of it must fit into the receive queue.
+/// Returns the data that `sender` has written to a TCP connection and `receiver` has not read. The
+/// data is still in the connection afterwards.
+///
+/// Only the receive queue can be peeked at. If the send queue has data too, everything is normally
+/// read and then written again. Where that is impossible, all data must fit into the receive queue.
 pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) -> Result<Vec<u8>> {
     if is_flushed(sender) {
         return peek_all(receiver);
     }
+
+    // The send queue may hold only data whose acknowledgment is delayed.
     acknowledge(receiver);
-    // Before Linux 5.15, a buffer whose size the program has set cannot grow.
+    // Avoid rewriting if it has become unnecessary, or is impossible: a sender cannot write after
+    // its FIN, and without `SO_BUF_LOCK` (Linux 5.15), a buffer of a fixed size cannot grow.
     if is_flushed(sender)
         || sender_info.has_sent_fin()
         || options::get(receiver, BUFFER_LOCK).is_err()
     {
         return flush(sender, receiver).and_then(|()| peek_all(receiver));
     }
+
+    // Read the data only if it is certain to fit again.
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
     let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;
     if bytes > *RECEIVE_CAPACITY + usize::min(*SEND_CAPACITY, send_buffer / 2) {
-        // Smaller buffers permit a checkpoint as soon as the receiver has read some of the data.
+        // Restrict the buffers, so that the program cannot queue as much again. A checkpoint then
+        // becomes possible as soon as the receiver has read some of the data.
         options::set(receiver, RECEIVE_BUFFER, *RECEIVE_CAPACITY as c_int / 2).context(CAPTURE)?;
         limit_unsent(sender).context(CAPTURE)?;
         return refuse();
     }
+
     let refill = |data: Vec<u8>| fill(sender, receiver, &data).map(|()| data);
-    // The job must not continue without the data, so a failure has the effect of a kill.
+    // A failure from here on may have lost data. The job must not continue without it, so the error
+    // has the same effect as a kill.
     drain(sender, receiver, bytes)
         .and_then(refill)
         .map_err(|error| Error::Host {
@@ -82,11 +93,13 @@ fn refuse<T>() -> Result<T> {
     unsupported("has more unread data in a TCP connection than its buffers could take back")
 }
 
-/// Copies as much of the receive queue as a new connection can hold.
+/// Copies the receive queue of a TCP `socket` without consuming it, up to the amount that a restore
+/// can put into a new connection.
 pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
     let mut data = vec![0; unread(socket).min(*RECEIVE_CAPACITY + *SEND_CAPACITY)];
-    // Reading an empty queue would consume a pending error.
+    // Do not read an empty queue, because that would consume a pending error.
     if !data.is_empty() {
+        // Turn off the program's peek offset meanwhile, so that the copy starts at the first byte.
         let _offset = Override::new(socket, &[(PEEK_OFFSET, -1)]);
         let (count, _) = net::recv(socket, &mut data[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
         data.truncate(count);
@@ -118,10 +131,12 @@ pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()>
     transfer(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
 }
 
-/// Empties both queues, which hold at most `bytes`.
+/// Reads and returns all data that `sender` has written to a TCP connection and `receiver` has not
+/// read, which is at most `bytes`. This empties the send queue and the receive queue.
 fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u8>> {
+    // Until these guards are dropped, the sender holds nothing back, and the receiver's buffer size
+    // is locked. Autotuning would otherwise enlarge it at every checkpoint, as for a fast reader.
     let _sender = Override::new(sender, &NO_DELAY);
-    // Autotuning would take this for a fast reader, and enlarge the buffer at every checkpoint.
     let _receiver = Override::new(receiver, &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, -1)]);
     let mut data = Vec::with_capacity(bytes);
     transfer(receiver, TRANSFER_TIMEOUT, || {
@@ -134,13 +149,16 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
     Ok(data)
 }
 
-/// Writes `data` to a connection that is not being read.
+/// Writes all of `data` from `sender` into a TCP connection whose `receiver` does not read, because
+/// the program is stopped. The buffers are enlarged as far as necessary.
 pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
+    // A send buffer whose size the program has set is not autotuned, so enlarge it meanwhile.
     let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|locks| locks & SEND_LOCK != 0);
     let overrides = (
         Override::new(sender, &NO_DELAY),
         is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
     );
+    // This is the amount of data for which the receive buffer has been enlarged, if any.
     let mut room = 0;
     transfer(receiver, TRANSFER_TIMEOUT, || {
         match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
@@ -153,14 +171,18 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
         Ok(data.is_empty())
     })?;
     drop(overrides);
-    // Otherwise the program would fill the added room, and the next capture would need more.
+
+    // The program would fill the added room, so that each capture would need more than the last.
+    // Limit its unsent data to prevent that.
     if room > 0 {
         limit_unsent(sender)?;
     }
     Ok(())
 }
 
-/// Repeats `step` until it returns `true`. In between, `receiver` invites more data.
+/// Calls `step`, which moves data through a TCP connection, until it returns `true`. Between the
+/// calls, `receiver` acknowledges its data and announces its window, so that the sender continues
+/// without delay. After `timeout`, the data is assumed not to fit into the buffers.
 fn transfer(
     receiver: &OwnedFd,
     timeout: Duration,

@@ -19,7 +19,9 @@ use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::{option, unsent};
 
 impl Sockets {
-    /// Finds the peer of each UDP socket, and refuses the state that cannot be restored.
+    /// Completes the saved state of each UDP socket with its shutdown state and, if it is
+    /// connected, with its peer inside or outside the job. Refuses the checkpoint for a multicast
+    /// membership or an unsent datagram.
     pub(super) fn capture_udp(&mut self, handles: &Handles) -> Result<()> {
         let sockets = self.of(Transport::Udp);
         let names = Vec::from_iter(sockets.map(|(inode, it)| (inode, it.name.clone())));
@@ -28,7 +30,8 @@ impl Sockets {
                 continue;
             }
             let socket = &handles[inode];
-            // Memberships cannot be listed, but they use the socket's memory for options.
+            // Multicast memberships cannot be listed, but they use the socket's option memory. So
+            // does a filter, so only a socket without one is known to be a member.
             let memory = option(socket, (SOL_SOCKET, SO_MEMINFO), 64).context(CAPTURE)?;
             let uses_option_memory = word(&memory, SK_MEMINFO_OPTMEM as usize) > 0;
             if uses_option_memory && endpoint.options.filter.is_empty() {
@@ -57,8 +60,9 @@ impl Sockets {
 }
 
 impl Restorer<'_> {
-    /// Binds all UDP sockets. Then fills the queue of each, and connects it afterwards, because a
-    /// connected socket accepts datagrams only from its peer.
+    /// Re-creates the job's UDP sockets. All of them are bound first, so that they can send each
+    /// other's queued datagrams again. Each is connected only after its queue has been filled,
+    /// because a connected socket accepts datagrams only from its peer.
     pub(super) fn restore_udp(&mut self) -> Result<()> {
         for (inode, endpoint) in self.saved.of(Transport::Udp) {
             let socket = self
@@ -68,6 +72,7 @@ impl Restorer<'_> {
         }
         for (inode, endpoint) in self.saved.of(Transport::Udp) {
             let socket = &self.handles[&inode].try_clone().context(RESTORE)?;
+            // Enlarge the buffer for this iteration, so that all datagrams fit.
             let _buffer = Override::enlarge(socket, RECEIVE_BUFFER);
             for message in &endpoint.queue {
                 if self.resend(socket, endpoint, message).is_err() {
@@ -75,11 +80,15 @@ impl Restorer<'_> {
                     self.warnings.insert(text);
                 }
             }
+
+            // A peer in the job has moved to the loopback address if this host lacks its former
+            // one.
             let peer = match endpoint.state {
                 State::Unconnected => continue,
                 State::Outside => endpoint.peer_name.inet(),
                 _ => localize(endpoint.peer_name.inet()),
             };
+            // The peer may be a broadcast address, to which `connect` needs this option.
             let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
             if let Err(error) = net::connect(socket, &endpoint.class.address(peer)) {
                 let text = format!("cannot connect the program to {peer} again: {error}");
@@ -90,23 +99,26 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Creates a socket at its former address. A connected socket may get another one.
+    /// Creates the UDP socket for `endpoint`, and binds it to its former address. A connected
+    /// socket may get another address; an unconnected one must not, because senders know it.
     fn bind_udp(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let name = endpoint.name.inet();
         match endpoint.state {
-            // If the address is unavailable, `connect` chooses another.
+            // The peer is outside the job. If binding fails, the later `connect` picks an address.
             State::Outside => {
                 let socket = self.open_inet(endpoint)?;
                 let _ = net::bind(&socket, &endpoint.class.address(name));
                 Ok(socket)
             }
+            // The peer is in the job, and this host lacks the address, so use the loopback address.
             State::Connected(_) if !is_local(name.ip()) => endpoint.class.open_at(localize(name)),
             _ => self.bind_exactly(endpoint),
         }
     }
 
-    /// Sends `message` to `socket` again. The sender is the job's socket that has the source
-    /// address, or else a stand-in.
+    /// Puts the saved datagram `message` back into the queue of the restored UDP `socket`, by
+    /// sending it from its original source address. The sender is the job's socket with that
+    /// address, or else a temporary one. Fails if this host lacks the addresses.
     fn resend(
         &self,
         socket: &OwnedFd,
@@ -115,12 +127,14 @@ impl Restorer<'_> {
     ) -> io::Result<usize> {
         let source = message.sender.inet();
         let mut destination = Address::of(socket)?.inet();
+        // A socket with the wildcard address is reachable at any local address, such as the source.
         if destination.ip().is_unspecified() {
             destination = SocketAddr::new(source.ip(), destination.port());
         }
         if !is_local(destination.ip()) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
+
         let mut sockets = self.saved.of(Transport::Udp);
         let (sender, class) = match sockets.find(|(_, other)| serves(&other.name, source)) {
             Some((inode, sender)) => (&self.handles[&inode], sender.class),

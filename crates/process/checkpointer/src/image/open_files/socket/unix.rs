@@ -33,7 +33,9 @@ const SCM_MAX_FD: usize = 253;
 type Listeners<'a> = BTreeMap<(i32, &'a Address), OwnedFd>;
 
 impl Sockets {
-    /// Determines the state and the file of each Unix socket.
+    /// Completes the saved state of each Unix socket with what `sock_diag(7)` reports: its peer,
+    /// its shutdown state and its file. Refuses the checkpoint if a restore could not reproduce
+    /// that state.
     pub(super) fn capture_unix(
         &mut self,
         handles: &Handles,
@@ -43,29 +45,30 @@ impl Sockets {
         for (inode, _) in self.of(Transport::Unix) {
             statuses.insert(inode, diag::unix(inode)?);
         }
+
         for (inode, endpoint) in &mut self.endpoints {
             let Some(status) = statuses.get(inode) else {
                 continue;
             };
             endpoint.state = classify(*inode, endpoint, &handles[inode], &statuses)?;
             endpoint.shutdown = status.shutdown;
-            // An accepted socket reports the file of its listener.
+            // An accepted socket reports the file of its listener, and must not create that file
+            // too. So connected stream sockets are saved without a file.
             let may_own_file = endpoint.class.kind == SOCK_DGRAM || status.peer.is_none();
             if may_own_file && let Some(file) = status.file {
                 endpoint.file = SocketFile::find(&endpoint.name, file, process);
             }
-            if status
-                .clients
-                .iter()
-                .any(|client| !statuses.contains_key(client))
-            {
+            let is_outside_job = |client: &Inode| !statuses.contains_key(client);
+            if status.clients.iter().any(is_outside_job) {
                 self.warnings.insert(super::unaccepted_warning(endpoint));
             }
             if endpoint.state == State::Outside && endpoint.class.kind == SOCK_SEQPACKET {
-                // The program would receive the reset before these messages.
+                // A restore resets this connection, and the program would receive the reset before
+                // these messages, so they are not saved.
                 endpoint.queue.clear();
             }
         }
+
         for (inode, endpoint) in self.of(Transport::Unix) {
             if !self.is_reproducible(inode, endpoint) {
                 return unsupported("has a Unix datagram socket that has changed its peer");
@@ -74,7 +77,9 @@ impl Sockets {
         Ok(())
     }
 
-    /// Returns whether connecting and then sending can produce the state of a socket.
+    /// Returns whether a restore can reproduce the peer and the queue of a Unix socket, given that
+    /// it first connects the sockets and then sends the saved messages. That can fail only for a
+    /// datagram socket, which may have changed its peer after it has received messages.
     fn is_reproducible(&self, inode: Inode, endpoint: &Endpoint) -> bool {
         if endpoint.class.kind != SOCK_DGRAM {
             return true;
@@ -88,7 +93,8 @@ impl Sockets {
             State::Unconnected => can_be_filled,
             // A connected socket accepts messages only from its peer.
             _ if !endpoint.queue.iter().all(is_from_peer) => false,
-            // A one-way connection needs a peer that has a name, and accepts any sender.
+            // The peer is not connected back to this socket. To be connected to, the peer must have
+            // a name, and must not be connected to a third socket.
             State::Connected(peer) if peer != inode && !self.is_paired(inode) => {
                 can_be_filled
                     && endpoint.peer_name != Address::Unnamed
@@ -99,8 +105,9 @@ impl Sockets {
     }
 }
 
-/// Returns the state of Unix socket `inode`, given the `statuses` of all Unix sockets of the job.
-/// The kernel reports the inode number 0 for a socket that is closed or has not been accepted.
+/// Returns the state to save for the Unix socket `inode`, given the `sock_diag(7)` `statuses` of
+/// all Unix sockets of the job. The kernel reports the inode number 0 for a peer or client that is
+/// closed or has not been accepted.
 fn classify(
     inode: Inode,
     endpoint: &Endpoint,
@@ -108,11 +115,13 @@ fn classify(
     statuses: &BTreeMap<Inode, UnixStatus>,
 ) -> Result<State> {
     let status = &statuses[&inode];
+    // Finds this socket in the accept queue of another socket.
     let unaccepted = |(&listener, other): (_, &UnixStatus)| {
         let position = other.clients.iter().position(|client| *client == inode)?;
         Some(State::Unaccepted { listener, position })
     };
     Ok(match status.peer {
+        // A closed client in the accept queue may have left data, which cannot be read.
         None if status.clients.contains(&0) => return super::refuse_unaccepted(&endpoint.name),
         None if status.state == state::LISTEN => State::Listening {
             backlog: status.backlog,
@@ -120,8 +129,11 @@ fn classify(
         None => State::Unconnected,
         Some(0) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
         Some(0) => match statuses.iter().find_map(unaccepted) {
+            // Data that was sent to an unaccepted connection cannot be read either.
             Some(state) if unsent(socket).is_ok_and(|bytes| bytes == 0) => state,
             Some(_) => return super::refuse_unaccepted(&endpoint.peer_name),
+            // No listener of the job has the connection: its peer is closed, or waits in the accept
+            // queue of a listener outside the job.
             None if is_ready(socket, PollFlags::ERR) => State::Reset,
             None if status.shutdown == FULL_SHUTDOWN => State::Closed,
             None => State::Outside,
@@ -132,14 +144,16 @@ fn classify(
 }
 
 impl<'a> Restorer<'a> {
-    /// Creates and binds the Unix sockets: first those without a peer of their own, and then the
-    /// pairs. Finally, connects the clients to their servers.
+    /// Re-creates, binds and connects the job's Unix sockets. Their queues are filled later.
     pub(super) fn restore_unix(&mut self, process: &mut Target<'_>) -> Result<()> {
         let sockets = self.saved.of(Transport::Unix);
+        // A paired socket is created together with its peer, or with a temporary stand-in for a
+        // peer that is closed or outside the job. The single ones are created on their own.
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_paired(*inode));
 
-        // Each client is noted with its position in the accept queue, and with its server.
+        // Create the single sockets. Those that must connect to another one are noted as clients,
+        // each with its position in the accept queue (0 for datagrams) and its server.
         let mut clients = Vec::new();
         for (inode, endpoint) in single {
             self.handles
@@ -157,6 +171,8 @@ impl<'a> Restorer<'a> {
                 _ => {}
             }
         }
+
+        // Create the pairs. A socket exists already if its peer came first.
         let listeners = self.abstract_listeners()?;
         for (inode, endpoint) in paired {
             if !self.handles.contains_key(&inode) {
@@ -170,6 +186,8 @@ impl<'a> Restorer<'a> {
             self.bind_unix(inode, endpoint, process)
                 .map_err(|error| endpoint.cannot_bind(error))?;
         }
+
+        // Connect in the order of the positions, which reproduces the accept queues.
         clients.sort_unstable();
         for (_, inode, server) in clients {
             net::connect(&self.handles[&inode], &self.routes[&server].address).context(RESTORE)?;
@@ -177,20 +195,22 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
-    /// Gives socket `inode` its former name, and records the route by which other sockets reach it.
+    /// Binds the restored Unix socket `inode` to its former name. Records a route to it: an address
+    /// that works during the restore, even if the socket's file has been deleted.
     fn bind_unix(
         &mut self,
         inode: Inode,
         endpoint: &Endpoint,
         process: &mut Target<'_>,
     ) -> io::Result<()> {
-        // Through a datagram socket or a named socket, the job can pass descriptors to processes
-        // outside it, including those of its mapped files.
+        // Through a datagram socket, or a named one (below), the job can pass descriptors outside.
+        // Checkpoints can then no longer assume that only the job writes to its mapped files.
         if endpoint.class.kind == SOCK_DGRAM {
             process.events.mapped.may_be_shared = true;
         }
+
         let socket = &self.handles[&inode];
-        // The socket had no name, or has inherited it from its listener.
+        // Nothing needs binding if the socket had no name, or has inherited it from its listener.
         if Address::of(socket)? == endpoint.name {
             return Ok(());
         }
@@ -203,7 +223,11 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
-    /// Returns the job's abstract listeners, and stand-ins for closed ones whose name is shared.
+    /// Returns listeners from which connections with an abstract name can be accepted again, by
+    /// socket type and name. Only one socket can be bound to such a name, so all others must
+    /// inherit it from a listener.
+    ///
+    /// These are the job's own listeners, and temporary stand-ins for those that it has closed.
     fn abstract_listeners(&self) -> Result<Listeners<'a>> {
         let sockets = self.saved.of(Transport::Unix);
         let (listening, others): (Vec<_>, Vec<_>) = sockets
@@ -214,7 +238,9 @@ impl<'a> Restorer<'a> {
             let listener = self.handles[&inode].try_clone().context(RESTORE)?;
             listeners.insert((endpoint.class.kind, &endpoint.name), listener);
         }
-        // Several sockets have the same name only if they were accepted from one listener.
+
+        // Several sockets have the same name only if they were accepted from one listener. So the
+        // second occurrence of a name without a listener shows that a stand-in is needed.
         let mut seen = BTreeSet::new();
         for (_, endpoint) in others {
             let key = (endpoint.class.kind, &endpoint.name);
@@ -229,7 +255,11 @@ impl<'a> Restorer<'a> {
         Ok(listeners)
     }
 
-    /// Sends the queued messages to a socket, and closes its stand-in.
+    /// Puts the saved messages back into the queue of the Unix socket `inode`, by sending them
+    /// again. `files` has the files that they carry.
+    ///
+    /// If the former peer was closed or outside the job, a temporary stand-in sends the messages.
+    /// It is closed on return, so that the program sees the connection end.
     pub(super) fn fill_unix(
         &mut self,
         inode: Inode,
@@ -238,7 +268,7 @@ impl<'a> Restorer<'a> {
     ) -> io::Result<()> {
         let socket = &self.handles[&inode];
         let stand_in = self.stand_ins.remove(&inode);
-        // The stand-in remains unnamed if the real peer still has the abstract name.
+        // Give the stand-in the peer's name. It stays unnamed if the real peer still has the name.
         if let Some(peer) = &stand_in {
             let _ = bind_deleted(peer, &endpoint.peer_name);
         }
@@ -255,10 +285,12 @@ impl<'a> Restorer<'a> {
             };
             send(sender, destination, message, files)?;
         }
+
         match endpoint.state {
             State::Outside if endpoint.class.kind == SOCK_DGRAM => {
                 drop(stand_in);
-                // If the service is absent, the next message fails as if the service had exited.
+                // Reconnect to the service outside the job, such as syslog. If it is absent, the
+                // program's next message fails as if the service had exited.
                 let _ = match &endpoint.peer_name {
                     Address::Path(path) if path.as_encoded_bytes()[0] == b'/' => {
                         net::connect(socket, &SocketAddrUnix::new(path)?)
@@ -269,14 +301,16 @@ impl<'a> Restorer<'a> {
                     _ => Ok(()),
                 };
             }
-            // Closing a socket that has unread data resets its peer.
+            // Send a byte to the stand-in. Closing it with unread data resets the connection.
             State::Outside | State::Reset => drop(net::send(socket, &[0], SendFlags::DONTWAIT)?),
             _ => {}
         }
         Ok(())
     }
 
-    /// Returns a socket from which `receiver` gets datagrams with the source address `name`.
+    /// Returns a socket from which a restore can send a saved datagram to `receiver` again, so that
+    /// it has the source address `name`. That is the job's socket with this name, or else a
+    /// temporary stand-in.
     fn unix_sender(&self, receiver: &Endpoint, name: &Address) -> io::Result<OwnedFd> {
         let mut sockets = self.saved.of(Transport::Unix);
         if *name != Address::Unnamed
@@ -285,15 +319,16 @@ impl<'a> Restorer<'a> {
         {
             return self.handles[&inode].try_clone();
         }
-        // The stand-in remains unnamed if the name is unavailable.
+        // If the name is unavailable, the datagram is sent without a source address.
         let stand_in = receiver.class.open()?;
         let _ = bind_deleted(&stand_in, name);
         Ok(stand_in)
     }
 }
 
-/// Creates a socket and its peer. The end whose name is that of one of the `listeners` is accepted
-/// from it.
+/// Creates a connected pair of Unix sockets, and returns the one for `endpoint` and its peer.
+/// Normally that is a `socketpair`. If one end had the abstract name of one of the `listeners`,
+/// however, that end is accepted from the listener, because it cannot be bound to the same name.
 fn pair(endpoint: &Endpoint, listeners: &Listeners<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
     let connect = |listener| -> io::Result<_> {
         let client = endpoint.class.open()?;
@@ -318,7 +353,9 @@ fn pair(endpoint: &Endpoint, listeners: &Listeners<'_>) -> io::Result<(OwnedFd, 
     }
 }
 
-/// Sends `message` with its credentials and its part of `files`, to `receiver` or else to the peer.
+/// Sends a saved `message` from `sender` again: to the address `receiver`, or else to the connected
+/// peer. Attaches the files that the message carried, which `files` has by index, and if possible
+/// the original sender's credentials.
 fn send(
     sender: &OwnedFd,
     receiver: Option<&SocketAddrUnix>,
@@ -330,7 +367,9 @@ fn send(
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SCM_MAX_FD), ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&files));
-    // The owner of a PID namespace may send in the name of any process that exists in it.
+
+    // In the job's own PID namespace, the companion may send in the name of any process that still
+    // exists. A message without credentials has the id 0, for which `from_raw` returns `None`.
     if let Some(pid) = Pid::from_raw(crate::tracer::translation::restored(message.sender_pid))
         && crate::sys::namespaces::is_isolated()
         && process::test_kill_process(pid).is_ok()
@@ -339,6 +378,8 @@ fn send(
         let credentials = UCred { pid, uid, gid };
         control.push(SendAncillaryMessage::ScmCredentials(credentials));
     }
+
+    // Unread messages count against the sender's buffer, so enlarge it for this call.
     let _buffer = Override::enlarge(sender, SEND_BUFFER);
     let data = [IoSlice::new(&message.data)];
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;

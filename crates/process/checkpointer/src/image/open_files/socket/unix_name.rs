@@ -71,13 +71,18 @@ impl SocketNotes {
 }
 
 impl SocketFile {
-    /// Finds the file with number `inode` of a socket. Returns `None` if it has been deleted.
+    /// Finds the current path of the file of a Unix socket that was bound to `name`. The file may
+    /// have been renamed, and the kernel reports only the low 32 bits of its `inode` number.
+    /// Returns `None` if the socket has no file, or if the file is deleted or cannot be found.
     pub(super) fn find(name: &Address, inode: u32, process: &mut Target<'_>) -> Option<Self> {
         let Address::Path(name) = name else {
             return None;
         };
         let name = Path::new(name).file_name()?;
         let root = process.files.root();
+
+        // Search the directories in which the job has bound sockets, and the job's own directory.
+        // Forget those that no longer exist.
         process
             .file_calls
             .sockets
@@ -91,7 +96,7 @@ impl SocketFile {
             .iter()
             .chain(&job_directory);
 
-        // Try the original name in each directory first. Listing them finds a renamed file.
+        // Try the original name in each directory first. Only then list them, for a renamed file.
         let original = directories.clone().map(|directory| directory.join(name));
         let renamed = directories
             .flat_map(fs::read_dir)
@@ -113,7 +118,10 @@ impl SocketFile {
         None
     }
 
-    /// Binds `socket`, and replaces the file that its predecessor may have left behind.
+    /// Binds `socket` to its former `name`, and puts its file at the saved location. Replaces a
+    /// file that the failed original of the job has left there, but fails if anything else, such as
+    /// a live socket, has the path. Returns an address through which the restore reaches the
+    /// socket.
     pub(super) fn bind(
         &self,
         socket: &OwnedFd,
@@ -124,9 +132,13 @@ impl SocketFile {
         if open_path(&path).is_ok_and(|it| !is_stale(&procfs::path_of(&it))) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
+
         let parent = path.with_file_name("");
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700).create(&parent)?;
+
+        // The file may have been renamed since it was bound to `name`. So it is created in a
+        // temporary directory, and then moved into place.
         let route = bind_below(&[parent], socket, name)?;
         if let Some((_, directory)) = &route.file {
             fs::rename(directory.0.join(BOUND), &path)?;
@@ -146,7 +158,9 @@ pub(super) fn bind_deleted(socket: &OwnedFd, name: &Address) -> io::Result<Route
     bind_below(&parents, socket, name)
 }
 
-/// Binds a socket. Its file is created below the first of `parents` that is writable.
+/// Binds `socket` so that it reports `name` as its address, but leaves no file at that path. The
+/// file ends up in a temporary directory, normally below the first writable one of `parents`.
+/// Returns an address that reaches the socket; dropping that value deletes the directory.
 fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Result<Route> {
     let path = match name {
         Address::Path(path) => Path::new(path),
@@ -160,9 +174,11 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         }
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
+
     let is_isolated = sys::namespaces::is_isolated();
     let directory = match nearest_existing(path) {
-        // The file is renamed from its real path, which works only within one file system.
+        // Without namespaces, the file is created at its real path. It can be renamed from there
+        // only within one file system, so the directory must be nearby.
         Some(ancestor) if !is_isolated && path.is_absolute() => {
             TemporaryDirectory::in_any(&[ancestor.to_owned()])?
         }
@@ -171,12 +187,15 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
 
     let bound = std::path::absolute(directory.0.join(BOUND))?;
     if is_isolated {
+        // With the temporary directory as the root, every path is available.
         sys::socket::in_root(&directory.0, || bind_and_move(socket, path, BOUND.as_ref()))?;
     } else if path.is_absolute() {
         bind_at_real_path(socket, path, &bound, &directory)?;
     } else {
         bind_at_relative_path(socket, path, &bound, &directory)?;
     }
+
+    // A path through `/proc` remains valid when the file is moved.
     let file = open_path(&directory.0.join(BOUND))?;
     Ok(Route {
         address: SocketAddrUnix::new(procfs::path_of(&file))?,
@@ -196,8 +215,8 @@ fn bind_and_move(socket: &OwnedFd, path: &Path, target: &Path) -> io::Result<()>
     fs::rename(path, target)
 }
 
-/// Like [`bind_and_move`], but leaves no trace at the absolute `path`. A file that is there waits
-/// in `directory` meanwhile.
+/// Binds `socket` to the absolute `path`, moves its file to `target`, and leaves `path` as it was.
+/// A file that already has the path is moved into `directory` meanwhile.
 fn bind_at_real_path(
     socket: &OwnedFd,
     path: &Path,
@@ -208,6 +227,8 @@ fn bind_at_real_path(
     let occupant = directory.0.join("occupant");
     let was_taken = fs::rename(path, &occupant).is_ok();
     let result = bind_and_move(socket, path, target);
+
+    // Even after a failure, remove the parent directories that were created, and put the file back.
     for created in path
         .ancestors()
         .skip(1)
@@ -221,16 +242,17 @@ fn bind_at_real_path(
     result
 }
 
-/// Like [`bind_and_move`], but resolves the relative `path` inside `directory`.
+/// Binds `socket` to the relative `path`, and moves its file to `target`. The path is resolved
+/// inside the temporary `directory`, so that no other file is affected.
 fn bind_at_relative_path(
     socket: &OwnedFd,
     path: &Path,
     target: &Path,
     directory: &TemporaryDirectory,
 ) -> io::Result<()> {
-    // No other thread of the companion uses a relative path.
+    // Changing the working directory is safe, because no other thread uses a relative path.
     let former = open_path(".".as_ref())?;
-    // The path may lead upwards, so it starts at a depth that it cannot leave.
+    // The path may contain `..`, so start one level deep for each of its components.
     let start = directory.0.join("d/".repeat(path.iter().count()));
     let result = fs::create_dir_all(&start)
         .and_then(|()| std::env::set_current_dir(&start))
