@@ -8,7 +8,7 @@ use clap::Args;
 use plurix::net::Address;
 use plurix_launcher::admin::drain_servers;
 use plurix_launcher::cluster::Cluster;
-use plurix_launcher::hosts::resize;
+use plurix_launcher::hosts::drain_and_add;
 
 use crate::client::args::SecurityArgs;
 use crate::control_directory::{recorded_hosts, recorded_ssh};
@@ -78,8 +78,8 @@ pub(crate) struct CommonArgs {
 
 impl CommonArgs {
     /// Returns the launcher's options for changing the hosts of the job in `dir`.
-    fn resize(&self, dir: Option<&Path>) -> resize::Options {
-        resize::Options {
+    fn resize(&self, dir: Option<&Path>) -> drain_and_add::Options {
+        drain_and_add::Options {
             ssh: self.ssh.clone().or_else(|| recorded_ssh(dir?)),
             timeout: self.timeout,
             print: output::eprint_line,
@@ -92,7 +92,7 @@ pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
     let host = &options.host;
     let common = &options.common;
     let report = match (&options.dir, &options.join) {
-        (Some(dir), _) => resize::drain(host, dir, &common.resize(Some(dir)))?,
+        (Some(dir), _) => drain_and_add::drain(host, dir, &common.resize(Some(dir)))?,
         (_, Some(address)) => {
             let cluster = Cluster::new(address.clone(), options.security.load_credentials()?);
             drain_servers(host, cluster, &common.resize(None))?
@@ -115,13 +115,14 @@ pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
     let dir = &options.dir;
     let resize = common.resize(Some(&options.dir));
     // Some of the recorded hosts may have been drained or lost.
-    let runs_job = |it: &String| it != host && resize::locate(it, dir, resize.ssh.clone()).is_ok();
+    let runs_job =
+        |it: &String| it != host && drain_and_add::locate(it, dir, resize.ssh.clone()).is_ok();
     let recorded = || recorded_hosts(dir).into_iter().find(runs_job);
     let via = options.via.clone().or_else(recorded).with_context(|| {
         let dir = dir.display();
         format!("found no host that runs a job in {dir}; name one with --via")
     })?;
-    let report = resize::add(host, &via, dir, &resize)?;
+    let report = drain_and_add::add(host, &via, dir, &resize)?;
     output::print_result(common.json, &report, |report| {
         let count = report.moved_stations.as_ref().map_or(0, Vec::len);
         let noun = if count == 1 { "station" } else { "stations" };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use plurix::Station;
 use plurix::net::{Address, Credentials};
-use plurix_launcher::hosts::resize;
+use plurix_launcher::hosts::drain_and_add;
 
 use crate::client::args::SecurityArgs;
 use crate::client::join::{join_running, observer_options};
@@ -46,7 +46,7 @@ impl ObserverArgs {
     /// Returns the address of the page server, and the credentials for authenticating to it.
     pub(crate) fn resolve(&self) -> anyhow::Result<(Address, Credentials)> {
         if let (Some(via), Some(dir)) = (&self.via, &self.dir) {
-            let cluster = resize::locate(via, dir, self.ssh.clone())?;
+            let cluster = drain_and_add::locate(via, dir, self.ssh.clone())?;
             return Ok((cluster.address(), cluster.credentials));
         }
         let address = self.address.as_ref().or(self.join.as_ref());

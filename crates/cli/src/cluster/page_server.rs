@@ -12,7 +12,7 @@ use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
-use plurix_launcher::{Failure, MemberId, lease};
+use plurix_launcher::{Failure, MemberId, directory_lease};
 use serde_json::json;
 
 use crate::backup::{BackupArgs, SharedBackupStatus};
@@ -113,7 +113,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     // An unclean log forces a rollback if the machine loses power before the next start.
     let supervised = &options.supervised;
     supervised.exit_with_supervisor(signals::SHUT_DOWN)?;
-    lease::renew_inherited()?;
+    directory_lease::renew_inherited()?;
     let config = server_options(options, matches)?;
     let join = options.join.as_ref().filter(|_| options.store_only);
     if join.is_none() {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use clap::Args;
-use plurix_launcher::lease::CONTROL_DIRECTORY;
+use plurix_launcher::directory_lease::CONTROL_DIRECTORY;
 
 use super::resume::prepare;
 use super::status::describe_state;

@@ -25,7 +25,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use plurix::envelope::Format;
 use plurix::private;
-use plurix_launcher::lease::CONTROL_DIRECTORY;
+use plurix_launcher::directory_lease::CONTROL_DIRECTORY;
 use rustix::fs::OFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 //! The executable is submitted to the heap as a job and run by the stations. Its output is
 //! forwarded to this process.
 
+mod changed_inputs;
 mod delivery;
-mod inputs;
 mod options;
 mod stdin;
 #[cfg_attr(not(target_arch = "x86_64"), path = "unsupported.rs")]
@@ -25,8 +25,8 @@ use plurix_jobs::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::output::eprint_line;
+use changed_inputs::Inputs;
 use delivery::Delivery;
-use inputs::Inputs;
 pub(crate) use options::{ConflictAction, Intent, Options, StartOptions, find_program};
 use unmodified::Unmodified;
 

@@ -291,7 +291,7 @@ fn small_open_files_are_recreated_and_finished_ones_may_be_deleted() {
     job.start_and_kill();
     job.change("rm counter mapped out.25");
     let log = job.assert_finishes_like("../files counter mapped rotate; rm out.25");
-    assert_contains(&log, "counter is missing");
+    assert_contains(&log, "counter (and 1 other file) is missing");
     assert_contains(&log, "out.25");
 }
 

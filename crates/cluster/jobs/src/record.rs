@@ -15,7 +15,7 @@ use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
-use crate::invocation::Invocation;
+use crate::invocation_encoding::Invocation;
 use crate::{JobError, Language};
 
 /// Maximum number of workers in a job, which is the maximum number of stations in a team.

@@ -17,7 +17,7 @@ use plurix::team::job;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::claim_policy::{Candidate, PREFERENCE_DELAY, Vacancy, claimable_slots, surplus_slots};
-use crate::collector::Collector;
+use crate::garbage_collector::Collector;
 use crate::record::{Record, record, running_record};
 use crate::supervisor::{Exit, Supervisor};
 use crate::unmodified::{UnmodifiedState, retry_submitted, suspension};

@@ -9,7 +9,7 @@ use plurix::zerocopy::FromZeros;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::catalog::{self, ACTIVE, Block};
-use crate::invocation::Invocation;
+use crate::invocation_encoding::Invocation;
 use crate::record::{Record, directory_mut, root, since_epoch};
 use crate::unmodified::UnmodifiedState;
 use crate::{JobError, Language, SLOTS_MAX, executable_check};

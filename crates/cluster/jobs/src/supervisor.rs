@@ -11,8 +11,8 @@
 //! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
 //! the job, with its exit code and its remaining output.
 //!
-//! The job also fails when restarts reach a [limit](crate::restart). An unmodified job that can be
-//! resumed is [suspended](crate::unmodified::UnmodifiedState::suspend) instead of failing.
+//! The job also fails when restarts reach a [limit](crate::restart_policy). An unmodified job that
+//! can be resumed is [suspended](crate::unmodified::UnmodifiedState::suspend) instead of failing.
 
 use std::io::{self, PipeReader, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use tracing::debug;
 
-use crate::restart::{Cause, Restarts};
+use crate::restart_policy::{Cause, Restarts};
 use crate::rust_job::Capture;
 use crate::slots::Session;
 use crate::{EXIT_RESTART, EXIT_RETRY, Obstacle, OomWatch};

@@ -14,7 +14,7 @@ use plurix::{Ptr, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::SlotRunnerOptions;
-use crate::invocation::Invocation;
+use crate::invocation_encoding::Invocation;
 use crate::record::Record;
 use crate::rust_job::Capture;
 use crate::supervisor::Channel;
@@ -27,7 +27,8 @@ pub(crate) struct WorkerCommand {
     path: PathBuf,
     /// The open file that `path` refers to.
     _file: Option<OwnedFd>,
-    input: Option<File>,
+    /// The job's standard input, or the reason why it could not be provided.
+    input: Option<io::Result<File>>,
     /// `None` unless this is a Rust job.
     rust: Option<job::Settings>,
 }
@@ -46,7 +47,7 @@ impl WorkerCommand {
         let input = if record.input.is_null() {
             None
         } else {
-            memory_file("plurix-input", &download(station, record.input)?).ok()
+            Some(memory_file("plurix-input", &download(station, record.input)?).map(File::from))
         };
         // The file stays open, so that a restarted worker never runs a rebuilt executable.
         let file = match File::open(&invocation.path) {
@@ -64,7 +65,7 @@ impl WorkerCommand {
             path,
             invocation,
             _file: file,
-            input: input.map(File::from),
+            input,
             rust: is_rust.then(|| record.rust_settings()),
         })
     }
@@ -103,7 +104,11 @@ impl WorkerCommand {
         use environment::{JOB, JOIN, PARENT, SLOT};
         let input = match &self.input {
             // Reopen the file, so that each process reads it from the beginning.
-            Some(input) => File::open(path_of(input))?.into(),
+            Some(Ok(input)) => File::open(path_of(input))?.into(),
+            Some(Err(error)) => {
+                let text = format!("cannot store the job's input in memory: {error}");
+                return Err(io::Error::new(error.kind(), text));
+            }
             None => Stdio::null(),
         };
 

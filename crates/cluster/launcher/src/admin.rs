@@ -11,7 +11,7 @@ use crate::checkpoint::REQUEST_PERIOD;
 use crate::clock::format_duration;
 use crate::cluster::{Cluster, checkpoint_timings, observer_options};
 use crate::error::{Result, bail, ensure};
-use crate::hosts::resize::Options;
+use crate::hosts::drain_and_add::Options;
 use crate::join::join_running;
 
 /// Deadline for a membership change. A healthy quorum commits it within milliseconds, but removing

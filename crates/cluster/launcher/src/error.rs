@@ -1,6 +1,6 @@
 //! The errors of the launcher.
 
-use crate::lease::InUse;
+use crate::directory_lease::InUse;
 use crate::member::Failure;
 
 /// The result of an operation of the launcher.

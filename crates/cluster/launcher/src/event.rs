@@ -10,7 +10,7 @@ use plurix_jobs::app::Progress;
 use crate::checkpoint::CheckpointError;
 use crate::cluster::Cluster;
 use crate::coordinator::CoordinatorEvent;
-use crate::decisions::preemption::StopCause;
+use crate::decisions::final_checkpoint::StopCause;
 use crate::hosts::ssh::LinkEvent;
 use crate::member::{Alert, Failure, Fault, MemberId, Report};
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::doctor::{Check, Findings};
 use crate::error::{Result, ensure};
 use crate::hosts::addresses::Endpoint;
-use crate::job::cpus::Cpu;
+use crate::job::mixed_cpus::Cpu;
 use crate::job::{Job, Layout};
 use crate::member::{Alert, Failure, Fault, MemberId, Report};
 use crate::threads::{Sink, spawn};

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use plurix::checkpoints::LOCK_FILE;
 
+use crate::directory_lease::{CONTROL_DIRECTORY, Lease};
 use crate::error::{Context, Result};
-use crate::lease::{CONTROL_DIRECTORY, Lease};
 use crate::random;
 
 /// The entries that page servers and launchers create, except for those with variable names.
@@ -20,7 +20,7 @@ const FILE_ID_LENGTH_MIN: usize = 10;
 /// other files in it. Passes messages for the user to `report`.
 ///
 /// # Errors
-/// [`InUse`](crate::lease::InUse) if a run has reserved the directory.
+/// [`InUse`](crate::directory_lease::InUse) if a run has reserved the directory.
 pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
     // Reserve the directory, so that no run uses it during the removal.
     let lease = Lease::acquire(dir, random(), &report)?;

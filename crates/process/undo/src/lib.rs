@@ -42,9 +42,9 @@ mod access;
 #[allow(unsafe_code)]
 mod arch;
 mod backup;
+mod checkpoint_files;
 mod clean_up;
 mod error;
-mod files;
 mod former_paths;
 mod host;
 mod inventory;
@@ -56,12 +56,12 @@ mod nfs;
 mod operation;
 mod output_files;
 mod pages;
-mod policy;
 mod procfs;
 mod range_set;
 mod recorder;
 mod repeated_output;
 mod rollback;
+mod shared_paths;
 mod stat;
 mod sync;
 #[allow(unsafe_code)]
@@ -72,8 +72,8 @@ mod warnings;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use checkpoint_files::{Files, Snapshot};
 pub use error::{Error, Result};
-pub use files::{Files, Snapshot};
 pub use host::Host;
 pub use inventory::{
     History, InodeNumbers, Inventory, SharedInventory, Transaction, is_on_file_server,
@@ -84,12 +84,12 @@ pub use mapped_files::Survey;
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
 pub use output_files::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
-pub use policy::{OnConflict, Policy};
 pub use procfs::strip_deleted;
 pub use range_set::RangeSet;
 pub use recorder::Recorder;
 pub use repeated_output::{Diverged, Replay};
 pub use rollback::Checkpoint;
+pub use shared_paths::{OnConflict, Policy};
 pub use stat::Stat;
 pub use sync::Unsynced;
 pub use sys::SharedWords;

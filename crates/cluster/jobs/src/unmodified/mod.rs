@@ -20,7 +20,7 @@ use plurix::{Ptr, Result, Station, Transaction, plain};
 pub use self::contact::Contact;
 pub(crate) use self::suspension::{NEW_STATION, awaits_station, retry_submitted};
 pub use self::suspension::{make_resumable, suspension};
-use crate::invocation::Invocation;
+use crate::invocation_encoding::Invocation;
 pub use crate::journal::{Journal, Spool, Staged};
 use crate::record::{load, root};
 use crate::{Entry, JobError, Stream};

@@ -24,7 +24,7 @@ use crate::admin::MembershipChange;
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::ActiveClock;
 use crate::cluster::Cluster;
-use crate::decisions::voters::{Action, next_action};
+use crate::decisions::voter_replacement::{Action, next_action};
 use crate::decisions::{Command, Event, Supervisor, Task};
 use crate::error::{Result, ensure};
 use crate::job::{HostState, Job, agent_number};

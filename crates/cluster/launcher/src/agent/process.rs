@@ -42,7 +42,7 @@ impl Process {
             // The member only reports SIGTERM, so that the job can take a final checkpoint.
             .arg("--report-signals")
             .arg(format!("--supervisor={}", std::process::id()))
-            .envs(crate::lease::environment())
+            .envs(crate::directory_lease::environment())
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)

@@ -21,12 +21,12 @@ use crate::agent::{Agent, server_dirs};
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::{ActiveClock, WAIT_MAX};
 use crate::cluster::Cluster;
-use crate::decisions::stop_signal::{Reaction, StopSignal};
+use crate::decisions::host_signal::{Reaction, StopSignal};
+use crate::directory_lease::{Lease, LeaseState};
 use crate::doctor::{check_resume, examine};
 use crate::error::{Context, Error, Result};
 use crate::hosts::addresses::{Responder, Search, reach};
-use crate::job::{Job, cpus};
-use crate::lease::{Lease, LeaseState};
+use crate::job::{Job, mixed_cpus};
 use crate::member::{Alert, Failure};
 use crate::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
@@ -412,7 +412,7 @@ impl Daemon {
         let responder = Responder::start().context("cannot listen on a TCP port")?;
         let mut info = HostInfo {
             endpoint: self.responder.insert(responder).endpoint.clone(),
-            cpu: cpus::of_host(),
+            cpu: mixed_cpus::of_host(),
             replica: None,
             shard_dirs: Vec::new(),
         };

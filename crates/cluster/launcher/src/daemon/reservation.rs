@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Daemon, FAILURE_TIMEOUT, HeldLease, Input, SHORT_GRACE_TIMEOUTS};
+use crate::directory_lease::{Lease, LeaseState};
 use crate::error::Result;
-use crate::lease::{Lease, LeaseState};
 use crate::protocol::Reply;
 use crate::threads::spawn;
 

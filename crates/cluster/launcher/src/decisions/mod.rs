@@ -23,14 +23,14 @@
 //! 8. **Bounded shutdown.** A shutdown ends even if no process responds, and leaves no process.
 //! 9. **Confirmed backup.** A voter that stops without its final backup is reported.
 
+pub(crate) mod final_checkpoint;
+pub(crate) mod host_signal;
 pub(crate) mod obstacles;
-pub(crate) mod preemption;
 mod restarts;
 #[cfg(test)]
 mod simulation;
 mod stations;
-pub(crate) mod stop_signal;
-pub(crate) mod voters;
+pub(crate) mod voter_replacement;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,7 @@ use crate::member::{ExitCause, Failure, MemberId, Report};
 use crate::protocol::Reply;
 use restarts::{Slots, StopReason};
 use stations::Stations;
-use voters::{Action, VoterRepair};
+use voter_replacement::{Action, VoterRepair};
 
 /// Time to shut down for a station, which may be in the middle of a task.
 const STATION_GRACE: Duration = Duration::from_secs(1);

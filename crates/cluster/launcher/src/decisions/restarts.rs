@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plurix::Status;
-use plurix_jobs::restart::{Cause, Restarts};
+use plurix_jobs::restart_policy::{Cause, Restarts};
 
 use super::{Command, Context, Mutant};
 use crate::clock::format_duration;

@@ -278,7 +278,8 @@ impl World {
         let mut is_ok = self.below(4) > 0;
         // Like the real agent, refuse an action that the latest layout no longer calls for.
         if let Task::Voters(action) = task {
-            is_ok &= voters::next_action(&self.job, index, &self.status()) == Some(action);
+            is_ok &=
+                voter_replacement::next_action(&self.job, index, &self.status()) == Some(action);
         }
         match task {
             Task::Checkpoint => self.hosts[index].is_saved = is_ok,

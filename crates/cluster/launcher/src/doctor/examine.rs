@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Check, Status, test_jobs};
 use crate::hosts::addresses::{Endpoint, round_trips};
 use crate::hosts::ssh::OWN_EXECUTABLE;
-use crate::job::cpus::{self, Cpu};
+use crate::job::mixed_cpus::{self, Cpu};
 
 /// Recommended hard limit of open files. Plurix raises its soft limit automatically.
 const OPEN_FILES_MIN: u64 = 4096;
@@ -61,7 +61,7 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
     }
     Ok(Findings {
         checks,
-        cpu: cpus::of_host(),
+        cpu: mixed_cpus::of_host(),
         platform: platform(),
         checkpoint,
         round_trips: round_trips(endpoints)?,

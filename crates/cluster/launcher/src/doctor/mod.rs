@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::hosts::Hosts;
 use crate::hosts::addresses::{PORTS, round_trips};
 use crate::hosts::connections::{Connections, FinalBackup, Host, State};
-use crate::job::cpus::{Cpu, missing, most_portable};
+use crate::job::mixed_cpus::{Cpu, missing, most_portable};
 use crate::protocol::{Reply, Request};
 
 pub use examine::probe;

@@ -6,8 +6,8 @@
 
 pub(crate) mod addresses;
 pub(crate) mod connections;
+pub mod drain_and_add;
 mod host_list;
-pub mod resize;
 pub mod slurm;
 pub(crate) mod ssh;
 pub(crate) mod startup;

@@ -1,8 +1,8 @@
 //! The description of a job's cluster that the launcher and all agents share.
 
-pub(crate) mod cpus;
 pub(crate) mod keys;
 pub(crate) mod layout;
+pub(crate) mod mixed_cpus;
 pub(crate) mod placement;
 pub(crate) mod stores;
 

@@ -8,10 +8,10 @@ use plurix::net::Address;
 use plurix::{TemporaryDir, private};
 
 use crate::config::Config;
+use crate::directory_lease::Lease;
 use crate::error::{Context, Result, bail, ensure};
 use crate::event::{Level, View};
 use crate::job::keys::temporary_dir;
-use crate::lease::Lease;
 
 /// Maximum value of `--page-servers`.
 pub const SERVERS_MAX: u32 = 9;

@@ -28,7 +28,6 @@
 //! 3. A call that changes mappings returns only after every node has applied the change.
 
 mod affinity;
-pub(crate) mod buffer;
 mod handshake;
 mod home;
 mod layout;
@@ -38,6 +37,7 @@ mod node;
 mod openmp;
 mod profile;
 mod remote_node;
+pub(crate) mod syscall_buffers;
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};

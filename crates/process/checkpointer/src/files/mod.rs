@@ -4,13 +4,13 @@
 mod caller;
 pub(crate) mod chown;
 mod decode;
+mod directory_streams;
 pub(crate) mod inode_numbers;
-mod listings;
 mod lock_files;
-mod lookups;
 mod mapped_descriptions;
 mod resolve;
 pub(crate) mod splice;
+mod stale_paths;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -35,15 +35,15 @@ use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
 pub(crate) use decode::{Request, decode_write, open_if_writable, translate};
-pub(crate) use listings::SavedListing;
-pub(crate) use lookups::check_paths;
+pub(crate) use directory_streams::SavedListing;
 pub(crate) use mapped_descriptions::MappedDescriptions;
 pub(crate) use resolve::DirectoryCache;
+pub(crate) use stale_paths::check_paths;
 
 /// The state of the program's file system calls, apart from the undo log.
 #[derive(Debug, Default)]
 pub(crate) struct FileCalls {
-    pub(crate) listings: Arc<listings::Listings>,
+    pub(crate) listings: Arc<directory_streams::Listings>,
     pub(crate) lock_files: lock_files::LockFiles,
     /// Whether any thread has asked for Landlock rules or a seccomp filter, which `/proc` hides.
     pub(crate) has_sandboxes: bool,

@@ -29,11 +29,11 @@
 //! contents of pages. Asserting those would take a copy of the memory.
 
 mod digests;
-mod loader;
+mod fork_snapshot;
+mod lazy_loader;
 mod mapped_files;
-mod objects;
-mod pool;
-mod snapshot;
+mod mapped_objects;
+mod shared_page_pool;
 mod tracker;
 mod write_tracking;
 
@@ -53,11 +53,11 @@ use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
 pub use digests::Digests;
-pub use loader::Loader;
-pub(crate) use loader::{Progress, load};
-pub(crate) use objects::{CodeFiles, ObjectId};
-pub use snapshot::Snapshot;
-pub(crate) use snapshot::SnapshotForks;
+pub use fork_snapshot::Snapshot;
+pub(crate) use fork_snapshot::SnapshotForks;
+pub use lazy_loader::Loader;
+pub(crate) use lazy_loader::{Progress, load};
+pub(crate) use mapped_objects::{CodeFiles, ObjectId};
 pub(crate) use tracker::Epoch;
 pub use tracker::Tracker;
 pub(crate) use write_tracking::has_soft_dirty_bits;

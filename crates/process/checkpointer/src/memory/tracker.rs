@@ -14,8 +14,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use super::mapped_files::MappedFiles;
-use super::objects::Objects;
-use super::pool::Pool;
+use super::mapped_objects::Objects;
+use super::shared_page_pool::Pool;
 use super::write_tracking::Space;
 use super::{
     FIRST_OBJECT, FIRST_POOL, JobState, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, StoredSpace,

@@ -58,11 +58,11 @@ pub(super) struct Space {
     replaced: RangeSet,
     /// The mappings that can be restored from a pool.
     pub(super) poolable: RangeSet,
-    /// The mappings that a [snapshot](super::snapshot) contains.
+    /// The mappings that a [snapshot](super::fork_snapshot) contains.
     pub(super) forkable: RangeSet,
     /// The pages that a checkpoint needs, as of the last scan.
     pub(super) needed: RangeSet,
-    /// The part of `needed` that is stored in the [pool](super::pool) of the family.
+    /// The part of `needed` that is stored in the [pool](super::shared_page_pool) of the family.
     pub(super) pooled: RangeSet,
     /// The mappings that cannot be read while the process runs.
     pub(super) untracked: RangeSet,
@@ -288,7 +288,7 @@ impl Space {
         Ok(pages)
     }
 
-    /// Iterates over the mappings that a [snapshot](super::snapshot) does not contain.
+    /// Iterates over the mappings that a [snapshot](super::fork_snapshot) does not contain.
     pub(super) fn unforkable(&self) -> impl Iterator<Item = Range<u64>> {
         let ranges = self.mappings.iter().map(|region| region.range.clone());
         ranges.filter(|range| self.forkable.within(range.clone()).next().is_none())

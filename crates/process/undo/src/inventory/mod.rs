@@ -371,7 +371,7 @@ impl Inventory {
         self.update_checksums(PAUSE_BYTES_MAX);
         // The checksums now account for the written ranges. Free them without prolonging the pause.
         let count = self.written.iter().map(|it| it.len()).sum();
-        crate::files::discard(std::mem::take(&mut self.written), count);
+        crate::checkpoint_files::discard(std::mem::take(&mut self.written), count);
         self.pages.is_paused = true;
         self.update_pages();
         self.pages.warn_if_incomplete(host);

@@ -15,10 +15,10 @@ use super::{Catalog, Entry, Marker, RangeLock, Role, Status, Usage, is_own, open
 use crate::error::{Context as _, Error, Result};
 use crate::log::change_set::ChangeSet;
 use crate::log::record::Note;
-use crate::policy::summarize;
-use crate::rollback::plan::Plan;
+use crate::rollback::conflict_plan::Plan;
 use crate::rollback::scan::{Followed, Scan};
 use crate::rollback::{Context, Log};
+use crate::shared_paths::summarize;
 use crate::warnings::name_first;
 use crate::{FileId, Location, OnConflict, Policy, RangeSet, Root, Snapshot};
 

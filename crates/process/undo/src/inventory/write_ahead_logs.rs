@@ -137,7 +137,7 @@ impl Recovery {
     /// Returns whether `file` belongs to the database of an [`AppliedLog`].
     pub(super) fn is_part_of_applied(&self, file: &Location) -> bool {
         let mut databases = self.applied_logs.iter().map(|it| it.database.path());
-        databases.any(|it| crate::policy::is_journal_of(file.path(), it))
+        databases.any(|it| crate::shared_paths::is_journal_of(file.path(), it))
     }
 
     /// Returns the logs that other processes have copied into their databases since the checkpoint.

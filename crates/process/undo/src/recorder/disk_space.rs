@@ -9,7 +9,8 @@
 //! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
 //! flushes each write while backups exist.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -20,8 +21,10 @@ use rustix::fs::fstatvfs;
 
 use super::Recorder;
 use super::contents::Target;
+use crate::Location;
 use crate::backup::BackupDirectory;
 use crate::error::Context as _;
+use crate::log::change_set::ChangeSet;
 use crate::log::record::{Note, Record};
 use crate::nfs::FileSystem;
 use crate::{Error, Files, GrantTable, Operation, Outcome, Result, Write};
@@ -61,9 +64,23 @@ pub(crate) struct Space {
     tight_devices: BTreeSet<u64>,
     /// The length of the journal at the start of the epoch.
     epoch_start: u64,
+    /// An object on each device that has changes which the change set no longer lists. The next
+    /// checkpoint must still sync those devices.
+    pub(super) unlisted_devices: BTreeMap<u64, Location>,
 }
 
 impl Space {
+    /// Notes the devices of `changes`, which are about to be dropped.
+    fn remember_devices(&mut self, changes: &ChangeSet) {
+        for (id, node) in changes.claimed() {
+            if let Entry::Vacant(entry) = self.unlisted_devices.entry(node.device())
+                && let Some(location) = changes.location(id)
+            {
+                entry.insert(location);
+            }
+        }
+    }
+
     pub(super) fn on_written(&mut self, bytes: u64) {
         self.unchecked_bytes = self.unchecked_bytes.saturating_add(bytes);
     }
@@ -345,6 +362,7 @@ impl Recorder {
         {
             let changes = std::mem::take(&mut state.changes);
             state.neighbors.end_epoch(&changes);
+            state.space.remember_devices(&changes);
             state.changes.is_forfeited = true;
         }
         let is_log_too_large = self.journal.len() > state.space.epoch_start + LOG_BYTES_MAX;

@@ -239,8 +239,9 @@ impl Recorder {
         state.saved.clear();
         state.load.has_mappings = false;
         let file_systems = state.file_systems.clone();
+        let unlisted = std::mem::take(&mut state.space.unlisted_devices);
         drop(state);
-        let unsynced = self.files_to_sync(&changes, &file_systems);
+        let unsynced = self.files_to_sync(&changes, &unlisted, &file_systems);
         Ok((position, unsynced, changes))
     }
 
@@ -259,16 +260,18 @@ impl Recorder {
         // it again.
         self.marker.freeze();
         let state = self.state();
-        Ok(self.files_to_sync(&state.changes, &state.file_systems))
+        let unlisted = &state.space.unlisted_devices;
+        Ok(self.files_to_sync(&state.changes, unlisted, &state.file_systems))
     }
 
     /// Returns what must be synced to make `changes` durable: usually each changed file and
     /// directory. That takes a descriptor for each, so whole file systems are listed instead if
     /// there are too many. The same applies to a forfeited epoch, whose change set may be
-    /// incomplete.
+    /// incomplete: `unlisted` has an object on each device whose changes were dropped from it.
     fn files_to_sync(
         self: &Arc<Self>,
         changes: &ChangeSet,
+        unlisted: &BTreeMap<u64, crate::Location>,
         file_systems: &BTreeMap<u64, FileSystem>,
     ) -> Unsynced {
         let mut unsynced = Unsynced::of(Arc::clone(self));
@@ -287,6 +290,11 @@ impl Recorder {
             for (id, node) in changes.claimed() {
                 if let Some(path) = path_to_sync(&unsynced, id, node.device()) {
                     unsynced.add_file_system(node.device(), &path);
+                }
+            }
+            for (&device, location) in unlisted {
+                if needs_sync(device) {
+                    unsynced.add_file_system(device, &self.root.resolve(location));
                 }
             }
             for directory in self.backups.all() {

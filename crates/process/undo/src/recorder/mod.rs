@@ -13,9 +13,9 @@ mod hard_links;
 mod hidden_files;
 mod names;
 mod old_contents;
+mod other_writers;
 mod reservations;
 mod shared_logs;
-mod sharing;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ use crate::log::change_set::ChangeSet;
 use crate::log::journal::Journal;
 use crate::log::record::{Event, Record};
 use crate::nfs::FileSystem;
-use crate::policy::{JobDirectory, SharedPaths};
+use crate::shared_paths::{JobDirectory, SharedPaths};
 use crate::warnings::WarnOnce;
 use crate::{
     Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Result, Root,
@@ -78,7 +78,7 @@ pub(crate) struct State {
     pub(crate) changes: ChangeSet,
     load: epoch::Load,
     pub(crate) space: disk_space::Space,
-    pub(crate) neighbors: sharing::Neighbors,
+    pub(crate) neighbors: other_writers::Neighbors,
     /// The kind of file system on each device.
     file_systems: BTreeMap<u64, FileSystem>,
     saved: FxHashMap<FileId, old_contents::SavedFile>,

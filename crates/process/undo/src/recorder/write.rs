@@ -155,6 +155,10 @@ impl Recorder {
                     .context(INSPECT)?;
                 return Err(error).context("write a file");
             }
+            if result == write.length as i64 {
+                // Only the flush has failed, and has consumed the error that `close` would report.
+                return Ok(Outcome::Return(error_result(&error)));
+            }
         }
 
         // An overwrite under an `fcntl` lock is a database transaction, and other processes may
@@ -240,10 +244,13 @@ impl Recorder {
         let Ok(count @ 1..) = u64::try_from(result) else {
             return Ok(true);
         };
+        if write.is_transfer {
+            // A call such as `splice` has already consumed the bytes from its source.
+            return Ok(false);
+        }
         if plan.pattern != Pattern::Append {
-            // The repetition overwrites the same bytes. However, a transfer such as `splice` has
-            // already consumed them from its source.
-            return Ok(!write.is_transfer);
+            // The repetition overwrites the same bytes.
+            return Ok(true);
         }
 
         // Do not truncate a file to which another process may have appended as well.

@@ -19,7 +19,7 @@ use crate::backup::copy_sparse;
 use crate::error::Context as _;
 use crate::log::change_set::{Access, Node};
 use crate::mutant::Mutant;
-use crate::policy::summarize;
+use crate::shared_paths::summarize;
 use crate::{Location, RangeSet, Result, Root, procfs, random};
 
 /// Maximum length of a file name to which the suffix of a conflict copy is added.

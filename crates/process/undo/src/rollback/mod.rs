@@ -6,13 +6,13 @@
 
 mod apply;
 mod conflict_copies;
+pub(crate) mod conflict_plan;
+mod file_verdict;
 mod identify;
 mod log;
 mod other_users;
 mod own_appends;
-pub(crate) mod plan;
 pub(crate) mod scan;
-mod verdict;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,13 +28,13 @@ use crate::log::change_set::ChangeSet;
 use crate::log::journal::Journal;
 use crate::log::record::{Leftovers, Note, Record};
 use crate::mutant::Mutant;
-use crate::policy::{SharedPaths, summarize};
+use crate::shared_paths::{SharedPaths, summarize};
 use crate::warnings::name_first;
 use crate::{
     Error, FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Recorder, Result, Root,
     Snapshot, backup, nfs,
 };
-use plan::Plan;
+use conflict_plan::Plan;
 use scan::Scan;
 
 /// Time for other processes to close the files, and for the failed execution to exit.

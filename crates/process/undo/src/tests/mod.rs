@@ -149,6 +149,21 @@ fn a_conflict_is_reported_early_and_resolved_as_the_user_chooses() {
 }
 
 #[test]
+fn unattributed_bytes_are_preserved_in_a_file_that_cannot_get_its_name_back() {
+    let mut job = Job::start(0);
+    // Another process could have made this store.
+    job.run([
+        Call::Open("b", 0),
+        Call::Store(b'X'),
+        Call::Rename("b", "c", 0),
+    ]);
+    append_foreign(job.work.join("b"));
+    job.policy.on_conflict = OnConflict::Keep;
+    job.roll_back().unwrap();
+    assert!(contains(&job.work, b"Xld contents") && contains(&job.work, b"foreign"));
+}
+
+#[test]
 fn new_files_and_deletions_need_no_sync_of_their_own() {
     let mut job = Job::start(0);
     let names = |prefix| (0..1000).map(move |it| &*format!("{prefix}{it}").leak());

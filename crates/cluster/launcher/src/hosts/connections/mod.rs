@@ -21,7 +21,7 @@ use super::ssh::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use crate::agent::Agent;
 use crate::agent::site::Site;
 use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
-use crate::decisions::preemption::StopCause;
+use crate::decisions::final_checkpoint::StopCause;
 use crate::error::{Context, Result, bail};
 use crate::event::{Event, Input, Level};
 use crate::job::{HostState, Job, Layout};
@@ -150,7 +150,7 @@ impl Connections {
     /// The lease of a single host does not show that the directory is on a shared file system.
     pub(crate) fn shared_directory(&self) -> Option<&Path> {
         let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
-        (self.dir.as_deref()).filter(|it| up > 1 && crate::lease::holders(it) >= up)
+        (self.dir.as_deref()).filter(|it| up > 1 && crate::directory_lease::holders(it) >= up)
     }
 
     /// Creates the launcher's table of the hosts in `config`, without connecting to them yet. `dir`

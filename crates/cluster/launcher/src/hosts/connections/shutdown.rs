@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Connections, Host, State};
 use crate::clock::WAIT_MAX;
 use crate::decisions::BACKUP_GRACE;
-use crate::decisions::preemption::StopCause;
+use crate::decisions::final_checkpoint::StopCause;
 use crate::event::{Event, Input, Level};
 use crate::hosts::ssh::{LinkEvent, Shell};
 use crate::job::Job;

@@ -26,10 +26,10 @@ use super::connections::{Host, State};
 use super::default_page_servers;
 use crate::clock::format_duration;
 use crate::cluster::{Cluster, is_connected};
+use crate::directory_lease::WAIT_MAX;
 use crate::error::{Result, bail, ensure};
 use crate::event::{Event, Level};
 use crate::job::{Job, Server, agent_number};
-use crate::lease::WAIT_MAX;
 use crate::protocol::{HostInfo, Reply, Request};
 use crate::random;
 use crate::run::Run;
@@ -198,10 +198,10 @@ impl Startup<'_, '_> {
         Ok(connection.expect("no host is required"))
     }
 
-    /// Has the agent on each host that is up acquire a [`Lease`](crate::lease::Lease), which
-    /// reserves the data directory for this run. The launcher cannot do so itself, because it may
-    /// not see the directory. Fails if another run uses it, and excludes hosts that do not answer
-    /// in time.
+    /// Has the agent on each host that is up acquire a [`Lease`](crate::directory_lease::Lease),
+    /// which reserves the data directory for this run. The launcher cannot do so itself, because it
+    /// may not see the directory. Fails if another run uses it, and excludes hosts that do not
+    /// answer in time.
     fn reserve(&mut self) -> Result<()> {
         let Some(dir) = self.run.remote.dir.clone() else {
             return Ok(());

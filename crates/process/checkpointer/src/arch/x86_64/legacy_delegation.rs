@@ -3,7 +3,7 @@
 
 use libc::*;
 
-use crate::distributed::buffer::{
+use crate::distributed::syscall_buffers::{
     self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
 };
 
@@ -26,7 +26,7 @@ pub(crate) fn buffers(number: c_long, arguments: [u64; 6]) -> Option<Vec<Buffer>
         SYS_readlink => vec![reads(a, PATH), writes(b, c)],
         SYS_pipe => vec![writes(a, 2 * INT)],
         SYS_poll => vec![writes(a, b.saturating_mul(POLLFD))],
-        SYS_select => buffer::of_select(arguments),
+        SYS_select => syscall_buffers::of_select(arguments),
         SYS_epoll_wait => vec![writes(b, c.saturating_mul(EPOLL_EVENT))],
         SYS_time => vec![writes(a, TIMESPEC)],
         _ => return None,

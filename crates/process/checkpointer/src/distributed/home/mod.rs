@@ -18,11 +18,12 @@
 //! 2. In `Local`, the home has no distributed threads and no delegated calls.
 //! 3. In `Paused`, once the threads have stopped, each deputy has the registers of its thread.
 
-mod balance;
 mod deputy;
 mod distribute;
+mod distribution_payoff;
 mod event_loop;
 mod gather;
+mod large_restore;
 mod memory;
 mod monitor;
 mod peers;
@@ -30,7 +31,6 @@ mod placement;
 mod primary_thread;
 mod process_tree;
 mod profile;
-mod restore;
 mod schedule;
 mod signals;
 mod snapshot;
@@ -58,12 +58,12 @@ use crate::sys::abi::SignalInfo;
 use crate::tracer::{Events, Host, TimedWait, Tracee};
 use crate::{CpuFeatures, Image};
 use deputy::Deputies;
+pub(crate) use large_restore::Unloaded;
 use memory::Memory;
 use monitor::Monitor;
 use peers::Peers;
 use placement::Placement;
 use primary_thread::Primary;
-pub(crate) use restore::Unloaded;
 use schedule::Schedule;
 pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;

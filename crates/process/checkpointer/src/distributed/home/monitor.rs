@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use plurix_coherence::{Micros, NodeId};
 
-use super::balance::{Balance, Totals};
+use super::distribution_payoff::{Balance, Totals};
 use super::peers::{Peer, Peers};
 use super::{Home, HomeOptions, Phase};
 use crate::PAGE_BYTES;

@@ -12,7 +12,7 @@ use super::syscall_delegation::ACTION;
 use crate::PAGE_BYTES;
 use crate::arch::legacy_delegation;
 use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
-use crate::distributed::buffer::{
+use crate::distributed::syscall_buffers::{
     self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
 };
 use crate::error::Result;
@@ -231,7 +231,7 @@ fn file_buffers(
             reads(d, SIGSET),
         ],
         // A call with a signal mask, which is the last argument, is not delegated.
-        SYS_pselect6 if arguments[5] == 0 => buffer::of_select(arguments),
+        SYS_pselect6 if arguments[5] == 0 => syscall_buffers::of_select(arguments),
         SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],
         _ => return None,
     })
@@ -323,7 +323,7 @@ pub(super) fn describe(number: c_long) -> String {
         SYS_clone | SYS_clone3 => "starts a child process",
         _ if legacy_delegation::FORK_CALLS.contains(&number) => "starts a child process",
         SYS_execve | SYS_execveat => "executes another program",
-        SYS_mmap => "maps memory with MAP_SHARED",
+        SYS_mmap => "maps memory with MAP_SHARED or MAP_GROWSDOWN",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
         SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
         SYS_socket | SYS_socketpair | SYS_bind | SYS_listen | SYS_accept | SYS_connect

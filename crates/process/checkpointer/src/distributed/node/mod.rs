@@ -7,7 +7,7 @@
 
 mod access_recorder;
 mod fault_profiler;
-mod futex;
+mod futex_calls;
 mod memory_pressure;
 mod openmp_barrier;
 mod ptrace_events;
@@ -32,7 +32,7 @@ use crate::sys::Pid;
 use crate::tracer::Events;
 pub use access_recorder::{RECORDING_VARIABLE, Record};
 use fault_profiler::Profiler;
-pub(super) use futex::result_of;
+pub(super) use futex_calls::result_of;
 use memory_pressure::Capacity;
 pub(super) use memory_pressure::{RESERVE_BYTES, measurement_period, too_small};
 use openmp_barrier::Member;

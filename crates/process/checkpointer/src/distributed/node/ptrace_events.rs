@@ -2,7 +2,7 @@
 
 use plurix_coherence::Micros;
 
-use super::futex::{self, Step};
+use super::futex_calls::{self, Step};
 use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::{Context, Registers, thread_abi};
@@ -200,7 +200,7 @@ impl Node {
             }
             Step::Unsupported => {
                 // Only the kernel can execute this futex call, so all threads must move home.
-                let reason = futex::describe(registers.argument(1));
+                let reason = futex_calls::describe(registers.argument(1));
                 (State::Stopped, Some(ToHome::Gather(reason)))
             }
         };

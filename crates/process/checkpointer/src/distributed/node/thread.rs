@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 use plurix_coherence::{Cache, Micros, NodeState};
 
-use super::futex::command_of;
+use super::futex_calls::command_of;
 use crate::arch::Registers;
 use crate::error::{Error, Result};
 use crate::procfs;

@@ -15,8 +15,8 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 use super::Context;
 use super::conflict_copies::{ConflictCopies, unattributed_bytes};
+use super::conflict_plan::Plan;
 use super::other_users::Users;
-use super::plan::Plan;
 use super::scan::Scan;
 use crate::access::{open, open_as_owner};
 use crate::backup::{Backups, BeforeImage, Reader, Source, copy_sparse};
@@ -154,8 +154,15 @@ impl Rollback<'_> {
             let found = self.scan.found.get(id);
             found.is_some_and(|found| found.names.is_empty() && found.stat.is_file())
         });
-        // An `unmoved` file keeps its present name, so the rollback does not delete it.
-        let discarded = &self.plan.salvaged - &self.plan.unmoved;
+        // The rollback does not delete an `unmoved` file. It still restores the old contents of one
+        // that has a claim, which discards the present ones.
+        let stays_intact = |id: &NodeId| {
+            let has_old_contents = self.scan.changes[*id].claim.is_some();
+            self.plan.unmoved.contains(id)
+                && (!has_old_contents || self.plan.unrestored.contains(id))
+        };
+        let mut discarded = self.plan.salvaged.clone();
+        discarded.retain(|id| !stays_intact(id));
 
         for &id in discarded.union(&stranded) {
             let (file, location) = self.open(id)?;

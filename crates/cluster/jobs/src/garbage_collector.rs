@@ -17,7 +17,7 @@ use plurix::net::Address;
 use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
-use crate::invocation::Invocation;
+use crate::invocation_encoding::Invocation;
 use crate::record::{Record, load, record, root, team_name};
 use crate::{SlotRunnerOptions, slots, unmodified};
 

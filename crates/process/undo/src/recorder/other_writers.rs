@@ -13,7 +13,7 @@ use super::{Recorder, State};
 use crate::log::change_set::{Access, ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, Sharing};
 use crate::stat::Version;
-use crate::{Caller, FileId, Location, Lock, Stat, policy};
+use crate::{Caller, FileId, Location, Lock, Stat, shared_paths};
 
 /// An object is no longer contended after this many changes without one of another process.
 const SOLE_CHANGES_MIN: u32 = 128;
@@ -254,7 +254,7 @@ impl Recorder {
         let locations = state.neighbors.blocking_files(&state.changes);
         drop(state);
         let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
-        (!names.is_empty()).then(|| policy::summarize(&names))
+        (!names.is_empty()).then(|| shared_paths::summarize(&names))
     }
 
     /// Returns the next batch of files to check for changes by other processes: regular files that

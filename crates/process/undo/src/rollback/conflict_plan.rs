@@ -1,24 +1,25 @@
 //! Decides what a rollback does with each object, without changing anything (invariants 3, 4, 6).
 //!
-//! The planner first gives each file a [verdict](super::verdict), and then examines the directory
-//! entries. Whatever stays in place can force its directory, or another object, to stay as well.
+//! The planner first gives each file a [verdict](super::file_verdict), and then examines the
+//! directory entries. Whatever stays in place can force its directory, or another object, to stay
+//! as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use rustix::fs::OFlags;
 
+use super::file_verdict::{Verdict, judge};
 use super::other_users::{Users, lock_out_others};
 use super::own_appends::AppendedFile;
 use super::scan::{Occupant, Scan};
-use super::verdict::{Verdict, judge};
 use super::{Context, missing_backup};
 use crate::access::open;
 use crate::backup::Source;
 use crate::inventory::Recovery;
 use crate::log::change_set::{Access, Author, Claim, NodeId, Place};
 use crate::log::record::Leftovers;
-use crate::policy::SharedPaths;
+use crate::shared_paths::SharedPaths;
 use crate::{Creation, Location, OnConflict, Result, Root, Stat, nfs};
 
 /// The exceptions of a rollback. Everything that the plan does not mention is undone.
