@@ -7,7 +7,7 @@ mod changed_inputs;
 mod delivery;
 mod options;
 mod stdin;
-#[cfg_attr(not(target_arch = "x86_64"), path = "unsupported.rs")]
+#[cfg_attr(not(target_arch = "x86_64"), path = "other_architectures.rs")]
 pub(crate) mod unmodified;
 
 use std::path::PathBuf;

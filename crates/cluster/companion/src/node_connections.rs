@@ -47,8 +47,8 @@ pub(crate) fn slot_name(slot: usize) -> String {
 /// Opens the network endpoint of the worker in `slot` of job `number`, and publishes its address in
 /// the heap for the job's other workers.
 ///
-/// `home` is the worker in slot 0, which connects to all others. Those pass its contact, so that
-/// they get an address that it can reach.
+/// The worker in slot 0, the *home*, connects to all others, and passes `None` for `home`. The
+/// others pass the home's contact, so that they choose an address that the home can reach.
 fn open_endpoint(
     station: &mut Station,
     number: u64,
@@ -127,14 +127,15 @@ pub(crate) fn run_node(
         Ok(())
     })?;
 
-    // Nodes also connect to each other: one side has the address, and the other accepts.
+    // `serve` calls this to connect two nodes: one passes the address, and the other accepts.
     let connect_to_node = |address: Option<&str>| {
         let lost = |cause: &dyn Display| Error::NodeLost(cause.to_string());
         let address = address.map(str::parse).transpose();
         let address = address.map_err(|error| lost(&error))?;
         let deadline = Instant::now() + START_TIMEOUT;
+        let keep_trying = || true;
         let connection = endpoint
-            .connect(address.as_ref(), deadline, || true)
+            .connect(address.as_ref(), deadline, keep_trying)
             .map_err(|error| lost(&error))?
             .ok_or_else(|| lost(&"it does not answer"))?;
         connection
@@ -156,8 +157,8 @@ struct Connector {
 }
 
 /// Starts a thread that connects this worker to the job's other workers, which run threads of the
-/// program. The job has `slots` workers in total, and each gets the `offer`. A worker that appears
-/// or is replaced later is connected too.
+/// program. The job has `slots` workers in total. Each gets the `offer`, which invites it to run
+/// threads. A worker that appears or is replaced later is connected too.
 ///
 /// Returns a channel with the outcome of each attempt, which is `None` for a failure. Each outcome
 /// also wakes the `tracer` thread.
@@ -226,7 +227,7 @@ impl Connector {
             for node in contacts.into_iter().flatten() {
                 if known.insert(node.incarnation) {
                     let connector = Arc::clone(&self);
-                    spawn("plurix-peer", move || connector.follow(&node))?;
+                    spawn("plurix-peer", move || connector.connect_and_watch(&node))?;
                 }
             }
             // Poll often at first, while the program waits for its nodes, and then back off.
@@ -240,7 +241,7 @@ impl Connector {
     ///
     /// Retries for as long as the node lives, with a warning and a pause after each
     /// `CONNECT_TIMEOUT`.
-    fn follow(&self, node: &Contact) -> Result<()> {
+    fn connect_and_watch(&self, node: &Contact) -> Result<()> {
         let heap = &self.shared.heap;
         let Contact { name, address, .. } = node;
         let is_alive = || {
@@ -257,20 +258,24 @@ impl Connector {
                         .detect_host_failure(heap.failure_timeout)
                         .map_err(host_error)?;
                     let socket = duplicate(&connection)?;
-                    // Drop the error, because a node that refuses the offer reports the reason.
+                    // Invite the node to run threads. A refusal becomes `None`, because the node
+                    // itself reports its reason.
                     let link =
                         Link::open(connection, &self.offer, name.clone(), address.to_string());
-                    self.report(link.ok());
+                    self.send_outcome(link.ok());
                     shut_down_on_failure(&socket, is_alive);
                     return Ok(());
                 }
                 Ok(None) => "it does not answer".to_owned(),
                 Err(error) => error.to_string(),
             };
-            if Instant::now() >= deadline && is_alive() {
+
+            let has_timed_out = Instant::now() >= deadline;
+            if has_timed_out && is_alive() {
                 let text = format!("warning: cannot use {name} at {address}: {reason}");
                 heap.notify(tag::WARNING, &text)?;
-                self.report(None);
+                // Report the failure, so that a starting program does not wait for this node.
+                self.send_outcome(None);
                 std::thread::sleep(RETRY_DELAY);
                 deadline = Instant::now() + CONNECT_TIMEOUT;
             }
@@ -281,7 +286,7 @@ impl Connector {
 
     /// Passes the outcome of an attempt to connect, which is `None` for a failure, to the tracer
     /// thread.
-    fn report(&self, link: Option<Link>) {
+    fn send_outcome(&self, link: Option<Link>) {
         // The send fails only while the companion exits.
         let _ = self.outcomes.send(link);
         self.tracer.wake();

@@ -101,6 +101,7 @@ impl Host for JobHost {
         let mut output = lock(&shared.output);
         let queued_before = output.queued();
         if !is_alone {
+            // After a restore, the lines may then be repeated in another order.
             output.mark_concurrent(stream);
         }
         output.write(stream, bytes)?;
@@ -108,11 +109,12 @@ impl Host for JobHost {
             // The next checkpoint releases the output, so there is nothing to publish yet.
             return Ok(());
         }
-        let has_filled_entry = (queued_before..output.queued()).contains(&(ENTRY_BYTES as u64));
+        let entry_bytes = ENTRY_BYTES as u64;
+        let has_filled_entry = queued_before <= entry_bytes && output.queued() > entry_bytes;
         drop(output);
 
-        // Wake the stream thread for a full entry, or from a long sleep. Otherwise, small writes
-        // accumulate until it polls.
+        // The stream thread publishes the queue when it next polls. Wake it only if this write has
+        // filled a journal entry, or if it is in a long, idle sleep.
         if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
             shared.stream_waker.wake();
         }

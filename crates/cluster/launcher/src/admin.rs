@@ -61,9 +61,9 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
     );
 
     for store in &on_host {
-        admin.close_store(store)?;
+        admin.begin_draining(store)?;
     }
-    // A checkpoint that began before the stores were closed may still write shards to them.
+    // A checkpoint that began before the stores were draining may still write shards to them.
     admin.await_checkpoint()?;
     for store in &on_host {
         admin.await_shards(store)?;
@@ -138,7 +138,7 @@ impl Admin {
     }
 
     /// Waits until the leader places no new shards in `store`.
-    pub(crate) fn close_store(&mut self, store: &str) -> Result<()> {
+    pub(crate) fn begin_draining(&mut self, store: &str) -> Result<()> {
         self.wait(|admin, status| Ok(admin.request_drain(store, status)))
     }
 
@@ -180,14 +180,16 @@ impl Admin {
     /// other stores, and no other copy is outstanding. The store can then be removed safely.
     pub(crate) fn await_shards(&mut self, store: &str) -> Result<()> {
         self.wait(|admin, status| {
-            // `needed` counts the shards that must be copied away from this store, and `copying`
-            // the shards in the whole cluster that wait to be copied.
-            let stores = status.shards.stores.iter();
-            let needed = stores.filter(|it| it.address == store).map(|it| it.needed);
-            let count = needed.max().unwrap_or(0).max(status.shards.copying);
-            let copying = (count > 0).then(|| format!("shards to be copied ({count} left)"));
             // A store that has restarted has forgotten that it is draining, so ask it again.
-            Ok(admin.request_drain(store, status).or(copying))
+            if let Some(awaited) = admin.request_drain(store, status) {
+                return Ok(Some(awaited));
+            }
+
+            let entries = status.shards.stores.iter().filter(|it| it.address == store);
+            let left_in_store = entries.map(|it| it.needed).max().unwrap_or(0);
+            let queued_in_cluster = status.shards.copying;
+            let count = left_in_store.max(queued_in_cluster);
+            Ok((count > 0).then(|| format!("shards to be copied ({count} left)")))
         })
     }
 
@@ -247,21 +249,22 @@ pub fn change_membership(
     let started_at = Instant::now();
     let name = server.to_string();
     let is_member = |status: &Status| status.servers.iter().any(|it| it.address == name);
+    // A standalone page server lists no members, so there is no change to check or wait for.
+    let is_standalone = |status: &Status| status.servers.is_empty();
     let should_be_member = change == MembershipChange::Add;
     if change == MembershipChange::Remove {
         let status = cluster.status()?;
         ensure!(
-            status.servers.is_empty() || is_member(&status),
+            is_standalone(&status) || is_member(&status),
             Refused: "{name} is not a member; use an address that 'plurix cluster members list' shows"
         );
     }
 
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
-    // A standalone page server lists no members, so there is no change to wait for.
-    while !status.servers.is_empty() && is_member(&status) != should_be_member {
-        let mut named = status.servers.iter().filter(|it| it.address == name);
-        if let Some(reason) = named.find_map(|it| it.removal_refused.as_ref()) {
+    while !is_standalone(&status) && is_member(&status) != should_be_member {
+        let mut entries = status.servers.iter().filter(|it| it.address == name);
+        if let Some(reason) = entries.find_map(|it| it.removal_refused.as_ref()) {
             bail!(Refused: "refusing to remove {name}: {reason}");
         }
         ensure!(

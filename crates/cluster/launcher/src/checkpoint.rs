@@ -91,44 +91,36 @@ pub(crate) fn take(
     let mut requested_at = Instant::now();
     let mut timeout = start_timeout;
 
-    // The sessions (station incarnations) that were first seen computing. If none of them is left
-    // at the end, the program has been restarted and rolled back.
-    let (mut first_sessions, _) = earlier.map(computing_sessions).unwrap_or_default();
+    // A station gets a new incarnation each time it joins. If none of the first ones is left at
+    // the end, the program has been restarted and rolled back.
+    let (mut first_incarnations, _) = earlier.map(computing_stations).unwrap_or_default();
     let mut is_late = false;
     while start.elapsed() < timeout {
         if start.elapsed() > start_timeout && !is_late {
             is_late = true;
-            tracing::warn!(
-                target: "plurix::progress",
-                "there is no new checkpoint yet; if the job is killed now, it will \
-                 resume from its previous checkpoint, or start over if it has none",
-            );
+            warn_of_late_checkpoint();
         }
 
         // The status is unavailable during a leader election. An empty one makes the loop continue.
         let status = cluster.status().unwrap_or_default();
-        let (sessions, timings) = computing_sessions(&status);
-        if first_sessions.is_empty() {
-            first_sessions.clone_from(&sessions);
+        let (incarnations, timings) = computing_stations(&status);
+        if first_incarnations.is_empty() {
+            first_incarnations.clone_from(&incarnations);
         }
 
-        // Requests are numbered, and each station reports the latest one that it has served.
-        // Without any station, the minimum is `None`, which is less than any `Some`.
-        let is_served = timings.iter().map(|it| it.served_request).min() >= Some(request);
         // A job that has just started is not in the status yet, but needs a checkpoint too. Wait
         // for it, unless the checkpoint is already late.
-        if is_served && (is_late || timings.len() >= started_jobs(&mut station)?) {
-            if first_sessions.is_disjoint(&sessions) {
+        let is_complete = have_all_served(&timings, request)
+            && (is_late || timings.len() >= started_jobs(&mut station)?);
+        if is_complete {
+            if first_incarnations.is_disjoint(&incarnations) {
                 return Err(CheckpointError::Restarted);
             }
             return Ok(());
         }
         // A job that has ended needs no checkpoint, because its result is in the heap.
         if timings.is_empty() && !has_work(&mut station)? {
-            return match &plurix_jobs::list(&mut station)?[..] {
-                [job] if job.failure.is_some() => Err(CheckpointError::JobFailed),
-                _ => Ok(()),
-            };
+            return fail_if_job_failed(&mut station);
         }
 
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
@@ -143,8 +135,29 @@ pub(crate) fn take(
     Err(CheckpointError::Timeout(timeout))
 }
 
+fn warn_of_late_checkpoint() {
+    tracing::warn!(
+        target: "plurix::progress",
+        "there is no new checkpoint yet; if the job is killed now, it will \
+         resume from its previous checkpoint, or start over if it has none",
+    );
+}
+
+/// Whether there are stations, and each has served the checkpoint request number `request`.
+fn have_all_served(timings: &[CheckpointTiming], request: u64) -> bool {
+    !timings.is_empty() && timings.iter().all(|it| it.served_request >= request)
+}
+
+/// Fails if the heap has exactly one job, and that job has failed.
+fn fail_if_job_failed(station: &mut Station) -> Result<(), CheckpointError> {
+    match &plurix_jobs::list(station)?[..] {
+        [job] if job.failure.is_some() => Err(CheckpointError::JobFailed),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the incarnations of the connected stations that take checkpoints, and their timings.
-fn computing_sessions(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>) {
+fn computing_stations(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>) {
     let connected = status.stations.iter().filter(|it| it.connected);
     connected
         .filter_map(|it| Some((it.incarnation, it.stats.as_ref()?.team.checkpoints?)))
@@ -170,5 +183,6 @@ fn time_needed(
         return expected;
     }
     // The estimate may be too low, so keep the deadline ahead of `elapsed`, up to a fixed limit.
-    expected.max(EXTENDED_TIMEOUT.min(elapsed + EXTENSION))
+    let extended = (elapsed + EXTENSION).min(EXTENDED_TIMEOUT);
+    expected.max(extended)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use plurix::{Station, Transaction, plain};
 
 const ROOT: &str = "run/launcher";
+const NO_CHALLENGE: u64 = 0;
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[plain]
@@ -36,16 +37,20 @@ impl Claim {
 
     /// Acquires or keeps the claim: the exclusive right of one launcher (`plurix run`) to
     /// coordinate the job and print its output. Returns `false` if another launcher has the claim.
-    ///
-    /// A launcher that attaches to a running job writes a random challenge to the heap. A live
-    /// holder calls this regularly and clears the challenge, so an intact challenge shows that the
-    /// holder is gone.
     pub(crate) fn acquire_or_defend(&mut self, station: &mut Station) -> plurix::Result<bool> {
-        if let Some(generation) = self.generation {
-            return station.transaction(|tx| defend(tx, generation));
+        match self.generation {
+            Some(generation) => station.transaction(|tx| defend(tx, generation)),
+            None => self.acquire(station),
         }
+    }
 
-        // Set a bit, because zero in the record means that there is no challenge.
+    /// Tries to become the only launcher (`plurix run`) that coordinates the job, and returns
+    /// whether that has succeeded.
+    ///
+    /// A launcher that attaches to a running job first writes a random challenge to the heap. A
+    /// live launcher clears challenges regularly, so an intact one shows that there is none.
+    fn acquire(&mut self, station: &mut Station) -> plurix::Result<bool> {
+        // Set a bit, so that the value differs from `NO_CHALLENGE`.
         let challenge = crate::random() | 1;
         if self.is_attaching {
             update(station, |record| record.challenge = challenge)?;
@@ -58,7 +63,7 @@ impl Claim {
             }
             // A former holder sees from the higher generation that it has been replaced.
             record.generation += 1;
-            record.challenge = 0;
+            record.challenge = NO_CHALLENGE;
             Some(record.generation)
         })?;
         Ok(self.generation.is_some())
@@ -67,17 +72,21 @@ impl Claim {
 
 /// Returns whether the launcher that took over the job as number `generation` is still the only one
 /// that may coordinate it. Each takeover increments the generation in the heap. If the launcher
-/// still holds that right, clears any challenge, which refuses the launcher that wants to attach.
+/// still has that right, clears the challenge with which another launcher asks to take over, and
+/// so refuses that launcher.
 fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     let Some(record) = tx.find_root::<Record>(ROOT)? else {
         // Without a record, no other launcher has taken over.
         return Ok(true);
     };
-    let is_held = tx.get(record)?.generation <= generation;
-    if is_held && tx.get(record)?.challenge != 0 {
-        tx.get_mut(record)?.challenge = 0;
+    let is_replaced = tx.get(record)?.generation > generation;
+    if is_replaced {
+        return Ok(false);
     }
-    Ok(is_held)
+    if tx.get(record)?.challenge != NO_CHALLENGE {
+        tx.get_mut(record)?.challenge = NO_CHALLENGE;
+    }
+    Ok(true)
 }
 
 /// Applies `change`, in one transaction, to the record in the heap that identifies the job's

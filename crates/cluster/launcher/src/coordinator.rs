@@ -77,6 +77,7 @@ impl Coordinator {
                 result => return result,
             }
         }
+        // The last attempt, whose error is final.
         self.run_session()
     }
 
@@ -88,37 +89,43 @@ impl Coordinator {
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         // Catch up with the cluster, so that the following reads see all earlier commits.
         station.latest()?;
-        self.hold_claim(&mut station)?;
+        self.ensure_sole_launcher(&mut station)?;
 
         let root = self.app.root();
-        let has_run = station.roots()?.iter().any(|found| found.name == root);
+        let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
         // merely rejoins after a lost session.
-        let is_resuming = has_run && !self.has_joined;
+        let is_resuming = is_program_in_heap && !self.has_joined;
         self.has_joined = true;
 
         self.app.setup(&mut station)?;
-        let placement = self.apply_options(&mut station)?.unwrap_or_default();
+        let on_stations = self.apply_resume_options(&mut station)?.unwrap_or_default();
         if is_resuming {
             self.print(&format!(
-                "resuming the job{placement}; use a new --dir to start over"
+                "resuming the job{on_stations}; use a new --dir to start over"
             ));
         }
 
-        // The stations of a resumed job wait until this gate opens. Open it only after the message
-        // above, which may go to a file that the stations are about to roll back.
-        if let Some(Resumption { id, .. }) = self.resumption
-            && !resume_gate::is_open(&mut station, id)?
-        {
-            resume_gate::open(&mut station, id)?;
-        }
-        self.send(CoordinatorEvent::SetUp(station.snapshot().0));
+        // This must follow the message, which may go to a file that the stations will roll back.
+        self.release_resumed_stations(&mut station)?;
+        let commit = station.snapshot().0;
+        self.send(CoordinatorEvent::SetUp(commit));
 
         self.await_program(&mut station, is_resuming)?;
         // Give the run the cluster's status as of the end of the work.
         (self.inputs)(Input::status_of(&self.cluster));
         station.latest()?;
         self.app.finish(&mut station)
+    }
+
+    /// Lets the stations of a resumed job start. They wait until the [`resume_gate`] is open.
+    fn release_resumed_stations(&self, station: &mut Station) -> Result<(), AppError> {
+        if let Some(Resumption { id, .. }) = self.resumption
+            && !resume_gate::is_open(station, id)?
+        {
+            resume_gate::open(station, id)?;
+        }
+        Ok(())
     }
 
     /// Polls the program's progress, and reports each change to the run, until the program has
@@ -135,7 +142,7 @@ impl Coordinator {
             if is_stopping {
                 station.latest()?;
             }
-            self.hold_claim(station)?;
+            self.ensure_sole_launcher(station)?;
             let progress = self.app.progress(station)?;
             if is_stopping {
                 self.app.interrupt(station)?;
@@ -156,25 +163,43 @@ impl Coordinator {
                 return Ok(());
             }
 
-            // Poll often while polls move bulk data. Otherwise poll periodically while the heap
-            // changes, and block until the next change once the heap has been idle for a while.
-            if self.app.is_streaming() {
-                std::thread::sleep(POLL_INTERVAL_MIN);
-            } else if changed_at.elapsed() < IDLE_AFTER
-                || station.wait_for_update(until_tick(IDLE_PERIOD))?
-            {
-                // Sleep, because a wake-up for every commit would slow down the workers. The period
-                // grows with the run time, so that the end of a short run is noticed soon.
-                let period = (start.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
-                std::thread::sleep(until_tick(period));
+            self.pause_between_polls(station, start, changed_at)?;
+        }
+    }
+
+    /// Waits until the program's progress should be polled again. Polling began at `start`, and
+    /// last saw a change of the heap at `changed_at`.
+    fn pause_between_polls(
+        &mut self,
+        station: &mut Station,
+        start: Instant,
+        changed_at: Instant,
+    ) -> Result<(), AppError> {
+        // The polls themselves move a streaming program's bulk data, so poll often.
+        if self.app.is_streaming() {
+            std::thread::sleep(POLL_INTERVAL_MIN);
+            return Ok(());
+        }
+
+        // While the heap is idle, block until it changes or a timeout passes.
+        if changed_at.elapsed() >= IDLE_AFTER {
+            let has_changed = station.wait_for_update(until_tick(IDLE_PERIOD))?;
+            if !has_changed {
+                return Ok(());
             }
         }
+
+        // The heap is busy. Sleep, because a wake-up for every commit would slow down the workers.
+        // The period grows with the run time, so that the end of a short run is noticed soon.
+        let period = (start.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        std::thread::sleep(until_tick(period));
+        Ok(())
     }
 
     /// Acquires or renews the claim, which is this launcher's exclusive right to coordinate the job
     /// and print its output. If another launcher has the claim, informs the run, so that it leaves
     /// the job running, and fails.
-    fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
+    fn ensure_sole_launcher(&mut self, station: &mut Station) -> Result<(), AppError> {
         let Some(claim) = &mut self.claim else {
             // No other launcher can attach to this job.
             return Ok(());
@@ -191,7 +216,7 @@ impl Coordinator {
     /// Applies this command's placement and checkpoint options to a resumed job, whose stations
     /// wait at the [`resume_gate`] until that is done. Returns a phrase like " with 8 workers on 2
     /// stations" for the resume message, if options were applied to a job with several workers.
-    fn apply_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
+    fn apply_resume_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
             return Ok(None);
         };
@@ -200,12 +225,14 @@ impl Coordinator {
             return Ok(None);
         }
         let workers = self.app.resume(station, stations)?;
-        let count =
-            |count: u64, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-        Ok(workers.filter(|it| *it > 1).map(|workers| {
-            let used = count(workers.min(stations.into()), "station");
-            format!(" with {} on {used}", count(workers, "worker"))
-        }))
+        let Some(workers) = workers.filter(|it| *it > 1) else {
+            return Ok(None);
+        };
+        let used_stations = u64::min(workers, stations.into());
+        let plural = if used_stations == 1 { "" } else { "s" };
+        Ok(Some(format!(
+            " with {workers} workers on {used_stations} station{plural}"
+        )))
     }
 
     /// Has the run print `text`, and waits until it has done so.

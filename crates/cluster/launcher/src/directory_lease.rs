@@ -84,6 +84,15 @@ pub(crate) struct Lease {
     renewer: Option<JoinHandle<()>>,
 }
 
+/// The outcome of waiting for a data directory.
+enum Acquisition {
+    Acquired(Lease),
+    /// Another run keeps the directory. `holder` describes its process.
+    InUse {
+        holder: String,
+    },
+}
+
 impl Lease {
     /// Reserves the data directory `dir` for the run with the id `run`, by creating a lease file in
     /// it. Creates `dir` if necessary. Waits for other runs that are stopping or may have crashed,
@@ -93,12 +102,14 @@ impl Lease {
         let context = || format!("cannot use --dir {}", dir.display());
         ensure!(!dir.is_file(), Directory: "{} is not a directory", dir.display());
         version::check(dir)?;
-        prepare(dir).with_context(context)?;
-        let acquired = Self::wait(dir, run, report).with_context(context)?;
-        let lease = acquired.map_err(|holder| InUse {
-            dir: dir.to_owned(),
-            holder,
-        })?;
+        create_or_secure(dir).with_context(context)?;
+        let lease = match Self::wait_and_acquire(dir, run, report).with_context(context)? {
+            Acquisition::Acquired(lease) => lease,
+            Acquisition::InUse { holder } => {
+                let dir = dir.to_owned();
+                return Err(InUse { dir, holder }.into());
+            }
+        };
         // Check again, because a run that was awaited above may have created a job meanwhile.
         version::check(dir)?;
         // Ignore a failure, because `plurix clean` needs the lease even on a full disk. In a run,
@@ -108,16 +119,15 @@ impl Lease {
     }
 
     /// Waits until no other run has a lease file in `dir`, and then acquires the lease for `run`.
-    /// Removes the files of holders (the processes that own them) that have ended. The inner error
-    /// describes a holder that keeps renewing its lease as active, or has been awaited for too
-    /// long.
-    fn wait(dir: &Path, run: u64, report: impl Fn(String)) -> io::Result<Result<Self, String>> {
+    /// Each poll removes the files whose holders (the processes that own them) have ended. Gives up
+    /// if a holder keeps renewing its lease as active, or has been awaited for too long.
+    fn wait_and_acquire(dir: &Path, run: u64, report: impl Fn(String)) -> io::Result<Acquisition> {
         let mut holders = BTreeMap::new();
         loop {
-            let (own, others) = list(dir, run)?;
+            let (own, others) = lease_files(dir, run)?;
             if others.is_empty() {
                 if let Some(lease) = Self::try_acquire(dir, run)? {
-                    return Ok(Ok(lease));
+                    return Ok(Acquisition::Acquired(lease));
                 }
                 // Another run has tried at the same time. A random delay prevents a second
                 // collision.
@@ -127,13 +137,8 @@ impl Lease {
                 let path = dir.join(&name);
                 let holder = holders.entry(name).or_insert_with_key(|it| Holder::new(it));
                 // Report before reading the file, because NFS can block the access to a crashed
-                // host's file. A holder on this host is reported only if the wait lasts.
-                let report_after = if holder.is_local {
-                    REPORT_AFTER
-                } else {
-                    Duration::ZERO
-                };
-                if holder.waited == report_after {
+                // host's file.
+                if holder.is_report_due() {
                     report(format!(
                         "{} is held by {}; waiting in case it has failed or is stopping",
                         dir.display(),
@@ -142,13 +147,15 @@ impl Lease {
                 }
                 // Page servers briefly outlive their holder, so its file must stay while one runs.
                 // If this run already has a lease here, the page server may be this run's own.
-                match holder.observe(&path, || own.is_empty() && has_page_server(dir)) {
+                let has_foreign_server = || own.is_empty() && has_page_server(dir);
+                match holder.poll(&path, has_foreign_server) {
                     // The holder has just released its lease.
                     Err(error) if is_gone(&error) => {}
-                    observed => observed?,
+                    result => result?,
                 }
-                if holder.renewals >= RENEWALS_MAX || holder.waited > WAIT_MAX {
-                    return Ok(Err(holder.description.clone()));
+                if holder.active_renewals >= RENEWALS_MAX || holder.waited > WAIT_MAX {
+                    let holder = holder.description.clone();
+                    return Ok(Acquisition::InUse { holder });
                 }
             }
             thread::sleep(POLL_PERIOD);
@@ -160,7 +167,7 @@ impl Lease {
     /// dropping its lease removes its file.
     fn try_acquire(dir: &Path, run: u64) -> io::Result<Option<Self>> {
         let lease = Self::create(dir, run)?;
-        let (own, others) = list(dir, run)?;
+        let (own, others) = lease_files(dir, run)?;
         // Before the file was locked, another run may have considered it stale and removed it.
         let exists = own.iter().any(|name| lease.path.ends_with(name));
         if !exists || !others.is_empty() {
@@ -243,17 +250,8 @@ pub fn renew_inherited() -> Result<()> {
         return Ok(());
     };
     let parent = getppid();
-
-    // Slurm suspends all processes, so the renewals stop. If other hosts cannot see the file lock
-    // either, they would consider the lease expired. So set a flag in the file on SIGTSTP, with
-    // which Slurm announces a suspension, and clear it on SIGCONT.
-    if has_local_locks(Path::new(&path))? {
-        let file = File::options().write(true).open(&path)?;
-        crate::signals::on_signals([SIGTSTP, SIGCONT], move |signal| {
-            let written = file.write_all_at(&[(signal == SIGTSTP).into()], SUSPENDED_OFFSET as u64);
-            // The parent reports a lease that cannot be written.
-            let _ = written.and(file.sync_data());
-        })?;
+    if are_locks_hidden_from_other_hosts(Path::new(&path))? {
+        record_suspensions(Path::new(&path))?;
     }
 
     spawn("plurix-lease", move || {
@@ -274,8 +272,22 @@ pub fn renew_inherited() -> Result<()> {
     Ok(())
 }
 
+/// Keeps a flag in the lease file at `path` that shows whether Slurm has suspended the job. A
+/// suspended job cannot renew its lease, so hosts that cannot see its file lock either would
+/// consider the lease expired. Slurm announces a suspension with SIGTSTP, and ends it with SIGCONT.
+fn record_suspensions(path: &Path) -> Result<()> {
+    let file = File::options().write(true).open(path)?;
+    crate::signals::on_signals([SIGTSTP, SIGCONT], move |signal| {
+        let is_suspended = signal == SIGTSTP;
+        let written = file.write_all_at(&[is_suspended.into()], SUSPENDED_OFFSET as u64);
+        // The parent process reports a lease that cannot be written.
+        let _ = written.and(file.sync_data());
+    })?;
+    Ok(())
+}
+
 /// Whether the mount options hide the locks on `path` from other hosts.
-fn has_local_locks(path: &Path) -> io::Result<bool> {
+fn are_locks_hidden_from_other_hosts(path: &Path) -> io::Result<bool> {
     let device = path.metadata()?.dev();
     let device = format!(" {}:{} ", major(device), minor(device));
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -287,7 +299,7 @@ fn has_local_locks(path: &Path) -> io::Result<bool> {
 /// Creates the data directory `dir`, or checks that no other user can have tampered with it. If it
 /// is the user's own directory with other files in it, its permissions stay, and only the page
 /// servers' subdirectories are made private.
-fn prepare(dir: &Path) -> io::Result<()> {
+fn create_or_secure(dir: &Path) -> io::Result<()> {
     // Strip a trailing slash, with which `symlink_metadata` would follow a link.
     let dir = dir.components().as_path();
     if let Some(parent) = dir.parent() {
@@ -298,12 +310,13 @@ fn prepare(dir: &Path) -> io::Result<()> {
     let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
-    let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
+    let is_own_dir = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
     // The file `cluster` shows that a page server uses `dir` itself, so the other files are its
     // data.
-    let is_heap = others.iter().any(|it| it == "cluster");
-    let has_user_files = !others.is_empty() && !is_heap;
-    if !has_user_files || !dir.symlink_metadata().is_ok_and(is_own) {
+    let is_server_dir = others.iter().any(|it| it == "cluster");
+    let has_user_files = !others.is_empty() && !is_server_dir;
+    let keeps_permissions = has_user_files && dir.symlink_metadata().is_ok_and(is_own_dir);
+    if !keeps_permissions {
         return private::secure_dir(dir);
     }
     for path in servers.iter().map(|name| dir.join(name)) {
@@ -380,10 +393,10 @@ fn renew(file: &File, state: LeaseState) -> io::Result<()> {
 struct Holder {
     description: String,
     /// Whether the holder runs on this kernel, so that its lock is certain to be visible.
-    is_local: bool,
+    is_on_this_host: bool,
     contents: Option<Vec<u8>>,
     /// Number of consecutive renewals as an active holder.
-    renewals: u32,
+    active_renewals: u32,
     waited: Duration,
     renewed_at: Duration,
 }
@@ -393,46 +406,67 @@ impl Holder {
         let (kernel, description) = parse_name(name).unwrap_or_default();
         Self {
             description,
-            is_local: kernel == kernel_id(),
+            is_on_this_host: kernel == kernel_id(),
             ..Self::default()
         }
     }
 
+    /// Whether this is the one poll at which the user is informed of the wait: the first poll for a
+    /// holder on another host, and a later one for a holder on this host.
+    fn is_report_due(&self) -> bool {
+        if self.is_on_this_host {
+            self.waited == REPORT_AFTER
+        } else {
+            self.waited.is_zero()
+        }
+    }
+
     /// Polls the lease file of another run at `path` once: counts its renewals, and removes it if
-    /// its holder (the process that owns it) has ended. The file stays while `has_members` reports
-    /// that the holder's page servers still run.
-    fn observe(&mut self, path: &Path, has_members: impl Fn() -> bool) -> io::Result<()> {
+    /// its holder (the process that owns it) has ended. The file stays while `has_running_server`
+    /// reports that the holder's page servers still run.
+    fn poll(&mut self, path: &Path, has_running_server: impl Fn() -> bool) -> io::Result<()> {
         // Count polls instead of time, so that a stalled file server does not make the lease
         // expire.
         self.waited += POLL_PERIOD;
         let mut file = private::open_with(path, OFlags::NONBLOCK)?;
         let mut contents = Vec::new();
         file.read_to_end(&mut contents)?;
-        let state = match FORMAT.payload(&contents) {
-            // The holder has not written the file yet.
-            Err(FormatError::Damaged(_)) => &[],
-            state => state.map_err(io::Error::other)?,
-        };
-        // Any change of the contents is a renewal.
-        if self.contents.as_ref().is_some_and(|it| *it != contents) {
-            let is_active = state.starts_with(ACTIVE.as_bytes());
-            self.renewals = if is_active { self.renewals + 1 } else { 0 };
-            self.renewed_at = self.waited;
-        }
         let is_suspended = contents.get(SUSPENDED_OFFSET) == Some(&1);
-        self.contents = Some(contents);
+        self.count_renewal(contents)?;
 
         // A live holder keeps the file locked.
         let has_ended = match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => false,
-            Ok(()) if self.is_local => true,
+            Ok(()) if self.is_on_this_host => true,
             // The lock of another host may be invisible here, so rely on the renewals. A suspended
             // holder cannot renew, and so does not expire.
             _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
         };
-        if has_ended && !has_members() {
+        if has_ended && !has_running_server() {
             fs::remove_file(path)?;
         }
+        Ok(())
+    }
+
+    /// Compares the `contents` of another run's lease file with those of the previous poll. Any
+    /// change is a renewal, which shows that the run is alive. Counts the consecutive renewals in
+    /// which the run declares itself active. Fails if the file has another format.
+    fn count_renewal(&mut self, contents: Vec<u8>) -> io::Result<()> {
+        let is_active = match FORMAT.payload(&contents) {
+            Ok(state) => state.starts_with(ACTIVE.as_bytes()),
+            // The run has not written the file yet.
+            Err(FormatError::Damaged(_)) => false,
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        if self.contents.as_ref().is_some_and(|it| *it != contents) {
+            self.active_renewals = if is_active {
+                self.active_renewals + 1
+            } else {
+                0
+            };
+            self.renewed_at = self.waited;
+        }
+        self.contents = Some(contents);
         Ok(())
     }
 }
@@ -446,7 +480,7 @@ fn parse_name(name: &str) -> Option<(&str, String)> {
 }
 
 /// Returns the names of the lease files of `run`, and of those of other runs.
-fn list(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
+fn lease_files(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
     let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
     let names = entries.iter().flat_map(|it| it.file_name().into_string());
     let own = format!("{LEASE_PREFIX}{run:x}-");
@@ -456,7 +490,7 @@ fn list(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
 
 /// Returns the number of lease files in `dir`, or 0 if it cannot be read.
 pub(crate) fn holders(dir: &Path) -> usize {
-    list(dir, 0).map_or(0, |(own, others)| own.len() + others.len())
+    lease_files(dir, 0).map_or(0, |(own, others)| own.len() + others.len())
 }
 
 /// Whether a page server has locked `dir` or one of its subdirectories.
@@ -481,7 +515,7 @@ mod tests {
     fn lease_of_another_version_is_an_error() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, Format::new("lease", 99).wrap(&[])).unwrap();
-        let observed = Holder::default().observe(file.path(), || false);
+        let observed = Holder::default().poll(file.path(), || false);
         assert!(observed.unwrap_err().downcast::<FormatError>().is_ok());
     }
 
@@ -494,7 +528,7 @@ mod tests {
         let file = private::create(&path).unwrap();
         let mut survives = |time: Duration| {
             for _ in 0..time.as_millis() / POLL_PERIOD.as_millis() {
-                let _ = holder.observe(&path, || false);
+                let _ = holder.poll(&path, || false);
             }
             path.exists()
         };

@@ -88,7 +88,8 @@ fn remove_entry(path: &Path) -> io::Result<()> {
         // `fetched` is the shard store's scratch directory.
         let (stem, rest) = name.split_once(suffix).unwrap_or_default();
         let has_id = stem.len() >= FILE_ID_LENGTH_MIN && is_id(stem);
-        if (has_id && (rest.is_empty() || rest.ends_with(".new"))) || name == "fetched" {
+        let is_plurix_file = has_id && (rest.is_empty() || rest.ends_with(".new"));
+        if is_plurix_file || name == "fetched" {
             remove_entry(&path.join(name))?;
         }
     }

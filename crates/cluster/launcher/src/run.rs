@@ -16,7 +16,7 @@ use crate::clock::format_duration;
 use crate::cluster::{Cluster, checkpoint_timings};
 use crate::config::{Config, Recovery};
 use crate::coordinator::{Coordinator, CoordinatorEvent};
-use crate::decisions::final_checkpoint::{Preemption, Stage, StopCause};
+use crate::decisions::final_checkpoint::{FinalCheckpoint, Stage, StopCause};
 use crate::decisions::obstacles::Obstacles;
 use crate::error::{Context, Error, Result, ensure};
 use crate::event::{Event, Input, Level, Observer, UserRequest, View};
@@ -40,7 +40,7 @@ const REMOTE_PERIOD: Duration = Duration::from_secs(1);
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
 /// Time allowed for printing the output up to a final checkpoint and recording its position, or for
 /// deleting the backups of a job that cannot be resumed.
-const OUTPUT_GRACE: Duration = Duration::from_secs(5);
+const LONG_COORDINATOR_GRACE: Duration = Duration::from_secs(5);
 
 /// How a run has ended.
 #[derive(Debug)]
@@ -68,23 +68,14 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     let hosts = config.hosts.take().unwrap_or_default();
     let timeout = config.settings.failure_timeout;
     let mut remote = Connections::new(hosts, config.dir.as_deref(), timeout)?;
-
-    let inputs = remote.inputs.clone();
-    signals::on_signals(signals::stop_signals(), move |signal| {
-        // Set the flag here, because the run's thread may be blocked writing to standard error.
-        IS_STOPPING.store(true, Ordering::Relaxed);
-        inputs(Input::Stop(match signal {
-            SIGINT => StopCause::Interrupt,
-            _ => StopCause::Signal,
-        }));
-    })?;
+    forward_stop_signals(remote.inputs.clone())?;
     remote.connect()?;
 
     let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
-    let preemption = if has_checkpoints && config.dir.is_some() {
-        Preemption::resumable()
+    let final_checkpoint = if has_checkpoints && config.dir.is_some() {
+        FinalCheckpoint::resumable()
     } else {
-        Preemption::default()
+        FinalCheckpoint::default()
     };
     // The number of stations whose absence is reported as a fault. A job that shrinks on failure
     // continues without its failed stations, so it requires none.
@@ -94,7 +85,7 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
         config.stations
     };
     let mut run = Run {
-        preemption,
+        final_checkpoint,
         obstacles: Obstacles::default(),
         stall: StallDetector::new(required_stations),
         program: Program::default(),
@@ -119,6 +110,19 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     result
 }
 
+/// Installs handlers for the stop signals, which pass each signal to the run's `inputs`.
+fn forward_stop_signals(inputs: Sink<Input>) -> Result<()> {
+    signals::on_signals(signals::stop_signals(), move |signal| {
+        // Set the flag here, because the run's thread may be blocked writing to standard error.
+        IS_STOPPING.store(true, Ordering::Relaxed);
+        inputs(Input::Stop(match signal {
+            SIGINT => StopCause::Interrupt,
+            _ => StopCause::Signal,
+        }));
+    })?;
+    Ok(())
+}
+
 /// The state of [`run`].
 pub(crate) struct Run<'a> {
     pub(crate) config: Config,
@@ -126,7 +130,7 @@ pub(crate) struct Run<'a> {
     pub(crate) remote: Connections,
     pub(crate) stall: StallDetector,
     started_at: Instant,
-    preemption: Preemption,
+    final_checkpoint: FinalCheckpoint,
     obstacles: Obstacles,
     program: Program,
 }
@@ -141,7 +145,7 @@ struct Program {
     /// Number of finished units of work.
     done: u64,
     /// The latest status in which the job was computing.
-    status: Option<Box<Status>>,
+    computing_status: Option<Box<Status>>,
     result: Option<Result<app::Report>>,
     /// The error that prevents the job's output from being written.
     output_error: Option<AppError>,
@@ -189,10 +193,9 @@ impl Run<'_> {
     /// while a recovery is being measured.
     fn supervise(&mut self, cluster: &Cluster, normal_period: Duration) -> Result<app::Report> {
         let probe = self.probe(cluster)?;
-        // Zero differs from any wanted period, so the first iteration starts the probe.
-        let mut period = Duration::ZERO;
+        let mut period = None;
         loop {
-            self.serve_request(cluster)?;
+            self.serve_user_request(cluster)?;
             self.request_final_checkpoint(cluster)?;
             let injection = self.view.poll_injection();
             for (pid, fault) in injection.faults {
@@ -204,9 +207,9 @@ impl Run<'_> {
             } else {
                 normal_period
             };
-            if period != wanted {
-                period = wanted;
-                probe.poll_every(period);
+            if period != Some(wanted) {
+                period = Some(wanted);
+                probe.poll_every(wanted);
             }
 
             // If the program has a result, it takes precedence over an error of this poll.
@@ -251,7 +254,7 @@ impl Run<'_> {
         }
         // Fail only now, so that the messages that explain the error have been shown.
         polled?;
-        if self.preemption.should_stop(now) {
+        if self.final_checkpoint.should_stop(now) {
             return Err(Error::Interrupted);
         }
         ensure!(
@@ -286,22 +289,22 @@ impl Run<'_> {
                 }
             }
             Input::Alert(member, Alert::Signaled) => {
-                self.stop(now, StopCause::Reported(member.to_string()))
+                self.begin_stop(now, StopCause::Reported(member.to_string()))
             }
-            Input::Stop(cause) => self.stop(now, cause),
+            Input::Stop(cause) => self.begin_stop(now, cause),
             Input::Status(requested_at, Ok(status)) => {
                 // Under Slurm, a stop signal may kill the program before the final checkpoint is
                 // requested. Keep the last status in which it was computing, so that the checkpoint
                 // can detect a restart since then.
                 if self.remote.config.is_slurm() && checkpoint_timings(&status).count() > 0 {
-                    self.program.status = Some(status.clone());
+                    self.program.computing_status = Some(status.clone());
                 }
                 self.stall.on_status(now, (*status).clone());
                 self.view.emit(at, Event::Status(requested_at, status));
             }
             Input::Status(_, Err(error)) => self.stall.on_error(error.to_string()),
             Input::Coordinator(event) => self.handle_coordinator(now, at, event),
-            Input::FinalCheckpoint(result) => self.preemption.on_checkpoint(result),
+            Input::FinalCheckpoint(result) => self.final_checkpoint.on_checkpoint(result),
             Input::Link(..) => unreachable!("the connections handle their links"),
         }
     }
@@ -314,10 +317,12 @@ impl Run<'_> {
             CoordinatorEvent::Joined(interrupt) => self.program.interrupt = Some(interrupt),
             // Dropping `_printed` afterwards lets the waiting coordinator continue.
             CoordinatorEvent::Message(text, _printed) => self.view.print(Level::Warnings, text),
-            CoordinatorEvent::SetUp(commit) if self.preemption.stage == Stage::Setup => {
+            CoordinatorEvent::SetUp(commit)
+                if self.final_checkpoint.program_stage == Stage::Setup =>
+            {
                 // The job on the hosts matches this command, so this launcher may now stop it.
-                self.remote.is_owner = true;
-                self.preemption.stage = Stage::Work;
+                self.remote.may_stop_job = true;
+                self.final_checkpoint.program_stage = Stage::Work;
                 self.view.emit(at, Event::SetUp(commit));
             }
             // The coordinator repeats the setup after a lost session.
@@ -327,20 +332,21 @@ impl Run<'_> {
                 self.obstacles.on_progress(progress.done);
                 self.view.emit(at, Event::Progress(progress, commit));
                 if progress.is_finished() {
-                    self.preemption.stage = Stage::Finish;
+                    self.final_checkpoint.program_stage = Stage::Finish;
                     self.view.emit(at, Event::WorkDone);
                 }
             }
             // Another launcher has taken the job over, so this one must leave it running.
-            CoordinatorEvent::Displaced => self.remote.is_owner = false,
+            CoordinatorEvent::Displaced => self.remote.may_stop_job = false,
             CoordinatorEvent::Finished(result) => {
                 self.program.is_running = false;
                 // If the output cannot be written, save the job's work before reporting that.
-                let can_save = self.preemption.is_resumable && self.preemption.stage == Stage::Work;
+                let can_save = self.final_checkpoint.is_resumable
+                    && self.final_checkpoint.program_stage == Stage::Work;
                 match result {
                     Err(error @ AppError::File { .. }) if can_save => {
                         self.program.output_error = Some(error);
-                        self.stop(now, StopCause::Output);
+                        self.begin_stop(now, StopCause::Output);
                     }
                     result => self.program.result = Some(result.or_else(explain)),
                 }
@@ -351,14 +357,14 @@ impl Run<'_> {
     /// Begins to stop the run because of `cause`. A resumable job first takes a final checkpoint,
     /// which the event loop requests next. A stop signal that only a host or one of the job's
     /// processes has received is ignored if the job cannot be resumed for lack of `--dir`.
-    fn stop(&mut self, now: Duration, cause: StopCause) {
+    fn begin_stop(&mut self, now: Duration, cause: StopCause) {
         if matches!(cause, StopCause::Reported(_)) && self.config.dir.is_none() {
             return self.view.warning(format_args!(
                 "{cause}, but a job without --dir cannot be resumed; to end it, signal plurix run"
             ));
         }
         IS_STOPPING.store(true, Ordering::Relaxed);
-        if self.preemption.on_stop(now, &cause) {
+        if self.final_checkpoint.on_stop(now, &cause) {
             // Queue the message, so that it is printed only after the checkpoint has been
             // requested. Printing now could block if standard error is a full pipe.
             let text = format!("taking a final checkpoint; {cause}");
@@ -368,7 +374,7 @@ impl Run<'_> {
 
     /// Executes the user's next request, if there is one: takes a checkpoint in the background, or
     /// begins to stop the run.
-    fn serve_request(&mut self, cluster: &Cluster) -> Result<()> {
+    fn serve_user_request(&mut self, cluster: &Cluster) -> Result<()> {
         match self.view.poll_request() {
             Some(UserRequest::Checkpoint(id)) => {
                 let cluster = cluster.clone();
@@ -379,7 +385,7 @@ impl Run<'_> {
             }
             Some(UserRequest::Stop(reason)) => {
                 let now = self.remote.clock.now();
-                self.stop(now, StopCause::Requested(reason));
+                self.begin_stop(now, StopCause::Requested(reason));
             }
             None => {}
         }
@@ -390,13 +396,13 @@ impl Run<'_> {
     /// The checkpoint is awaited on another thread, so that the event loop still handles failures,
     /// and its result arrives as `Input::FinalCheckpoint`.
     fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
-        if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
+        if let Some(waited) = self.final_checkpoint.take_request(self.remote.clock.now()) {
             // Keep the agents running, even if they have received the stop signal too.
-            self.remote.hold();
+            self.remote.defer_agent_exits();
             let cluster = cluster.clone();
             let inputs = self.remote.inputs.clone();
             // A status from before the stop signal reveals whether the program has been restarted.
-            let earlier = self.program.status.take();
+            let earlier = self.program.computing_status.take();
             // The timeout counts from the request to stop.
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
@@ -420,7 +426,7 @@ impl Run<'_> {
     fn report_stall(&mut self, now: Duration) {
         match self.stall.take_report(now, self.program.done) {
             // The work is done, so no progress is expected while the result is being verified.
-            _ if self.preemption.stage == Stage::Finish => {}
+            _ if self.final_checkpoint.program_stage == Stage::Finish => {}
             Some(report) if report.is_fault => self.view.warning(report.text),
             // An unmodified executable reports no progress between its checkpoints, so this is
             // normal.
@@ -433,43 +439,46 @@ impl Run<'_> {
     /// Converts the `result` of the event loop into the outcome of the run. If the run was asked to
     /// stop, informs the user whether its final checkpoint was stored.
     fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
-        let preemption = &mut self.preemption;
-        let view = &self.view;
         if matches!(result, Err(Error::Interrupted)) {
-            // The user wants the job to stop, even if this launcher has only just attached. Only an
-            // owner stops the agents in the shutdown.
-            self.remote.is_owner = true;
+            // The user wants the job to stop, even if this launcher has only just attached.
+            self.remote.may_stop_job = true;
         }
         // If a final checkpoint was wanted and has no result yet, the error has prevented it.
-        if preemption.since.is_some() && result.is_err() {
-            preemption.abandon(CheckpointError::JobFailed);
+        if self.final_checkpoint.wanted_since.is_some() && result.is_err() {
+            self.final_checkpoint.abandon(CheckpointError::JobFailed);
         }
+        self.report_final_checkpoint();
 
+        match self.program.output_error.take() {
+            // A signal usually also closes the terminal, or ends the reader of a pipe. The failure
+            // to write the job's output is then expected, and only a warning.
+            Some(error) if self.final_checkpoint.signaled_at.is_some() => self.view.warning(error),
+            Some(error) => return Err(error.into()),
+            None => {}
+        }
+        match result {
+            Err(Error::Interrupted) if self.final_checkpoint.is_saved() => Ok(Outcome::Preempted),
+            Err(Error::Interrupted) => Ok(Outcome::Interrupted),
+            result => result.map(Outcome::Finished),
+        }
+    }
+
+    /// Informs the user that the final checkpoint of a stopped run is stored, or warns that it is
+    /// missing. Prints nothing if the run was not asked to stop.
+    fn report_final_checkpoint(&self) {
+        let view = &self.view;
         // A missing checkpoint matters only for an unfinished job that can be resumed, and that
         // does not commit all its work to the heap anyway.
         let loses_work = self.config.dir.is_some()
             && self.config.settings.recovery != Recovery::Heap
-            && preemption.stage != Stage::Finish;
-        match &preemption.result {
+            && self.final_checkpoint.program_stage != Stage::Finish;
+        match &self.final_checkpoint.result {
             Some(Ok(())) => view.print(Level::Failures, "the final checkpoint is stored"),
             Some(Err(error)) if loses_work => view.warning(format_args!(
                 "there is no final checkpoint: {error}; the job will resume from its previous \
                  checkpoint, or start over if it has none"
             )),
             _ => {}
-        }
-
-        match self.program.output_error.take() {
-            // A signal usually also closes the terminal, or ends the reader of a pipe. The failure
-            // to write the job's output is then expected, and only a warning.
-            Some(error) if preemption.signaled_at.is_some() => view.warning(error),
-            Some(error) => return Err(error.into()),
-            None => {}
-        }
-        match result {
-            Err(Error::Interrupted) if preemption.is_saved() => Ok(Outcome::Preempted),
-            Err(Error::Interrupted) => Ok(Outcome::Interrupted),
-            result => result.map(Outcome::Finished),
         }
     }
 
@@ -480,12 +489,12 @@ impl Run<'_> {
         // interrupt between printing output and recording its position would make a resumed run
         // repeat it.
         self.program.should_stop.store(true, Ordering::Release);
-        let is_working = self.preemption.stage == Stage::Work;
-        // The coordinator needs longer to print the output up to a final checkpoint, or to delete
-        // the backups of changed files, which a job without `--dir` will never roll back.
+        let is_working = self.final_checkpoint.program_stage == Stage::Work;
+        let prints_final_output = self.final_checkpoint.is_saved();
+        // A job without `--dir` never rolls its changed files back, so their backups are deleted.
         let deletes_backups = is_working && self.config.is_unmodified && self.config.dir.is_none();
-        if self.preemption.is_saved() || deletes_backups {
-            self.await_coordinator(OUTPUT_GRACE);
+        if prints_final_output || deletes_backups {
+            self.await_coordinator(LONG_COORDINATOR_GRACE);
         } else if is_working {
             self.await_coordinator(COORDINATOR_GRACE);
         }

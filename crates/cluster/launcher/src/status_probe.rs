@@ -57,13 +57,7 @@ fn poll(
     let mut changed_at = Instant::now();
     let mut pause = Duration::ZERO;
     loop {
-        let delay = if period == FAST_PERIOD {
-            period
-        } else {
-            // Frequent requests would slow down a long, uneventful run, so the delay grows with the
-            // time since the period was last set.
-            period.max((changed_at.elapsed() / 8).min(SLOW_PERIOD / 2))
-        };
+        let delay = stretched_period(period, changed_at.elapsed());
         // The previous iteration has already slept for `pause`.
         match periods.recv_timeout(delay.saturating_sub(pause)) {
             Ok(new) => {
@@ -76,18 +70,32 @@ fn poll(
 
         let requested_at = Instant::now();
         let status = cluster.status();
-        outage_start = match status {
-            Ok(_) => None,
-            Err(_) => outage_start.or(Some(requested_at)),
-        };
-        pause = match outage_start {
-            _ if period == FAST_PERIOD => Duration::ZERO,
-            Some(since) => backoff(since),
-            None => pacer.pause_after(requested_at.elapsed()),
+        if status.is_ok() {
+            outage_start = None;
+        } else if outage_start.is_none() {
+            outage_start = Some(requested_at);
+        }
+        pause = if period == FAST_PERIOD {
+            Duration::ZERO
+        } else if let Some(since) = outage_start {
+            backoff(since)
+        } else {
+            pacer.pause_after(requested_at.elapsed())
         };
         report(requested_at, status.map(Box::new));
         // Each request costs the page servers a handshake, so not even a new period ends this
         // pause.
         std::thread::sleep(pause);
     }
+}
+
+/// Returns the interval between status requests for a `period` that was set `age` ago. Frequent
+/// requests would slow down a long, uneventful run, so the interval grows with the age, up to a
+/// limit. `FAST_PERIOD` is exempt, because it determines the resolution of measured recovery times.
+fn stretched_period(period: Duration, age: Duration) -> Duration {
+    if period == FAST_PERIOD {
+        return period;
+    }
+    let minimum = (age / 8).min(SLOW_PERIOD / 2);
+    period.max(minimum)
 }

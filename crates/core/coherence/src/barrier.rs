@@ -45,10 +45,10 @@ pub struct Barrier {
 }
 
 impl Barrier {
-    /// Creates the barrier state of node `members[index]`. The members form a tree that is laid out
-    /// in the array like a binary heap, but with `FAN_OUT` children per node, with the root at
-    /// index zero, and each node exchanges messages only with its parent and its children. All
-    /// members start out having arrived at `phase`.
+    /// Creates the barrier state of node `members[index]`, which exchanges messages only with its
+    /// parent and its children in a tree. All members start out having arrived at `phase`.
+    ///
+    /// `members` lists that tree like a binary heap, but with `FAN_OUT` children per node.
     #[must_use]
     pub fn new(members: &[NodeId], index: usize, phase: Phase) -> Self {
         let parent = parent(index).map(|it| members[it]);
@@ -112,14 +112,10 @@ impl Barrier {
             self.lowest(Some(neighbor))
         };
 
-        // At an OpenMP join, the threads of other nodes do not wait, so this phase needs no
-        // message. The previous phase is still reported, because this node's threads may have
-        // passed it before the node has sent a message about it.
-        if self.arrival == Arrival::Join && phase == self.arrived {
-            phase - 1
-        } else {
-            phase
-        }
+        // Other nodes' threads do not wait at the join that ends an OpenMP region, so they need no
+        // message about it. They may still wait for the barrier before it, so report that one.
+        let is_join = self.arrival == Arrival::Join && phase == self.arrived;
+        if is_join { phase - 1 } else { phase }
     }
 
     /// Returns the latest phase that all nodes are known to have arrived at.

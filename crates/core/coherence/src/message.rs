@@ -127,6 +127,11 @@ impl Request {
     pub(crate) fn is_eviction(self) -> bool {
         self.age == Self::EVICTION_AGE
     }
+
+    /// Returns whether a node has made this request in advance, for an update push.
+    pub(crate) fn is_prediction(self) -> bool {
+        self.age == Self::OLDEST_AGE && self.requester != MEMORY
+    }
 }
 
 /// Pages that one cache sends to another.

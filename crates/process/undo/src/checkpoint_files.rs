@@ -138,9 +138,10 @@ impl Files {
     pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
         self.hidden.clear();
         for (inode, path) in used {
-            // `/proc` does not mark the file as deleted, because it was only renamed: by NFS to
-            // `.nfsXXXX`, or by Plurix to a backup.
-            if is_unlinked(path) && procfs::strip_deleted(path).is_none() {
+            // A deletion may only have renamed the file: NFS to `.nfsXXXX`, or Plurix to a backup.
+            // Its path in `/proc` then lacks the suffix ` (deleted)`.
+            let is_only_renamed = is_unlinked(path) && procfs::strip_deleted(path).is_none();
+            if is_only_renamed {
                 self.hidden.insert(*inode, self.root.locate(path));
             }
         }
@@ -220,7 +221,7 @@ impl Files {
 
     /// Builds the part of a checkpoint that describes files: the `log_position` from which a
     /// rollback undoes records, the `catalog` of files that the program depends on, and the
-    /// bookkeeping that `adopt_snapshot` restores.
+    /// bookkeeping that `restore_bookkeeping` restores.
     fn snapshot(&self, log_position: u64, catalog: Catalog) -> Snapshot {
         let state = self.recorder.state();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
@@ -257,14 +258,14 @@ impl Files {
                 continue;
             };
             let id = Stat::identify(&file).context("inspect a mapped file")?.id;
-            let claim = previous.get(id).and_then(|node| node.claim.as_ref());
+            let old_state = previous.get(id).and_then(|node| node.claim.as_ref());
             let unchanged = unchanged.get(&id).unwrap_or(&nothing);
-            self.recorder
-                .keep_mapped(&file, claim.map(|claim| (&claim.contents, unchanged)))?;
+            let reusable_backup = old_state.map(|old| (&old.contents, unchanged));
+            self.recorder.save_still_mapped(&file, reusable_backup)?;
         }
         if !files.is_empty() {
             // Wait until the records of the saved contents are durable.
-            self.recorder.journal.admit()?;
+            self.recorder.journal.wait_before_change()?;
         }
         Ok(())
     }

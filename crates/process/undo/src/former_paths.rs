@@ -31,34 +31,35 @@ impl Files {
     pub fn is_absent(&self, path: &Path, creates_directory: bool) -> bool {
         let is_created = |rest: &Path| creates_directory && rest.as_os_str().is_empty();
         self.recorder.has_retained_directories()
-            && lookups(path)
+            && resolution_steps(path)
                 .any(|(entry, rest)| !is_created(&rest) && self.recorder.is_retained(&entry))
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.
     pub fn check_path(&self, path: &Path) -> Result<()> {
         self.link_former_paths(path)?;
-        lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
+        resolution_steps(path).try_for_each(|(entry, _)| self.check_staged(&entry))
     }
 
     /// Keeps `path`, which the program is about to use, valid after the job's directory has moved:
     /// if it leads through a former path of that directory, makes that former path a symbolic link
     /// to the new one. This is repeated for every use, because another job may remove the link.
     fn link_former_paths(&self, path: &Path) -> Result<()> {
-        let mut unchecked = Vec::from_iter(&self.former_paths);
+        let mut unchecked_former_paths = Vec::from_iter(&self.former_paths);
         // A former path may appear only after a symbolic link in `path` is resolved, so check the
         // whole path again at each step of the resolution.
-        for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
-            let Some(index) = unchecked.iter().position(|old| spelling.starts_with(old)) else {
+        for partly_resolved in resolution_steps(path).map(|(entry, rest)| entry.join(rest)) {
+            let leads_through = |old: &&PathBuf| partly_resolved.starts_with(old);
+            let Some(index) = unchecked_former_paths.iter().position(leads_through) else {
                 continue;
             };
-            let old = unchecked.remove(index);
+            let old = unchecked_former_paths.remove(index);
             let Some(root) = self.root.path() else {
                 continue;
             };
             // If the job was moved to a subdirectory of its former path, new paths start with the
             // old one too, and need no link.
-            let uses_new_path = root.starts_with(old) && spelling.starts_with(&root);
+            let uses_new_path = root.starts_with(old) && partly_resolved.starts_with(&root);
             if !uses_new_path && let Err(error) = link(&*self.recorder.host, old, &root) {
                 return Err(Error::Incompatible(format!(
                     "cannot link {}, the job's old path, to the new one: {error}; the program uses \
@@ -78,8 +79,8 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent()
         && !old.exists()
     {
-        let existing = parent.ancestors().find(|it| it.exists());
-        check_owners(existing.unwrap_or(parent), root)?;
+        let nearest_existing = parent.ancestors().find(|ancestor| ancestor.exists());
+        check_owners(nearest_existing.unwrap_or(parent), root)?;
         DirBuilder::new()
             .recursive(true)
             .mode(0o755)
@@ -111,7 +112,7 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
 /// mode decides because a user namespace does not reveal which entries are the administrator's. The
 /// components of `root`, the job's directory, are trusted.
 fn check_owners(path: &Path, root: &Path) -> io::Result<()> {
-    for (entry, _) in lookups(path) {
+    for (entry, _) in resolution_steps(path) {
         let parent = entry.parent().unwrap_or(&entry);
         let is_exposed = parent.metadata()?.mode() & (S_IWGRP | S_IWOTH) != 0;
         if is_exposed && !root.starts_with(&entry) && !is_own(&entry) {
@@ -132,7 +133,7 @@ pub(super) fn remove_link(path: &Path) {
 /// Resolves an absolute `path` step by step, as the kernel does. Yields each directory entry on the
 /// way, including symbolic links and the components of their targets, together with the part of the
 /// path that remains. Ends early after `LINKS_MAX` links.
-fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+fn resolution_steps(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
     let mut entry = PathBuf::new();
     let mut rest = path.to_owned();
     let mut links_left = LINKS_MAX;

@@ -26,8 +26,6 @@ pub const BACKUP_PREFIX: &str = ".plurix-undo-";
 pub struct Location(OsString);
 
 impl Location {
-    /// Wraps a descriptor of the job's working directory. It counts as unrelated to the one in
-    /// which the job was started, unless the caller establishes otherwise.
     pub(super) fn new(path: PathBuf) -> Self {
         Self(path.into())
     }
@@ -64,13 +62,13 @@ impl Location {
             return !path.starts_with(b"/");
         }
         let directory = directory.0.as_bytes();
-        match path.strip_prefix(directory.strip_suffix(b"/").unwrap_or(directory)) {
-            // The paths are equal, unless `directory` is `/`, which the stripping has made empty,
-            // and this is the job's directory.
-            Some([]) => !path.is_empty(),
-            Some(rest) => rest.starts_with(b"/"),
-            None => false,
+        if directory == b"/" {
+            return path.starts_with(b"/");
         }
+        let prefix = directory.strip_suffix(b"/").unwrap_or(directory);
+        // The prefix must end with a whole component, so that `a/bc` is not within `a/b`.
+        let rest = path.strip_prefix(prefix);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
     }
 
     /// Returns the range of the locations below this directory.
@@ -189,6 +187,8 @@ pub struct Root {
 }
 
 impl Root {
+    /// Wraps a descriptor of the job's working directory. It counts as unrelated to the one in
+    /// which the job was started, unless the caller establishes otherwise.
     fn new(directory: File) -> Self {
         Self {
             directory: directory.into(),

@@ -30,22 +30,22 @@ pub struct Survey {
     root: Root,
     /// A file can be mapped under several names.
     names: BTreeMap<Location, FileId>,
-    files: BTreeMap<FileId, Surveyed>,
+    files: BTreeMap<FileId, SurveyedFile>,
     /// The files that need no comparison if they are exclusive.
     tracked: BTreeSet<FileId>,
 }
 
 #[derive(Debug)]
-struct Surveyed {
+struct SurveyedFile {
     /// An `O_PATH` descriptor, which does not count as open for a lease.
     handle: File,
-    image: BeforeImage,
+    backup: BeforeImage,
     unchanged: RangeSet,
 }
 
-impl Surveyed {
-    fn saved(&self) -> RangeSet {
-        self.image.extents().map(|it| it.range).collect()
+impl SurveyedFile {
+    fn backed_up_ranges(&self) -> RangeSet {
+        self.backup.extents().map(|it| it.range).collect()
     }
 }
 
@@ -73,15 +73,15 @@ impl Survey {
     /// noted, so the checkpoint compares that file itself.
     pub fn run(&mut self) {
         for (id, surveyed) in &mut self.files {
-            // The modified pages of a tracked file are known without a comparison.
+            // Page tracking reports the modified pages of this file, so it needs no comparison.
             if self.tracked.contains(id) {
                 continue;
             }
-            let saved = surveyed.saved();
+            let backed_up = surveyed.backed_up_ranges();
             if let Ok(file) = File::open(procfs::path_of(&surveyed.handle))
-                && let Ok(changed) = surveyed.image.differences(&self.root, &file, &saved)
+                && let Ok(changed) = surveyed.backup.differences(&self.root, &file, &backed_up)
             {
-                surveyed.unchanged = saved.difference(&changed);
+                surveyed.unchanged = backed_up.difference(&changed);
             }
         }
     }
@@ -95,8 +95,8 @@ impl Survey {
 }
 
 impl Surveys {
-    /// Adds an inotify watch for `file`, whose identity is `id`, so that `read_events` learns of
-    /// writes by other processes. Returns `false` if such writes cannot be observed.
+    /// Adds an inotify watch for `file`, whose identity is `id`, so that writes by other processes
+    /// are noticed. Returns `false` if such writes cannot be observed.
     fn watch(&mut self, id: FileId, file: &File) -> bool {
         let path = procfs::path_of(file);
         // Inotify does not report the changes of other hosts.
@@ -120,7 +120,7 @@ impl Surveys {
 
     /// Drains the inotify queue, and removes each file that has an event from `valid`, the set of
     /// mapped files whose earlier comparison with their backups still holds.
-    fn read_events(&self, valid: &mut BTreeSet<FileId>) {
+    fn remove_written_files(&self, valid: &mut BTreeSet<FileId>) {
         let Some(inotify) = &self.inotify else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
@@ -161,20 +161,19 @@ impl Files {
             let is_watched = self.surveys.watch(id, &handle);
             let mut state = self.recorder.state();
             // The saved contents of the file at the last checkpoint, or none.
-            let image = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
+            let backup = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
                 Some(claim) => claim.contents.clone(),
                 None => BeforeImage::new(0),
             };
-            let mut surveyed = Surveyed {
+            let mut surveyed = SurveyedFile {
                 handle,
-                image,
+                backup,
                 unchanged: RangeSet::default(),
             };
-            // Directly after a checkpoint, the whole file equals its backup. It needs no
-            // comparison, and is only tracked: the caller excludes the pages that the program
-            // modifies.
+            // Directly after a checkpoint, the whole file equals its backup. Instead of comparing
+            // it, rely on the caller's page tracking, and on inotify for other processes' writes.
             if is_watched && is_new_epoch {
-                surveyed.unchanged = surveyed.saved();
+                surveyed.unchanged = surveyed.backed_up_ranges();
                 self.surveys.tracked.insert(id);
                 state.inventory_changes.on_tracked(id);
             }
@@ -202,22 +201,22 @@ impl Files {
         survey: &Survey,
         descriptions: impl Iterator<Item = &'a File>,
     ) -> bool {
-        // A tracked file is never compared, so another process's stores to it would go unnoticed. A
-        // write lease must prove that only the program has it open.
-        let mut unproven = survey.tracked.clone();
+        // Page tracking sees only the program's own stores, so the result for a `tracked` file
+        // holds only if no other process has the file open.
+        let mut maybe_shared = survey.tracked.clone();
         for file in descriptions {
-            if let Ok(id) = file.metadata().map(|it| FileId::of(&it))
-                && unproven.contains(&id)
+            if let Ok(id) = file.metadata().map(|metadata| FileId::of(&metadata))
+                && maybe_shared.contains(&id)
                 && is_exclusive(file)
             {
-                unproven.remove(&id);
+                maybe_shared.remove(&id);
             }
         }
         let valid = &mut self.recorder.state().surveyed;
-        valid.retain(|id| !unproven.contains(id));
-        // A process that closed the file before that proof has left an inotify event.
-        self.surveys.read_events(valid);
-        survey.files.keys().eq(&*valid)
+        valid.retain(|id| !maybe_shared.contains(id));
+        // A process that has already closed the file again has left an inotify event.
+        self.surveys.remove_written_files(valid);
+        survey.files.keys().eq(valid.iter())
     }
 
     /// Ends the search for unchanged bytes in large mapped files while the program is paused.
@@ -225,18 +224,18 @@ impl Files {
     /// file that a system call or another process has changed meanwhile, no bytes are known.
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
         let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
-        self.surveys.read_events(&mut valid);
+        self.surveys.remove_written_files(&mut valid);
         let mut unchanged = BTreeMap::new();
-        for (id, surveyed) in survey.map(|it| it.files).unwrap_or_default() {
+        for (id, surveyed) in survey.map(|survey| survey.files).unwrap_or_default() {
             if valid.contains(&id) {
                 unchanged.insert(id, surveyed.unchanged);
             }
         }
-        // The inventory has kept the checksums and stored pages of the tracked files, relying on
-        // this survey to report the stores. Invalidate all bytes that are not known to be
-        // unchanged.
+        // For files with page tracking, the inventory waits for this report to learn which of its
+        // checksums and stored pages are outdated.
         for id in std::mem::take(&mut self.surveys.tracked) {
-            let changed = RangeSet::from(0..u64::MAX).difference(unchanged.entry(id).or_default());
+            let known_unchanged = unchanged.entry(id).or_default();
+            let changed = RangeSet::from(0..u64::MAX).difference(known_unchanged);
             self.inventory.lock().invalidate(id, &changed);
         }
         unchanged

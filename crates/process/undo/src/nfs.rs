@@ -24,8 +24,9 @@ impl FileSystem {
     /// Classifies the file system of `file` by its `statfs` type: a local disk, a kernel interface
     /// without state to restore (`Virtual`), NFS or SMB (`Caching`), or any other.
     pub(crate) fn of(file: &File) -> Self {
+        // The types of pipefs, sockfs and mqueue.
         const PIPES_SOCKETS_QUEUES: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1980_0202];
-        const CONTROL: [i64; 5] = [
+        const KERNEL_INTERFACES: [i64; 5] = [
             libc::PROC_SUPER_MAGIC,
             libc::SYSFS_MAGIC,
             libc::CGROUP_SUPER_MAGIC,
@@ -33,10 +34,9 @@ impl FileSystem {
             libc::DEVPTS_SUPER_MAGIC,
         ];
         match fstatfs(file) {
-            Ok(it) if plurix_sys::is_local_file_system(&it) => Self::Local,
-            Ok(it) if CONTROL.contains(&it.f_type) || PIPES_SOCKETS_QUEUES.contains(&it.f_type) => {
-                Self::Virtual
-            }
+            Ok(info) if plurix_sys::is_local_file_system(&info) => Self::Local,
+            Ok(info) if KERNEL_INTERFACES.contains(&info.f_type) => Self::Virtual,
+            Ok(info) if PIPES_SOCKETS_QUEUES.contains(&info.f_type) => Self::Virtual,
             _ if is_remote(file) => Self::Caching,
             _ => Self::Other,
         }

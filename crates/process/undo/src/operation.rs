@@ -78,7 +78,7 @@ pub struct Write {
     /// The program's `RLIMIT_FSIZE`, in bytes.
     pub size_limit: u64,
     /// Set if the bytes come from another descriptor, so that only the call itself can write them.
-    pub is_transfer: bool,
+    pub copies_from_descriptor: bool,
 }
 
 impl Write {
@@ -95,11 +95,11 @@ impl Write {
         let mut done = 0;
         while done < self.length {
             let mut part = vec![0; PART_BYTES.min(self.length - done) as usize];
-            let written = match (self.read)(done, &mut part) {
+            let result_for_program = match (self.read)(done, &mut part) {
                 Ok(()) => write(&part)?,
                 Err(error) => Err(error),
             };
-            match written {
+            match result_for_program {
                 Ok(count) if count == part.len() => done += count as u64,
                 // A short write ends the call.
                 Ok(count) => return Ok(done as i64 + count as i64),

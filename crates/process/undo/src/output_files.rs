@@ -95,10 +95,10 @@ impl Recorder {
             return Ok(());
         };
         // An unknown size counts as not truncated.
-        let size = Stat::of(&output.file).map_or(u64::MAX, |it| it.version.size);
-        // Lowering the expected size reports each truncation only once.
-        let expected = output.least_size.fetch_min(size, Relaxed);
-        if size >= expected {
+        let size = Stat::of(&output.file).map_or(u64::MAX, |stat| stat.version.size);
+        // `fetch_min` also lowers the expected size, so that each truncation is reported only once.
+        let expected_size = output.least_size.fetch_min(size, Relaxed);
+        if size >= expected_size {
             return Ok(());
         }
         // The warning may go to this very file, so move the offset back to its end. If that fails,
@@ -107,9 +107,10 @@ impl Recorder {
         let name = self
             .root
             .describe(&output.location(&self.root).unwrap_or_default());
-        // Truncating a file in append mode is how logs are rotated, so that is not undone. Nor can
-        // it be for a job that is not resumable, whose checkpoints lack the file.
-        let is_rotated = fcntl_getfl(&output.file).is_ok_and(|it| it.contains(OFlags::APPEND));
+        // Only warn in two cases. Truncating a file in append mode is deliberate log rotation, and
+        // the checkpoints of a job that is not resumable do not contain the lost output.
+        let is_rotated =
+            fcntl_getfl(&output.file).is_ok_and(|flags| flags.contains(OFlags::APPEND));
         if is_rotated || !self.host.is_resumable() {
             self.warn(format!(
                 "{name} was truncated, and lacks earlier output of the job"
@@ -143,16 +144,16 @@ pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     // The file has a possibly empty prefix of the former contents, and then new lines. Find the end
     // of that prefix. A new line may begin like the old one, so round down to a line start.
     let pairs = former.iter().zip(&present);
-    let mut common = pairs.take_while(|(old, new)| old == new).count();
-    if common < present.len() {
-        let last_line_end = memchr::memrchr(b'\n', &present[..common]);
-        common = last_line_end.map_or(0, |index| index + 1);
+    let mut intact_length = pairs.take_while(|(old, new)| old == new).count();
+    if intact_length < present.len() {
+        let last_line_end = memchr::memrchr(b'\n', &present[..intact_length]);
+        intact_length = last_line_end.map_or(0, |index| index + 1);
     }
     // Copy the new lines to their final place and sync them before overwriting the originals, so
     // that a crash cannot lose them.
-    file.write_all_at(&present[common..], former.len() as u64)?;
+    file.write_all_at(&present[intact_length..], former.len() as u64)?;
     file.sync_data()?;
-    file.write_all_at(&former[common..], common as u64)?;
+    file.write_all_at(&former[intact_length..], intact_length as u64)?;
     file.sync_data()?;
     // The job's next write must follow all of this.
     (&output.file).seek(SeekFrom::End(0)).map(drop)

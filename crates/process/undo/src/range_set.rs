@@ -21,12 +21,13 @@ impl RangeSet {
         if self.0.last().is_none_or(|last| last.end < range.start) {
             return self.0.push(range);
         }
-        let first = self.0.partition_point(|it| it.end < range.start);
-        let end = self.0.partition_point(|it| it.start <= range.end);
-        let touching = self.0[first..end].iter();
-        let merged = touching.fold(range, |all, next| {
-            all.start.min(next.start)..all.end.max(next.end)
-        });
+        // The stored ranges at the indices `first..end` overlap or touch `range`.
+        let first = self.0.partition_point(|stored| stored.end < range.start);
+        let end = self.0.partition_point(|stored| stored.start <= range.end);
+        let mut merged = range;
+        for stored in &self.0[first..end] {
+            merged = merged.start.min(stored.start)..merged.end.max(stored.end);
+        }
         self.0.splice(first..end, [merged]);
     }
 

@@ -58,11 +58,9 @@ fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
     // A token is a run of digits and points, or any other byte.
     let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
     let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
-    let is_number = |token: &[u8]| token.iter().any(u8::is_ascii_digit);
-    let is_fraction = |token: &[u8]| token.windows(2).any(|it| it[0] == b'.' && it[1] != b'.');
     let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
     if !is_ordered && !tokens().any(is_integer) {
-        // Without an integer, only the fractional numbers can identify the line.
+        // Without an integer, only the fractional numbers can identify the line, so retain them.
         return line.to_vec();
     }
 
@@ -76,6 +74,17 @@ fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
         key.extend_from_slice(if may_vary { ANY_NUMBER } else { token });
     }
     key
+}
+
+fn is_number(token: &[u8]) -> bool {
+    token.iter().any(u8::is_ascii_digit)
+}
+
+/// Returns whether `token`, a run of digits and points, has a point that a digit follows.
+fn is_fraction(token: &[u8]) -> bool {
+    token
+        .windows(2)
+        .any(|pair| pair[0] == b'.' && pair[1] != b'.')
 }
 
 impl Replay {
@@ -139,9 +148,9 @@ impl Replay {
         while let Some(lines) = &mut self.lines
             && !bytes.is_empty()
         {
-            let end = bytes.iter().position(is_line_end);
-            let (part, rest) = bytes.split_at(end.map_or(bytes.len(), |it| it + 1));
-            lines.push(part, output);
+            let line_end = bytes.iter().position(is_line_end);
+            let (line, rest) = bytes.split_at(line_end.map_or(bytes.len(), |index| index + 1));
+            lines.push(line, output);
             if lines.is_finished() {
                 self.lines = None;
             }
@@ -220,8 +229,11 @@ impl Lines {
     fn push(&mut self, part: &[u8], output: &mut Vec<u8>) {
         self.current.extend_from_slice(part);
         if !part.last().is_some_and(is_line_end) {
-            // Hold an incomplete line back while it can still turn out to be a repetition.
-            if self.remaining.is_empty() && self.current.starts_with(&self.unfinished) {
+            // Hold an incomplete line back until the program has repeated all earlier output,
+            // including the `unfinished` line with which that ended.
+            let has_caught_up =
+                self.remaining.is_empty() && self.current.starts_with(&self.unfinished);
+            if has_caught_up {
                 self.emit(output);
             }
             return;

@@ -45,8 +45,9 @@ pub fn bundle(
         None => (path, contents),
     };
     reject_setuid(elf_path)?;
-    let loader_name = find_loader_name(elf_path, elf)?;
+    let loader_path_range = find_loader_path(elf_path, elf)?;
 
+    // `files` concatenates the files, and the manifest records the byte range of each.
     let mut files = elf.to_vec();
     let mut manifest = Manifest {
         executable: 0..elf.len(),
@@ -75,49 +76,33 @@ pub fn bundle(
             contents: Some(append_file(&mut files, path)?),
         });
     }
-    if let Some(name_range) = loader_name {
-        let loader = Path::new(OsStr::from_bytes(&elf[name_range.clone()]));
-        let contents = append_file(&mut files, loader)?;
+    if let Some(path_range) = loader_path_range {
+        let loader = Path::new(OsStr::from_bytes(&elf[path_range.clone()]));
         manifest.loader = Some(DynamicLoader {
-            contents,
-            name: name_range,
+            contents: append_file(&mut files, loader)?,
+            path_range,
         });
         manifest.libraries = append_libraries(&mut files, loader, elf_path)?;
     }
 
-    // Put the manifest and its length before the files.
     let manifest = FORMAT
         .encode(&manifest)
         .map_err(|error| unsupported(elf_path, error.to_string()))?;
+    Ok(prepend_manifest(manifest, files))
+}
+
+/// Puts the encoded `manifest` and its length before the bundle's `files`.
+fn prepend_manifest(manifest: Vec<u8>, mut files: Vec<u8>) -> Vec<u8> {
+    let length = (manifest.len() as u64).to_le_bytes();
     // Inserting in place avoids a second buffer, whose page faults would delay the job's start.
-    let header = (manifest.len() as u64).to_le_bytes();
-    files.splice(..0, header.into_iter().chain(manifest));
-    Ok(files)
-}
-
-fn unsupported(path: &Path, reason: String) -> BundleError {
-    BundleError::Unsupported(path.to_owned(), reason)
-}
-
-fn file_error(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
-    move |error| BundleError::File(path.to_owned(), error)
-}
-
-/// Fails if the executable at `path` is setuid or setgid, because its copy would not be.
-fn reject_setuid(path: &Path) -> Result<(), BundleError> {
-    let mode = fs::metadata(path).map_err(file_error(path))?.mode();
-    if mode & (Mode::SUID | Mode::SGID).bits() != 0 {
-        let reason = "is setuid or setgid, which has no effect under Plurix; run a copy without \
-                      those bits";
-        return Err(unsupported(path, reason.to_owned()));
-    }
-    Ok(())
+    files.splice(..0, length.into_iter().chain(manifest));
+    files
 }
 
 /// Returns the byte range within the ELF file `contents` that holds the path of its dynamic loader
 /// (the `PT_INTERP` segment), or `None` for a static executable. The range lets a host replace that
 /// path later. `path` is only used in errors.
-fn find_loader_name(path: &Path, contents: &[u8]) -> Result<Option<Range<usize>>, BundleError> {
+fn find_loader_path(path: &Path, contents: &[u8]) -> Result<Option<Range<usize>>, BundleError> {
     let elf = ElfFile64::<object::Endianness>::parse(contents)
         .map_err(|error| unsupported(path, format!("is not a valid executable: {error}")))?;
     for header in elf.elf_program_headers() {

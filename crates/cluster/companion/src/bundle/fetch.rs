@@ -50,7 +50,8 @@ impl Bundle {
         let manifest: Manifest = FORMAT.decode(&read(HEADER_BYTES..manifest_end)?)?;
 
         let files = bundle.range(manifest_end..bundle.len());
-        // The loader's cache is stored among the libraries, but the program need not load it.
+        // Initially, the program has yet to load every library. `/etc/ld.so.cache` is stored among
+        // them, but does not count, because the program need not read it.
         let is_library = |index: &usize| manifest.libraries[*index].path != LOADER_CACHE;
         Ok(Self {
             unloaded: (0..manifest.libraries.len()).filter(is_library).collect(),
@@ -96,15 +97,18 @@ impl Bundle {
     pub(crate) fn executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
         self.executable_name = path.file_name().unwrap_or_default().to_owned();
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
-        if let Some(DynamicLoader { contents, name }) = self.manifest.loader.clone() {
+        if let Some(DynamicLoader {
+            contents,
+            path_range,
+        }) = self.manifest.loader.clone()
+        {
             let loader = self.fetch(station, Path::new(LOADER_NAME), contents)?;
-            // `name` is the byte range of the loader's path in the executable. Overwrite it with
-            // the copy's `/proc` path, padded with NULs. If that does not fit, the original path
-            // remains, and must exist on this host.
-            let mut new_name = path_of(&loader).into_os_string().into_encoded_bytes();
-            if new_name.len() <= name.len() {
-                new_name.resize(name.len(), 0);
-                let written = executable.write_all_at(&new_name, name.start as u64);
+            // Overwrite the loader's path in the executable with the copy's `/proc` path, padded
+            // with NULs. If that does not fit, the original path remains, and must exist here.
+            let mut new_path = path_of(&loader).into_os_string().into_encoded_bytes();
+            if new_path.len() <= path_range.len() {
+                new_path.resize(path_range.len(), 0);
+                let written = executable.write_all_at(&new_path, path_range.start as u64);
                 written.map_err(host_error)?;
             }
             // The copy's path is valid only while its descriptor stays open.
@@ -152,11 +156,12 @@ impl Bundle {
         }
 
         let path_at = |index: &usize| Path::new(&libraries[*index].path);
-        let unloaded = || self.unloaded.iter().map(path_at);
-        if unloaded().any(|library| library.file_name() == path.file_name()) {
-            // Hide this candidate, so that the search continues to the bundled library's path.
+        let unloaded_paths = || self.unloaded.iter().map(path_at);
+        if unloaded_paths().any(|library| library.file_name() == path.file_name()) {
+            // A bundled library has this name in another directory. Hide the host's file, so that
+            // the search continues to that directory.
             Ok(Library::Absent)
-        } else if unloaded().any(|library| library.parent() == Some(path)) {
+        } else if unloaded_paths().any(|library| library.parent() == Some(path)) {
             // The loader would skip a directory that this host lacks, so pretend that it exists.
             Ok(Library::Directory)
         } else {

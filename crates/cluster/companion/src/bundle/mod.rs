@@ -131,7 +131,7 @@ pub(crate) struct Manifest {
 struct DynamicLoader {
     contents: Range<usize>,
     /// Where the executable has the loader's path.
-    name: Range<usize>,
+    path_range: Range<usize>,
 }
 
 /// A shared library, or the loader's cache.

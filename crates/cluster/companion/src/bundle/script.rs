@@ -30,7 +30,7 @@ pub(super) struct Interpreter {
 /// interpreter may itself be a script, so this follows up to `DEPTH_MAX` nested `#!` lines.
 pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
     let unsupported = |reason| BundleError::Unsupported(script.to_owned(), reason);
-    // Each round examines the first word, and prepends the words of that file's `#!` line.
+    // While the command's first word names a script, prepend the words of that script's `#!` line.
     let mut command = vec![OsString::from(script)];
     for depth in 0..=DEPTH_MAX {
         let path = &command[0];

@@ -15,6 +15,8 @@ use crate::tracer_thread::TracerThread;
 
 /// A lower bound for the time in which the program can use up the reserve.
 const RESERVE_TIME: Duration = Duration::from_millis(2);
+/// Maximum time between two checks of the available memory, in units of [`RESERVE_TIME`].
+const SLEEP_PERIODS_MAX: u64 = 50;
 
 /// Runs `upload`, and meanwhile keeps a checkpoint's copies of the program's pages from exhausting
 /// the memory. The copies grow whenever the running program writes to a page.
@@ -22,39 +24,45 @@ const RESERVE_TIME: Duration = Duration::from_millis(2);
 /// Two threads watch the available memory. The *throttle* pauses the program while memory is short.
 /// If memory is nearly exhausted all the same, the *guard* calls `discard`, which must free all
 /// copies, so that the checkpoint fails instead of the job.
-pub(super) fn during<T>(
+pub(super) fn upload_with_memory_guard<T>(
     tracer: &TracerThread,
     discard: impl FnOnce() + Send,
     budget: MemoryBudget,
     upload: impl FnOnce() -> T,
 ) -> Result<T> {
-    // Nothing is sent on these channels. Dropping a sender ends its thread.
-    let (keep_throttling, throttle_end) = channel();
-    let (keep_guarding, guard_end) = channel();
     std::thread::scope(|scope| {
-        let builder = || std::thread::Builder::new().name("plurix-memory".to_owned());
-        let throttle =
-            builder().spawn_scoped(scope, move || throttle(tracer, budget, &throttle_end));
-        let guard = builder().spawn_scoped(scope, move || {
-            if wait_for_shortage(budget.reserve / 2, budget, &guard_end) {
+        // Nothing is sent on these channels. Each thread ends when its sender is dropped, which
+        // also happens on an early return.
+        let (throttle_sender, throttle_end) = channel();
+        let (guard_sender, guard_end) = channel();
+        let run_throttle = move || throttle(tracer, budget, &throttle_end);
+        let run_guard = move || {
+            let critical_bytes = budget.reserve / 2;
+            if wait_for_shortage(critical_bytes, budget, &guard_end) {
                 discard();
             }
-        });
-        // Move the senders into this closure, so that an early return drops them. Otherwise the
-        // scope would wait for its threads forever.
-        let senders = (keep_throttling, keep_guarding);
-        // Both threads must have started. The scope joins the guard.
-        let throttle = guard.and(throttle).map_err(|source| {
-            let action = "start a thread".to_owned();
-            Error::System { action, source }
-        })?;
+        };
+
+        let builder = || std::thread::Builder::new().name("plurix-memory".to_owned());
+        let throttle_thread = builder().spawn_scoped(scope, run_throttle);
+        let guard_thread = builder().spawn_scoped(scope, run_guard);
+        guard_thread.map_err(spawn_error)?;
+        let throttle_thread = throttle_thread.map_err(spawn_error)?;
 
         let result = upload();
-        drop(senders);
-        let throttled = throttle.join();
+
+        drop(throttle_sender);
+        drop(guard_sender);
+        // Only the throttle can fail. The scope joins the guard.
+        let throttled = throttle_thread.join();
         throttled.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         Ok(result)
     })
+}
+
+fn spawn_error(source: std::io::Error) -> Error {
+    let action = "start a thread".to_owned();
+    Error::System { action, source }
 }
 
 /// Pauses the program whenever less than `budget.floor` bytes of memory are available, so that its
@@ -63,13 +71,19 @@ pub(super) fn during<T>(
 fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
     while wait_for_shortage(budget.floor, budget, end) {
         match tracer.call(|tree, host| tree.pause(host)) {
-            // A program that cannot be paused continues, and the guard thread protects it.
+            // A program that cannot be paused continues. If memory then runs out, another thread
+            // discards the copies.
             Ok(()) | Err(Error::Unsupported(_)) => {}
             Err(error) => return Err(error),
         }
-        // Wait for more than the floor, so that the program is not paused again immediately.
-        let enough = budget.floor + budget.bytes.min(budget.reserve) / 2;
-        while sleep(RESERVE_TIME, end) && available_memory() < enough {}
+
+        // Wait for some headroom, so that the program is not paused again immediately.
+        let headroom = budget.bytes.min(budget.reserve) / 2;
+        while is_uploading_after(RESERVE_TIME, end) {
+            if available_memory() >= budget.floor + headroom {
+                break;
+            }
+        }
         tracer.call(|tree, _| tree.resume())?;
     }
     Ok(())
@@ -78,20 +92,20 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
 /// Polls until fewer than `floor` bytes of memory are available, and then returns `true`. Returns
 /// `false` if `end` disconnects first, which means that the checkpoint's upload has ended.
 fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
-    // The first check is immediate.
-    let mut spare_reserves = 0;
-    while sleep(RESERVE_TIME * spare_reserves, end) {
+    let mut delay = Duration::ZERO;
+    while is_uploading_after(delay, end) {
         let Some(margin) = available_memory().checked_sub(floor) else {
             return true;
         };
-        // The program needs at least `RESERVE_TIME` to use up `budget.reserve` bytes. Sleep that
-        // long for each such amount in the margin, but at most 50 times as long.
-        spare_reserves = (margin / budget.reserve).clamp(1, 50) as u32;
+        // Check again when the margin could be gone, assuming that the program consumes at most
+        // `budget.reserve` bytes per `RESERVE_TIME`.
+        let safe_periods = (margin / budget.reserve).clamp(1, SLEEP_PERIODS_MAX);
+        delay = RESERVE_TIME * safe_periods as u32;
     }
     false
 }
 
 /// Sleeps for `time`. Returns `false` as soon as the upload has ended.
-fn sleep(time: Duration, end: &Receiver<()>) -> bool {
+fn is_uploading_after(time: Duration, end: &Receiver<()>) -> bool {
     end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
 }

@@ -20,13 +20,14 @@ use bytes::Bytes;
 use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
 use plurix_checkpointer::{
-    Error, Files, Image, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker, Unsynced,
+    Error, Files, Host, Image, MappingFlags, PAGE_BYTES, PageIndex, ProcessTree, RangeSet, Result,
+    Tracker, Unsynced,
 };
 use plurix_jobs::unmodified::tag;
 use plurix_undo::Recorder;
 
 pub(crate) use self::node_shards::ShardUploader;
-use self::page_map::{PageMap, STATE, TABLE};
+use self::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
 pub(crate) use self::page_source::Source;
 use self::restore_fallback::Fallback;
 use self::state::Positions;
@@ -58,22 +59,22 @@ pub(crate) struct Checkpointer {
     /// uses it.
     tracker: Option<Tracker>,
     /// The program's files that must be synced before the next commit.
-    unsynced: Unsynced,
+    unsynced_files: Unsynced,
     /// The pages of the latest checkpoint.
-    stored: RangeSet,
+    stored_pages: RangeSet,
     /// The journal positions of the latest checkpoint.
-    positions: Positions,
+    journal_positions: Positions,
     /// The number of the checkpoint that the program was restored from.
-    restored: Option<u64>,
+    restored_number: Option<u64>,
     fallback: Option<Fallback>,
     /// Number of resident pages of the program at the last checkpoint.
     last_resident_pages: u64,
     /// Number of pages that the last checkpoint has uploaded.
     last_uploaded_pages: u64,
-    /// Number of bytes that were copied during the last pause.
-    buffered_bytes: u64,
+    /// Number of bytes that the next pause will probably copy, judging by the last one.
+    expected_buffer_bytes: u64,
     /// Whether the last upload has failed, possibly because its copies ran out of memory.
-    has_failed: bool,
+    has_last_upload_failed: bool,
     /// Whether the job is stopped after the checkpoint in progress.
     is_final: bool,
 }
@@ -99,22 +100,22 @@ impl Checkpointer {
             progress: job.progress,
             map: PageMap::default(),
             tracker: None,
-            unsynced: Unsynced::default(),
-            stored: RangeSet::default(),
-            positions: Positions::default(),
-            restored: None,
+            unsynced_files: Unsynced::default(),
+            stored_pages: RangeSet::default(),
+            journal_positions: Positions::default(),
+            restored_number: None,
             fallback: None,
             last_resident_pages: 0,
             last_uploaded_pages: 0,
-            buffered_bytes: 0,
-            has_failed: false,
+            expected_buffer_bytes: 0,
+            has_last_upload_failed: false,
             is_final: false,
         };
         if let Some(Checkpoint { map, state }) = latest {
             checkpointer.map = map;
-            checkpointer.stored = state.index.pages;
-            checkpointer.positions = state.positions;
-            checkpointer.restored = Some(state.number);
+            checkpointer.stored_pages = state.index.pages;
+            checkpointer.journal_positions = state.positions;
+            checkpointer.restored_number = Some(state.number);
             checkpointer.fallback = state.fallback;
         }
         checkpointer
@@ -124,17 +125,18 @@ impl Checkpointer {
     /// the restore turns out to have damaged the program, the job can return to it. All pages of
     /// the program must be loaded before this call.
     fn retain_fallback(&mut self) -> Result<()> {
-        if let Some(number) = self.restored {
-            let execution = self.shared.heap.state()?.starts;
-            self.fallback = Fallback::retain(
+        if let Some(number) = self.restored_number {
+            let start_count = self.shared.heap.state()?.starts;
+            self.fallback = Fallback::after_restore(
                 self.fallback,
                 number,
-                self.positions,
-                execution,
+                self.journal_positions,
+                start_count,
                 &mut self.map,
             );
         }
-        // The restored page map may still pin the pages of an unusable fallback, so free those.
+        // Even without a usable fallback, the restored page map may still reserve pages for an
+        // earlier one. `drop_fallback` frees them.
         if self.fallback.is_none() {
             self.drop_fallback();
         }
@@ -154,7 +156,7 @@ impl Checkpointer {
     fn drop_fallback(&mut self) {
         self.fallback = None;
         let reverted = self.map.revert();
-        self.store_again(&reverted);
+        self.include_in_next_checkpoint(&reverted);
     }
 
     /// Estimates the size of the next checkpoint as that of the last one plus the program's growth.
@@ -181,16 +183,17 @@ impl Checkpointer {
         let station_count = self.prepare_tracking()?;
         // The program's modified files stay open until a commit syncs them. Sync them now if failed
         // checkpoints have left too many, so that descriptors do not run out.
-        if self.unsynced.is_full() {
-            self.unsynced.sync().map_err(Error::from)?;
+        if self.unsynced_files.is_full() {
+            self.unsynced_files.sync().map_err(Error::from)?;
         }
 
-        let uploaded = self.upload(station_count);
-        self.has_failed = uploaded.is_err();
-        if self.has_failed {
+        let uploaded = self.upload_and_commit(station_count);
+        self.has_last_upload_failed = uploaded.is_err();
+        if self.has_last_upload_failed {
             self.abandon();
         }
-        self.last_uploaded_pages = uploaded? / PAGE_BYTES;
+        let uploaded_bytes = uploaded?;
+        self.last_uploaded_pages = uploaded_bytes / PAGE_BYTES;
         self.last_resident_pages = resident_pages;
 
         if let Some(warning) = self.store.take_warning() {
@@ -200,28 +203,18 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Pauses the program briefly, so that the tracker of modified pages starts to watch the
-    /// mappings that are new since the last checkpoint. Skips this if the program's threads are
-    /// distributed over several stations. Returns the number of stations on which the program runs.
+    /// Makes the tracker of modified pages watch the program's new mappings, in preparation for a
+    /// checkpoint. Returns the number of stations on which the program runs.
     fn prepare_tracking(&mut self) -> Result<usize> {
+        // Move the tracker to the tracer thread. The `Result` comes back next to it, so that a
+        // failure does not drop the tracker.
         let mut tracker = self.tracker.take();
-        // The tracker moves to the tracer thread and back. The closure therefore returns its error
-        // inside `Ok`, because an `Err` would drop the tracker.
-        let (tracker, nodes) = self.tracer.call(move |tree, host| {
-            let mut prepare = || {
-                if tree.node_count() > 1 {
-                    return Ok(tree.node_count());
-                }
-                tree.pause(host)?;
-                Image::prepare(tree, &mut tracker)?;
-                tree.resume()?;
-                Ok(1)
-            };
-            let nodes: Result<usize> = prepare();
-            Ok((tracker, nodes))
+        let (tracker, result) = self.tracer.call(move |tree, host| {
+            let result = track_new_mappings(tree, host, &mut tracker);
+            Ok((tracker, result))
         })?;
         self.tracker = tracker;
-        nodes
+        result
     }
 
     /// Abandons the checkpoint in progress. The next one must then upload all pages.
@@ -237,16 +230,17 @@ impl Checkpointer {
     /// processes, the unpublished output, and the positions in the undo log, the input and the
     /// output. The program stays paused.
     ///
-    /// `flags` has the flags of each process's mappings by pid, which are too slow to read during
-    /// the pause.
-    fn capture(&mut self, flags: Vec<(i32, MappingFlags)>) -> Result<State> {
+    /// The caller has read the `mapping_flags` of each process in advance, to shorten the pause.
+    fn capture(&mut self, mapping_flags: Vec<(i32, MappingFlags)>) -> Result<State> {
         let mut tracker = self.tracker.take();
-        // Read this before the pause: only output that is in the heap by then certainly precedes
-        // the checkpoint.
+        // Output before this position may be freed, so it must precede the checkpoint. Reading
+        // the position before the pause ensures that.
         let output_position = self.shared.heap.state()?.output.end;
-        // The closure returns its error inside `Ok`, so that the tracker always comes back.
+
+        // Move the tracker of modified pages to the tracer thread. The capture's `Result` comes
+        // back next to it, so that a failed capture does not drop the tracker.
         let (tracker, captured) = self.tracer.call(move |tree, host| {
-            for (pid, flags) in flags {
+            for (pid, flags) in mapping_flags {
                 tree.set_mapping_flags(pid, flags);
             }
             let captured = tree
@@ -255,8 +249,8 @@ impl Checkpointer {
             Ok((tracker, captured))
         })?;
         self.tracker = tracker;
-        let (image, unsynced) = captured?;
-        self.unsynced.append(unsynced);
+        let (image, modified_files) = captured?;
+        self.unsynced_files.append(modified_files);
 
         let input_position = match lock(&self.shared.input).as_ref() {
             Some(feeder) => feeder.consumed()?,
@@ -280,54 +274,71 @@ impl Checkpointer {
         })
     }
 
-    /// Completes a checkpoint whose program pages have been uploaded. Uploads its `state` and the
-    /// page map, which translates addresses to stored page numbers, and commits it. Afterwards,
-    /// releases the output that waited for a checkpoint, and frees what only older ones need.
+    /// Completes a checkpoint whose program pages have been uploaded: uploads its `state` and its
+    /// page map, which translates addresses to stored page numbers, and commits it.
     fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
-        self.zero_unused_pages(&state.index.pages)?;
-        self.map.retain(&state.index.pages);
-        self.send_encoded(page_source::encode(&state, STATE)?)?;
-        // The map comes last, because uploading the state may have added page numbers to it.
-        self.send_encoded(page_source::encode(&self.map, TABLE)?)?;
-        // The program's files must be durable before a checkpoint that relies on them is.
-        self.unsynced.sync().map_err(Error::from)?;
-        // The reply lists old pages that the page servers want stored again, to free their files.
-        let rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
+        let used_pages = &state.index.pages;
+        self.zero_unused_pages(used_pages)?;
+        self.map.free_unused_chunks(used_pages);
 
-        // Resume the program, in case it has stayed paused for the whole upload. After the last
-        // checkpoint before the job is stopped (`is_final`), it must not continue.
+        self.send_encoded(page_source::encode(&state, STATE_ADDRESS)?)?;
+        // The map comes last, because uploading the state may have added page numbers to it.
+        self.send_encoded(page_source::encode(&self.map, MAP_ADDRESS)?)?;
+        // The program's files must be durable before a checkpoint that relies on them is.
+        self.unsynced_files.sync().map_err(Error::from)?;
+
+        // The reply lists old pages that the page servers want stored again, to free their files.
+        let numbers_to_rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
+        Ok(self.adopt_committed(state, numbers_to_rewrite)?)
+    }
+
+    /// Makes the checkpoint with this `state`, which has just been committed, the base of the next
+    /// incremental one. Lets the program and its held-back output continue, and frees what only
+    /// older checkpoints need. The page servers have asked to get `numbers_to_rewrite` again.
+    fn adopt_committed(&mut self, state: State, numbers_to_rewrite: Vec<Range<u32>>) -> Result<()> {
+        // The program may have stayed paused for the whole upload. It remains so only after the
+        // final checkpoint of a job that is being stopped.
         if !self.is_final {
             self.resume_program()?;
         }
-        lock(&self.shared.output).release(state.output.accepted());
-        self.stored = state.index.pages;
-        self.map.obsolete.clear();
-        self.schedule_rewrite(rewrite);
+        lock(&self.shared.output).release(state.output.accepted_bytes());
 
-        // The page servers use the previous checkpoint if this one is damaged, so keep the journals
-        // from that one on, or from the older one that is retained after a restore.
-        let previous = std::mem::replace(&mut self.positions, state.positions);
-        let oldest_needed = self
-            .fallback
-            .map_or(previous, |fallback| fallback.positions);
-        Ok(self.retire(oldest_needed)?)
+        self.stored_pages = state.index.pages;
+        // This checkpoint has zeroed them.
+        self.map.numbers_to_zero.clear();
+        self.schedule_rewrite(numbers_to_rewrite);
+
+        let previous_positions = self.journal_positions;
+        self.journal_positions = state.positions;
+        let oldest_needed = match self.fallback {
+            // After a restore, the job can still return to the checkpoint that it has restored.
+            Some(fallback) => fallback.positions,
+            // The page servers use the previous checkpoint if this one is damaged.
+            None => previous_positions,
+        };
+        self.free_rollback_data_before(oldest_needed)
     }
 
     /// Overwrites the stored pages that the checkpoint in progress does not need with zeros. Zero
     /// pages take no space, and let the page servers delete the old data. `used` has the addresses
     /// that the program still has.
     fn zero_unused_pages(&mut self, used: &RangeSet) -> Result<(), CheckpointError> {
-        // Pages that the program has freed since the last checkpoint. Empty bytes stand for zeros.
-        for pages in self.stored.difference(used).chunks(64 * BATCH_BYTES) {
+        let freed_by_program = self.stored_pages.difference(used);
+        for pages in freed_by_program.chunks(64 * BATCH_BYTES) {
+            // Empty bytes stand for zeros.
             self.send(&pages, Bytes::new())?;
         }
 
-        // Page numbers that the map has freed, unless it has since assigned them to new addresses.
-        for obsolete in self.map.obsolete.clone() {
-            let parts = self.map.addresses(obsolete).map(|(numbers, _)| numbers);
-            let still_free = parts.filter(|numbers| self.map.is_free(numbers.start));
-            let zeros = still_free.map(|numbers| (numbers, Bytes::new()));
-            self.store.send(zeros.collect()).map_err(host_error)?;
+        // Some stored pages have lost their addresses, and are known only by their page numbers.
+        for freed_numbers in &self.map.numbers_to_zero {
+            let mut zeros = Vec::new();
+            for (numbers, addresses) in self.map.addresses_of(freed_numbers.clone()) {
+                let is_reassigned = addresses.is_some();
+                if !is_reassigned {
+                    zeros.push((numbers, Bytes::new()));
+                }
+            }
+            self.store.send(zeros).map_err(host_error)?;
         }
         Ok(())
     }
@@ -346,11 +357,11 @@ impl Checkpointer {
     fn schedule_rewrite(&mut self, mut requested: Vec<Range<u32>>) {
         requested.sort_by_key(|range| range.start);
         // Translate the numbers to addresses, because checkpoints select their pages by address.
-        let parts = Vec::from_iter(
-            requested
-                .into_iter()
-                .flat_map(|range| self.map.addresses(range)),
-        );
+        let mut parts = Vec::new();
+        for numbers in requested {
+            parts.extend(self.map.addresses_of(numbers));
+        }
+
         let mut in_use = Vec::new();
         for (numbers, addresses) in parts {
             match addresses {
@@ -358,27 +369,27 @@ impl Checkpointer {
                 Some(_) if self.map.is_pinned(numbers.start) => {}
                 Some(addresses) => in_use.push(addresses),
                 // No address uses these numbers, so the next checkpoint stores zeros for them.
-                None => self.map.obsolete.push(numbers),
+                None => self.map.numbers_to_zero.push(numbers),
             }
         }
         in_use.sort_by_key(|range| range.start);
-        self.store_again(&in_use.into_iter().collect());
+        self.include_in_next_checkpoint(&in_use.into_iter().collect());
     }
 
     /// Makes the next checkpoint include `pages`, even if they do not change.
-    fn store_again(&mut self, pages: &RangeSet) {
+    fn include_in_next_checkpoint(&mut self, pages: &RangeSet) {
         self.map.digests.remove(pages);
         if let Some(tracker) = &mut self.tracker {
             tracker.mark_dirty(pages);
         }
         // Those that the program no longer has are then overwritten with zeros.
-        self.stored = self.stored.union(pages);
+        self.stored_pages = self.stored_pages.union(pages);
     }
 
     /// Frees what only a rollback to before `positions` would need: the backups of the program's
-    /// files, and the entries of the job's undo log, input and output. Also publishes the number of
-    /// checkpoints as the job's progress.
-    fn retire(&mut self, positions: Positions) -> Result<()> {
+    /// files, and the entries of the job's three journals (undo log, input and output). Also
+    /// publishes the number of checkpoints as the job's progress.
+    fn free_rollback_data_before(&mut self, positions: Positions) -> Result<()> {
         let heap = &self.shared.heap;
         let backups = self.recorder.take_backups(positions.undo);
         if !backups.is_empty() {
@@ -395,13 +406,14 @@ impl Checkpointer {
         heap.trim(|job| &mut job.undo, positions.undo)?;
         heap.trim(|job| &mut job.input, positions.input)?;
 
-        // Output is kept unless it is large, and even then until the client has printed it.
-        let retained_output_bytes = if job.is_resumable != 0 {
+        // Keep the complete output while it is small, so that it can be printed again.
+        let small_output_bytes = if job.is_resumable != 0 {
             RESUMABLE_OUTPUT_BYTES
         } else {
             TEMPORARY_OUTPUT_BYTES
         };
-        if job.output.end > retained_output_bytes {
+        if job.output.end > small_output_bytes {
+            // What the client has not printed yet must remain in any case.
             let unneeded_end = positions.output.min(job.output_printed);
             heap.trim(|job| &mut job.output, unneeded_end)?;
         }
@@ -411,7 +423,9 @@ impl Checkpointer {
     /// Uploads `pages`, whose `bytes` are empty for zeros. Returns the number of bytes that were
     /// not stored yet.
     fn send(&mut self, pages: &RangeSet, bytes: Bytes) -> Result<u64, CheckpointError> {
-        let extents = self.map.extents(pages, bytes, self.store.capacity())?;
+        let extents = self
+            .map
+            .changed_extents(pages, bytes, self.store.capacity())?;
         let new_bytes = extents.iter().map(|(_, bytes)| bytes.len() as u64).sum();
         let is_sent = self.store.send(extents).map_err(host_error)?;
         if !is_sent {
@@ -419,4 +433,21 @@ impl Checkpointer {
         }
         Ok(new_bytes)
     }
+}
+
+/// Pauses the program briefly, so that the `tracker` of modified pages starts to watch the mappings
+/// that are new since the last checkpoint. Skips this if the program's threads are distributed over
+/// several stations. Returns the number of stations on which the program runs.
+fn track_new_mappings(
+    tree: &mut ProcessTree,
+    host: &mut dyn Host,
+    tracker: &mut Option<Tracker>,
+) -> Result<usize> {
+    if tree.node_count() > 1 {
+        return Ok(tree.node_count());
+    }
+    tree.pause(host)?;
+    Image::prepare(tree, tracker)?;
+    tree.resume()?;
+    Ok(1)
 }

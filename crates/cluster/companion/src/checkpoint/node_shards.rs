@@ -31,9 +31,11 @@ use crate::waker::Waker;
 
 const MESSAGE: Format = Format::new("shard upload message", 1);
 /// Number of bytes of pages whose digests are sent in one message.
-const PART_BYTES: u64 = 64 << 20;
+const ASSIGNMENT_BYTES: u64 = 64 << 20;
+/// Number of sent bytes after which an uploader reports its progress.
+const PROGRESS_BYTES: u64 = ASSIGNMENT_BYTES / 4;
 /// Number of blocks that an uploader requests ahead.
-const WINDOW: usize = 4;
+const REQUESTS_IN_FLIGHT: usize = 4;
 /// Interval between two checks for reports.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
@@ -94,47 +96,63 @@ impl Checkpointer {
         pages_by_node: &[RangeSet],
         dirty: &RangeSet,
     ) -> Result<RemotePages> {
-        // `pages` has addresses of the process. Adding `base` gives those in the checkpoint.
-        let (pages, base) = self.tracker()?.remote(dirty);
+        // `cached` has addresses of the process. Adding `base` gives those in the checkpoint.
+        let (cached, base) = self.tracker()?.remote(dirty);
         let mut shares = Vec::new();
         for (node, owned) in (0..).zip(pages_by_node) {
-            let share = pages.intersection(owned);
-            let mut orders = Vec::new();
-            // Only the home assigns page numbers, so the other stations get theirs in orders.
-            if node > 0 {
-                for part in shift_all(&share, base).chunks(PART_BYTES) {
-                    let assignment = self.map.delegate(part, self.store.capacity())?;
-                    orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
-                }
-                let begin = Order::Begin {
-                    ticket,
-                    index: node,
-                    base,
-                };
-                orders.push(MESSAGE.encode(&begin)?);
-            }
+            let share = cached.intersection(owned);
+            let is_home = node == 0;
+            let orders = if is_home {
+                Vec::new()
+            } else {
+                self.encode_orders(ticket, node, &share, base)?
+            };
             shares.push((share, orders));
         }
 
-        let total: u64 = shares.iter().map(|(share, _)| share.len()).sum();
-        assert_eq!(total, pages.len(), "each page has one owner");
+        let total_bytes: u64 = shares.iter().map(|(share, _)| share.len()).sum();
+        assert_eq!(total_bytes, cached.len(), "each page has one owner");
         let home_bytes = shares.first().map_or(0, |(share, _)| share.len());
         self.tracer
             .call(move |tree, _| tree.begin_remote_snapshot(shares))?;
         Ok(RemotePages {
-            pages: shift_all(&pages, base),
+            pages: shift_all(&cached, base),
             base,
             home_bytes,
         })
+    }
+
+    /// Returns the messages that make another station upload `pages` as part `index` of the
+    /// checkpoint that `ticket` identifies. Only this station assigns page numbers, so the messages
+    /// include them. `base` converts addresses of the process to those in the checkpoint.
+    fn encode_orders(
+        &mut self,
+        ticket: CheckpointTicket,
+        index: u16,
+        pages: &RangeSet,
+        base: u64,
+    ) -> Result<Vec<Vec<u8>>> {
+        let mut orders = Vec::new();
+        for part in shift_all(pages, base).chunks(ASSIGNMENT_BYTES) {
+            let assignment = self.map.delegate(part, self.store.capacity())?;
+            orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
+        }
+        let begin = Order::Begin {
+            ticket,
+            index,
+            base,
+        };
+        orders.push(MESSAGE.encode(&begin)?);
+        Ok(orders)
     }
 
     /// Uploads this station's share of the `remote` pages, which are those that a program with
     /// distributed threads has in the stations' caches. They are read from the snapshot that
     /// `begin_shards` has taken. Returns the number of sent bytes.
     pub(super) fn send_home_share(&mut self, remote: &RemotePages) -> Result<u64, CheckpointError> {
-        let mut sent = 0;
-        let mut remaining = remote.home_bytes;
-        while remaining > 0 {
+        let mut sent_bytes = 0;
+        let mut remaining_bytes = remote.home_bytes;
+        while remaining_bytes > 0 {
             let parts = self
                 .tracer
                 .call(|tree, host| tree.read_remote_snapshot(host))?;
@@ -143,13 +161,14 @@ impl Checkpointer {
                 return Err(Error::Gone.into());
             }
             for part in parts {
-                remaining -= part.pages.bytes() as u64;
-                for (range, bytes) in part.shared_runs() {
-                    sent += self.send(&shift(range, remote.base).into(), bytes)?;
+                remaining_bytes -= part.pages.bytes() as u64;
+                for (process_addresses, contents) in part.shared_runs() {
+                    let checkpoint_addresses = shift(process_addresses, remote.base);
+                    sent_bytes += self.send(&checkpoint_addresses.into(), contents)?;
                 }
             }
         }
-        Ok(sent)
+        Ok(sent_bytes)
     }
 
     /// Waits until the other stations of a distributed program have uploaded their
@@ -159,7 +178,7 @@ impl Checkpointer {
         &mut self,
         mut pending_shards: usize,
     ) -> Result<u64, CheckpointError> {
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         while pending_shards > 0 {
             let (reports, can_report_more) = self
                 .tracer
@@ -168,8 +187,8 @@ impl Checkpointer {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
                     Report::Progress(pages) => self.store.add_uploaded(pages),
                     Report::Stored(changed, digests) => {
-                        sent += changed.len();
-                        self.map.on_delegated(&changed, digests);
+                        sent_bytes += changed.len();
+                        self.map.merge_delegated(&changed, digests);
                     }
                     Report::End { is_complete: true } => pending_shards -= 1,
                     Report::End { is_complete: false } => return Err(CheckpointError::NotStored),
@@ -179,7 +198,8 @@ impl Checkpointer {
                 return Err(Error::Gone.into());
             }
 
-            // Idling also serves this station's connections to the page servers.
+            // `idle` also serves the connections to the page servers, so call it even if there is
+            // nothing left to wait for.
             let pause = if pending_shards > 0 {
                 POLL_PERIOD
             } else {
@@ -187,7 +207,7 @@ impl Checkpointer {
             };
             self.store.idle(pause, &[]).map_err(host_error)?;
         }
-        Ok(sent)
+        Ok(sent_bytes)
     }
 }
 
@@ -197,7 +217,7 @@ pub(crate) struct ShardUploader {
     events: Sender<(u64, UploadEvent)>,
     thread_waker: Arc<Waker>,
     requests: Receiver<(u64, UploadRequest)>,
-    node_waker: Arc<Waker>,
+    event_loop_waker: Arc<Waker>,
 }
 
 impl ShardUploader {
@@ -211,14 +231,14 @@ impl ShardUploader {
             events: event_sender,
             thread_waker: Arc::new(Waker::new()?),
             requests: request_receiver,
-            node_waker: Arc::new(Waker::new()?),
+            event_loop_waker: Arc::new(Waker::new()?),
         };
         let mut thread = UploadThread {
             store,
             requests: request_sender,
-            node_waker: Arc::clone(&uploader.node_waker),
+            event_loop_waker: Arc::clone(&uploader.event_loop_waker),
             // No snapshot yet. The first event starts one.
-            number: 0,
+            snapshot_number: 0,
             shard: None,
         };
         let waker = Arc::clone(&uploader.thread_waker);
@@ -239,12 +259,12 @@ impl Uploader for ShardUploader {
             return Some(request);
         }
         // Look again after the reset, which may have swallowed the wake-up for a new request.
-        self.node_waker.reset();
+        self.event_loop_waker.reset();
         self.requests.try_recv().ok()
     }
 
     fn waker(&self) -> BorrowedFd<'_> {
-        self.node_waker.as_fd()
+        self.event_loop_waker.as_fd()
     }
 }
 
@@ -252,9 +272,9 @@ impl Uploader for ShardUploader {
 struct UploadThread {
     store: CheckpointStore,
     requests: Sender<(u64, UploadRequest)>,
-    node_waker: Arc<Waker>,
+    event_loop_waker: Arc<Waker>,
     /// The number of the latest snapshot, and its shard until that has ended.
-    number: u64,
+    snapshot_number: u64,
     shard: Option<Shard>,
 }
 
@@ -264,15 +284,15 @@ struct Shard {
     /// The page numbers and the digests of the assigned pages.
     map: PageMap,
     /// The pages of each assignment.
-    parts: Vec<RangeSet>,
+    assignments: Vec<RangeSet>,
     /// Number of assigned bytes that have not arrived from the snapshot.
-    remaining: u64,
+    missing_bytes: u64,
     /// The address in the checkpoint at which the process starts.
     base: u64,
     /// The pages that have been sent, because they differ from the previous checkpoint.
     changed: Vec<Range<u64>>,
     /// Number of pages that have been sent since the latest report.
-    unreported: u64,
+    unreported_pages: u64,
 }
 
 impl UploadThread {
@@ -286,55 +306,46 @@ impl UploadThread {
             // Reset before draining, so that an event that arrives meanwhile wakes the thread
             // again.
             waker.reset();
-            for (number, event) in events.try_iter() {
-                self.handle(number, event)?;
+            for (snapshot_number, event) in events.try_iter() {
+                self.handle(snapshot_number, event)?;
             }
         }
     }
 
-    /// Advances the upload of this station's *shard*, its part of a checkpoint, by one event.
-    ///
-    /// The station that takes the checkpoint assigns pages and orders the start. This thread then
-    /// requests the pages from the local snapshot, sends them, and reports the outcome. `number`
-    /// identifies the snapshot: a higher one starts a new shard, and events for an older snapshot
-    /// or an ended shard are ignored.
-    fn handle(&mut self, number: u64, event: UploadEvent) -> Result<()> {
-        if number > self.number {
-            self.number = number;
+    /// Passes `event` on to the upload of this station's *shard*, its part of a checkpoint. Each
+    /// checkpoint has a higher `snapshot_number`, so a new number starts a new shard. Events for an
+    /// older snapshot, or for a shard that has ended, are ignored.
+    fn handle(&mut self, snapshot_number: u64, event: UploadEvent) -> Result<()> {
+        if snapshot_number < self.snapshot_number {
+            return Ok(());
+        }
+        if snapshot_number > self.snapshot_number {
+            self.snapshot_number = snapshot_number;
             self.shard = Some(Shard::default());
         }
-        // The shard is put back below, unless this event ends it.
-        let Some(mut shard) = self.shard.take_if(|_| number == self.number) else {
-            return Ok(());
-        };
+        match self.shard.take() {
+            Some(shard) => self.advance_shard(shard, event),
+            None => Ok(()),
+        }
+    }
+
+    /// Advances the upload of `shard`, this station's part of a checkpoint, by one event: an order
+    /// from the station that takes the checkpoint, or pages from the local snapshot. Stores the
+    /// shard in `self.shard` for the next event, unless this event ends it.
+    fn advance_shard(&mut self, mut shard: Shard, event: UploadEvent) -> Result<()> {
         match event {
-            UploadEvent::Order(order) => match MESSAGE.decode(&order)? {
-                Order::Assign(assignment) => {
-                    shard.remaining += assignment.pages.len();
-                    shard.parts.push(shard.map.accept(assignment));
-                }
-                Order::Begin {
-                    ticket,
-                    index,
-                    base,
-                } => {
-                    shard.base = base;
-                    self.store.begin_shard(ticket, index);
-                    // Keep several requests in flight, so that reading overlaps with sending.
-                    for _ in 0..WINDOW {
-                        self.request(UploadRequest::Pages);
-                    }
-                }
-            },
+            UploadEvent::Order(order) => self.execute_order(&mut shard, MESSAGE.decode(&order)?),
             UploadEvent::Pages(Some(pages)) => {
+                // Request more first, so that reading overlaps with sending.
                 self.request(UploadRequest::Pages);
-                // The send fails if the checkpoint has been abandoned.
-                if !self.send(&mut shard, &pages)? {
+                let is_sent = self.send_changed(&mut shard, &pages)?;
+                if !is_sent {
+                    // The checkpoint has been abandoned.
                     return self.report(&Report::End { is_complete: false });
                 }
             }
             // `None` ends the snapshot. The shard is valid only if every assigned page has arrived.
-            UploadEvent::Pages(None) if shard.remaining == 0 => return self.complete(shard),
+            UploadEvent::Pages(None) if shard.missing_bytes == 0 => return self.complete(shard),
             UploadEvent::Pages(None) | UploadEvent::Cancel => {
                 self.store.abandon();
                 return self.report(&Report::End { is_complete: false });
@@ -344,29 +355,57 @@ impl UploadThread {
         Ok(())
     }
 
-    /// Uploads those of `pages` that differ from the previous checkpoint, and records them in
-    /// `shard`, which is this station's part of the new one. Returns `false` if the checkpoint has
-    /// been abandoned.
-    fn send(&mut self, shard: &mut Shard, pages: &Contents) -> Result<bool> {
-        shard.remaining -= pages.pages.bytes() as u64;
+    /// Executes an `order` from the station that takes a checkpoint. That station first assigns the
+    /// pages for `shard`, this station's part of the checkpoint, and then starts their upload.
+    fn execute_order(&mut self, shard: &mut Shard, order: Order) {
+        match order {
+            Order::Assign(assignment) => {
+                shard.missing_bytes += assignment.pages.len();
+                let assigned_pages = shard.map.accept(assignment);
+                shard.assignments.push(assigned_pages);
+            }
+            Order::Begin {
+                ticket,
+                index,
+                base,
+            } => {
+                shard.base = base;
+                self.store.begin_shard(ticket, index);
+                // Request several blocks from the snapshot, so that reading overlaps with sending.
+                for _ in 0..REQUESTS_IN_FLIGHT {
+                    self.request(UploadRequest::Pages);
+                }
+            }
+        }
+    }
+
+    /// Uploads the pages in `contents` that differ from the previous checkpoint, and records them
+    /// in `shard`, which is this station's part of the new one. Returns `false` if the checkpoint
+    /// has been abandoned.
+    fn send_changed(&mut self, shard: &mut Shard, contents: &Contents) -> Result<bool> {
+        // The station that takes the checkpoint has assigned all page numbers in advance.
+        const NO_NEW_PAGE_NUMBERS: u32 = 0;
+
+        shard.missing_bytes -= contents.pages.bytes() as u64;
+        // An extent is a range of page numbers with their bytes.
         let mut extents = Vec::new();
-        for (range, bytes) in pages.shared_runs() {
-            let addresses = shift(range, shard.base).into();
-            // A capacity of zero forbids new page numbers. The station that takes the checkpoint
-            // has assigned all of them in advance.
-            extents.extend(shard.map.extents(&addresses, bytes, 0)?);
+        for (process_addresses, bytes) in contents.shared_runs() {
+            let pages = RangeSet::from(shift(process_addresses, shard.base));
+            let map = &mut shard.map;
+            extents.extend(map.changed_extents(&pages, bytes, NO_NEW_PAGE_NUMBERS)?);
         }
 
         // Remember the addresses of the changed pages for the final report.
         for (numbers, _) in &extents {
-            shard.unreported += numbers.len() as u64;
-            for (_, addresses) in shard.map.addresses(numbers.clone()) {
+            shard.unreported_pages += numbers.len() as u64;
+            for (_, addresses) in shard.map.addresses_of(numbers.clone()) {
                 shard.changed.extend(addresses);
             }
         }
         // Report the progress in batches, to limit the number of messages.
-        if shard.unreported * PAGE_BYTES >= PART_BYTES / 4 {
-            self.report(&Report::Progress(std::mem::take(&mut shard.unreported)))?;
+        if shard.unreported_pages * PAGE_BYTES >= PROGRESS_BYTES {
+            let page_count = std::mem::take(&mut shard.unreported_pages);
+            self.report(&Report::Progress(page_count))?;
         }
         self.store.send(extents).map_err(host_error)
     }
@@ -376,13 +415,16 @@ impl UploadThread {
     /// next checkpoint compares with. If the checkpoint has been abandoned, reports a failure.
     fn complete(&mut self, mut shard: Shard) -> Result<()> {
         let is_complete = self.store.end_shard().map_err(host_error)?;
-        self.report(&Report::Progress(shard.unreported))?;
+        self.report(&Report::Progress(shard.unreported_pages))?;
+
+        // A `RangeSet` is built fastest from ascending ranges.
         shard.changed.sort_by_key(|range| range.start);
         let changed = RangeSet::from_iter(shard.changed);
         if is_complete {
-            for part in &shard.parts {
-                let digests = shard.map.digests.split_off(part);
-                self.report(&Report::Stored(part.intersection(&changed), digests))?;
+            // The pages were assigned in portions that fit into a message, so report them likewise.
+            for assigned in &shard.assignments {
+                let digests = shard.map.digests.split_off(assigned);
+                self.report(&Report::Stored(assigned.intersection(&changed), digests))?;
             }
         }
         self.report(&Report::End { is_complete })
@@ -399,7 +441,7 @@ impl UploadThread {
     /// Passes `request` to the node's event loop, and wakes that.
     fn request(&self, request: UploadRequest) {
         // The send fails only while the companion exits.
-        let _ = self.requests.send((self.number, request));
-        self.node_waker.wake();
+        let _ = self.requests.send((self.snapshot_number, request));
+        self.event_loop_waker.wake();
     }
 }

@@ -14,7 +14,7 @@ use crate::tracer_thread::TracerThread;
 use crate::{BundleOptions, CompanionError, host_error};
 
 /// Minimum time between two checks.
-const PERIOD: Duration = Duration::from_millis(200);
+const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// The time between two checks is at least this multiple of the duration of one.
 const COST_FACTOR: u32 = 200;
 
@@ -32,31 +32,32 @@ struct FailedAttempts {
 /// Looks for obstacles, and reports each pause of the checkpoints once.
 pub(super) struct ObstacleWarnings {
     /// Whether an obstacle fails the job, because of `--require-checkpoints`.
-    are_fatal: bool,
+    requires_checkpoints: bool,
     /// The obstacle that has been reported since the latest checkpoint.
     pub(super) reported: Option<String>,
     next_check: Instant,
     /// The start of the period in which every check has found an obstacle.
-    found_since: Option<Instant>,
+    obstacle_since: Option<Instant>,
     /// How long checks must find an obstacle. Libraries open devices briefly to probe them.
-    check_grace: Duration,
+    obstacle_grace_period: Duration,
     failed_attempts: Option<FailedAttempts>,
     /// How long attempts must fail before they are reported.
-    attempt_grace: Duration,
+    failure_grace_period: Duration,
 }
 
 impl ObstacleWarnings {
-    /// Creates the state of a job with these `options`, for which nothing has prevented a
-    /// checkpoint yet.
+    /// Creates the state for warning a job's user that checkpoints are impossible. A warning needs
+    /// either an *obstacle*, which is program state that cannot be restored, or failing attempts,
+    /// and each must first persist for its grace period.
     pub(super) fn new(options: BundleOptions) -> Self {
         Self {
-            are_fatal: options.requires_checkpoints,
+            requires_checkpoints: options.requires_checkpoints,
             reported: None,
-            next_check: Instant::now() + PERIOD,
-            found_since: None,
-            check_grace: PERIOD,
+            next_check: Instant::now() + CHECK_PERIOD,
+            obstacle_since: None,
+            obstacle_grace_period: CHECK_PERIOD,
             failed_attempts: None,
-            attempt_grace: WARN_AFTER,
+            failure_grace_period: WARN_AFTER,
         }
     }
 
@@ -69,7 +70,7 @@ impl ObstacleWarnings {
         if self.reported.is_some() || Instant::now() < self.next_check {
             return Ok(());
         }
-        let (result, cost) = tracer.call(|tree, _| {
+        let (check_result, cpu_cost) = tracer.call(|tree, _| {
             let start = cpu_time();
             // This is unrelated to obstacles. It runs here because it also reads all the program's
             // descriptors, and so needs the same rate limit.
@@ -77,16 +78,16 @@ impl ObstacleWarnings {
             Ok((tree.check(), cpu_time() - start))
         })?;
 
-        if let Err(cause @ Error::Unsupported(_)) = result {
-            let since = self.found_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= self.check_grace {
+        if let Err(cause @ Error::Unsupported(_)) = check_result {
+            let since = self.obstacle_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= self.obstacle_grace_period {
                 self.report(heap, cause.to_string())?;
             }
-            self.next_check = Instant::now() + PERIOD;
+            self.next_check = Instant::now() + CHECK_PERIOD;
         } else {
-            self.found_since = None;
+            self.obstacle_since = None;
             // Check an expensive program less often, so that checks take a tiny share of the time.
-            self.next_check = Instant::now() + PERIOD.max(cost * COST_FACTOR);
+            self.next_check = Instant::now() + CHECK_PERIOD.max(cpu_cost * COST_FACTOR);
         }
         Ok(())
     }
@@ -104,14 +105,15 @@ impl ObstacleWarnings {
             wants_retry: false,
             is_reported: false,
         });
-        // An obstacle in the program is retried soon. A storage failure waits for the schedule.
+        // Retry soon if the program's state was the cause. After a storage failure (`NotStored`),
+        // wait for the next scheduled checkpoint instead.
         attempts.wants_retry = !matches!(cause, CheckpointError::NotStored);
         let since = attempts.since;
-        if !attempts.is_reported && since.elapsed() >= self.attempt_grace {
+        if !attempts.is_reported && since.elapsed() >= self.failure_grace_period {
             attempts.is_reported = true;
             // Wait longer before the next warning, so that a recurring failure cannot flood the
             // output.
-            self.attempt_grace *= 4;
+            self.failure_grace_period *= 4;
             self.report(heap, cause.to_string())?;
         }
         Ok(since)
@@ -132,24 +134,25 @@ impl ObstacleWarnings {
     /// Warns in the job's output that `cause` prevents checkpoints, at most once between two
     /// checkpoints. With `--require-checkpoints`, returns an error instead, which fails the job.
     fn report(&mut self, heap: &JobHeap, cause: String) -> Result<()> {
-        if self.are_fatal {
+        if self.requires_checkpoints {
             return Err(host_error(CompanionError::Unprotected(cause)));
         }
         let text = format!("warning: checkpoints are paused: {cause}");
-        let has_warned = self.reported.replace(cause).is_some();
+        let has_warned = self.reported.is_some();
+        self.reported = Some(cause);
         if has_warned {
             return Ok(());
         }
         // The next obstacle must last longer before it is reported, so that a program that keeps
         // opening and closing a device does not flood the output with warnings.
-        self.check_grace *= 4;
+        self.obstacle_grace_period *= 4;
         heap.notify(tag::WARNING, &text)
     }
 
     /// Forgets all obstacles after a commit, and withdraws the warning if there was one.
     pub(super) fn on_checkpoint(&mut self, heap: &JobHeap) -> Result<()> {
         self.failed_attempts = None;
-        self.found_since = None;
+        self.obstacle_since = None;
         if self.reported.take().is_some() {
             heap.notify(tag::WARNING, "checkpoints have resumed")?;
         }

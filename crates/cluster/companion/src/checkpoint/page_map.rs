@@ -20,14 +20,14 @@ use serde::{Deserialize, Serialize};
 const CHUNK_PAGES: u32 = 512;
 const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
 /// Number of chunks for the table, which suffices for 2 TiB of memory.
-const TABLE_CHUNKS: u32 = 4;
+const MAP_CHUNKS: u32 = 4;
 /// The address of the table. It is above the addresses of a process and of its unnamed files.
-pub(crate) const TABLE: u64 = 1 << 63;
+pub(crate) const MAP_ADDRESS: u64 = 1 << 63;
 /// The address of the encoded state that a checkpoint has in addition to the program's pages.
-pub(crate) const STATE: u64 = TABLE + TABLE_CHUNKS as u64 * CHUNK_BYTES;
+pub(crate) const STATE_ADDRESS: u64 = MAP_ADDRESS + MAP_CHUNKS as u64 * CHUNK_BYTES;
 /// The layer of the chunks that are not in the overlay.
 const BASE: u64 = 0;
-/// Marks the entry of a chunk of the overlay.
+/// Marks the key of a chunk of the overlay.
 const OVERLAY: u64 = 1 << 62;
 /// Maximum number of ranges in the overlay, which are stored in the table.
 const OVERLAY_RANGES_MAX: usize = 100_000;
@@ -36,18 +36,18 @@ const OVERLAY_RANGES_MAX: usize = 100_000;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(from = "Table")]
 pub(crate) struct PageMap {
-    /// Addresses in units of chunks, or `None` for a free chunk.
-    addresses: Vec<Option<u64>>,
+    /// The `chunk_key` of each chunk, or `None` for a free chunk.
+    keys: Vec<Option<u64>>,
     /// The addresses of the pages in the overlay, if the other chunks are pinned.
     overlay: Option<RangeSet>,
-    /// The inverse of `addresses`.
+    /// The inverse of `keys`.
     #[serde(skip)]
-    chunks: BTreeMap<u64, u32>,
+    chunks_by_key: BTreeMap<u64, u32>,
     #[serde(skip)]
-    free: Vec<u32>,
+    free_chunks: Vec<u32>,
     /// The page numbers of freed chunks that the page servers still store.
     #[serde(skip)]
-    pub(crate) obsolete: Vec<Range<u32>>,
+    pub(crate) numbers_to_zero: Vec<Range<u32>>,
     #[serde(skip)]
     pub(crate) digests: Digests,
 }
@@ -56,7 +56,7 @@ pub(crate) struct PageMap {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
     pub(crate) pages: RangeSet,
-    /// The address of each of their chunks, in units of chunks, with its number.
+    /// The key of each of their chunks in the base layer, with the chunk's index.
     chunks: Vec<(u64, u32)>,
     digests: Digests,
 }
@@ -65,25 +65,25 @@ pub(crate) struct Assignment {
 type Table = (Vec<Option<u64>>, Option<RangeSet>);
 
 impl From<Table> for PageMap {
-    /// Rebuilds a page map from its stored fields. `addresses` has the address of each chunk of
-    /// page numbers, or `None` for a free chunk; the reverse index and the free list are derived
-    /// from it.
-    fn from((addresses, overlay): Table) -> Self {
-        let mut chunks = BTreeMap::new();
-        let mut free = Vec::new();
-        for (chunk, address) in (0..).zip(&addresses) {
-            if let Some(address) = address {
-                chunks.insert(*address, chunk);
+    /// Rebuilds a page map from its stored fields. The map assigns a checkpoint's page numbers in
+    /// fixed-size *chunks*. `keys` identifies the addresses that each chunk stores, and has `None`
+    /// for a free chunk. The reverse index and the free list are derived from it.
+    fn from((keys, overlay): Table) -> Self {
+        let mut chunks_by_key = BTreeMap::new();
+        let mut free_chunks = Vec::new();
+        for (chunk, key) in (0..).zip(&keys) {
+            if let Some(key) = key {
+                chunks_by_key.insert(*key, chunk);
             } else {
-                free.push(chunk);
+                free_chunks.push(chunk);
             }
         }
         Self {
-            addresses,
+            keys,
             overlay,
-            chunks,
-            free,
-            obsolete: Vec::new(),
+            chunks_by_key,
+            free_chunks,
+            numbers_to_zero: Vec::new(),
             digests: Digests::default(),
         }
     }
@@ -91,9 +91,29 @@ impl From<Table> for PageMap {
 
 impl Default for PageMap {
     fn default() -> Self {
-        let table = (TABLE / CHUNK_BYTES..STATE / CHUNK_BYTES).map(Some);
+        let table = (MAP_ADDRESS / CHUNK_BYTES..STATE_ADDRESS / CHUNK_BYTES).map(Some);
         (table.collect(), None).into()
     }
+}
+
+/// Returns the key of the chunk that stores `address` in `layer`, which is [`BASE`] or [`OVERLAY`].
+fn chunk_key(address: u64, layer: u64) -> u64 {
+    (address / CHUNK_BYTES) | layer
+}
+
+/// Returns the first address that the chunk with this `key` stores.
+fn chunk_start(key: u64) -> u64 {
+    (key & !OVERLAY) * CHUNK_BYTES
+}
+
+fn is_in_overlay(key: u64) -> bool {
+    key & OVERLAY != 0
+}
+
+/// Returns the part of `contents` at `offsets`. Empty contents stand for zeros, and stay empty.
+fn slice_contents(contents: &Bytes, offsets: Range<u64>) -> Bytes {
+    let clamp = |offset: u64| contents.len().min(offset as usize);
+    contents.slice(clamp(offsets.start)..clamp(offsets.end))
 }
 
 /// Splits `range` at multiples of `size`.
@@ -103,12 +123,12 @@ fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
 }
 
 impl PageMap {
-    /// Converts the contents of the addresses `pages` to *extents* for the upload: ranges of a
-    /// checkpoint's page numbers, with their bytes. Omits the pages whose digests show that they
-    /// are stored already, and assigns new page numbers below `capacity` where necessary.
+    /// Prepares the upload of the addresses `pages`, whose concatenated contents are `bytes`. Empty
+    /// `bytes` overwrite the pages with zeros.
     ///
-    /// `bytes` has the concatenated contents of `pages`, or is empty to overwrite them with zeros.
-    pub(crate) fn extents(
+    /// Returns *extents*: ranges of a checkpoint's page numbers, with their bytes. Omits the pages
+    /// that are stored already, and assigns new page numbers below `capacity` where necessary.
+    pub(crate) fn changed_extents(
         &mut self,
         pages: &RangeSet,
         mut bytes: Bytes,
@@ -117,21 +137,13 @@ impl PageMap {
         let mut extents = Vec::new();
         // Page numbers are contiguous only within a chunk, so handle one chunk at a time.
         for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
-            let contents = bytes.split_to(bytes.len().min((part.end - part.start) as usize));
-            let changed = if contents.is_empty() {
-                // Zeros are always sent, and invalidate the digests of the former contents.
-                let zeros = RangeSet::from(part.clone());
-                self.digests.remove(&zeros);
-                zeros
-            } else {
-                self.record_digests(part.clone(), &contents)
-            };
-
-            // The `min` keeps every slice of empty `contents` empty.
-            let offset = |address: u64| contents.len().min((address - part.start) as usize);
-            for range in changed.iter() {
-                let contents = contents.slice(offset(range.start)..offset(range.end));
-                if let Some(numbers) = self.assign(range, capacity)? {
+            let part_length = (part.end - part.start) as usize;
+            let part_bytes = bytes.split_to(part_length.min(bytes.len()));
+            let changed = self.record_contents(part.clone(), &part_bytes);
+            for addresses in changed.iter() {
+                let offsets = addresses.start - part.start..addresses.end - part.start;
+                let contents = slice_contents(&part_bytes, offsets);
+                if let Some(numbers) = self.assign_numbers(addresses, capacity)? {
                     extents.push((numbers, contents));
                 }
             }
@@ -139,67 +151,88 @@ impl PageMap {
         Ok(extents)
     }
 
-    /// Hashes the `contents` of the pages at the addresses `range`, stores the digests, and returns
-    /// the pages whose digests have changed. Empty `contents` stand for zeros.
-    pub(super) fn record_digests(&mut self, range: Range<u64>, contents: &[u8]) -> RangeSet {
-        let zeros = std::iter::repeat(&[0; PAGE_BYTES as usize][..]);
-        let contents = contents.chunks(PAGE_BYTES as usize).chain(zeros);
-        let pages = range.step_by(PAGE_BYTES as usize).zip(contents);
-        // Addresses from `TABLE` on hold the checkpoint's metadata, which has no digests and always
-        // counts as changed.
-        let changed = pages
-            .filter(|(address, page)| *address >= TABLE || self.digests.update(*address, page));
-        changed
-            .map(|(address, _)| address..address + PAGE_BYTES)
-            .collect()
+    /// Records that the pages at `addresses` now have these `contents`, which are empty for zeros.
+    /// Returns those of the pages that a checkpoint must therefore upload.
+    fn record_contents(&mut self, addresses: Range<u64>, contents: &[u8]) -> RangeSet {
+        if !contents.is_empty() {
+            return self.update_digests(addresses, contents);
+        }
+        // Zeros are always uploaded, and invalidate the digests of the former contents.
+        let zeros = RangeSet::from(addresses);
+        self.digests.remove(&zeros);
+        zeros
     }
 
-    /// Returns the page numbers under which a checkpoint stores new contents of the addresses
-    /// `part`, which lie within one chunk. Allocates the chunk below `capacity` if it is new.
+    /// Hashes the `contents` of the pages at `addresses`, stores the digests, and returns the pages
+    /// whose digests have changed. Empty `contents` stand for zeros.
+    pub(super) fn update_digests(&mut self, addresses: Range<u64>, contents: &[u8]) -> RangeSet {
+        const ZERO_PAGE: &[u8] = &[0; PAGE_BYTES as usize];
+        let mut pages = contents.chunks(PAGE_BYTES as usize);
+        let mut changed = RangeSet::default();
+        for address in addresses.step_by(PAGE_BYTES as usize) {
+            let page = pages.next().unwrap_or(ZERO_PAGE);
+            // The checkpoint's own metadata has no digests, and always counts as changed.
+            let is_metadata = address >= MAP_ADDRESS;
+            let has_changed = is_metadata || self.digests.update(address, page);
+            if has_changed {
+                changed.insert(address..address + PAGE_BYTES);
+            }
+        }
+        changed
+    }
+
+    /// Returns the page numbers under which a checkpoint stores new contents of `addresses`, which
+    /// lie within one chunk of page numbers. Allocates the chunk below `capacity` if it is new.
     ///
     /// While an older checkpoint is retained, its chunks must not change, so the new contents go to
     /// a second layer of chunks, the *overlay*.
-    fn assign(&mut self, part: Range<u64>, capacity: u32) -> Result<Option<Range<u32>>> {
-        let mut layer = BASE;
-        // The map's own table never moves, because a restore must find it without a map.
-        if let Some(overlay) = &mut self.overlay
-            && !(TABLE..STATE).contains(&part.start)
-        {
-            overlay.insert(part.clone());
-            layer = OVERLAY;
-        }
-        self.chunk((part.start / CHUNK_BYTES) | layer, capacity)?;
-        Ok(self.numbers(part, layer))
+    fn assign_numbers(
+        &mut self,
+        addresses: Range<u64>,
+        capacity: u32,
+    ) -> Result<Option<Range<u32>>> {
+        // The stored form of this map never moves, because a restore must find it without a map.
+        let is_map_itself = (MAP_ADDRESS..STATE_ADDRESS).contains(&addresses.start);
+        let layer = match &mut self.overlay {
+            Some(overlay) if !is_map_itself => {
+                overlay.insert(addresses.clone());
+                OVERLAY
+            }
+            _ => BASE,
+        };
+        self.find_or_allocate_chunk(chunk_key(addresses.start, layer), capacity)?;
+        Ok(self.numbers_of(addresses, layer))
     }
 
-    /// Returns the index of the *chunk*, a block of `CHUNK_PAGES` page numbers, that stores the
-    /// memory at `address`, which is in units of chunks. If there is none, assigns a free or a new
-    /// one. Fails if its page numbers would not fit below `capacity`.
-    fn chunk(&mut self, address: u64, capacity: u32) -> Result<u32> {
-        if let Some(chunk) = self.chunks.get(&address) {
+    /// Returns the index of the *chunk*, a block of `CHUNK_PAGES` page numbers in a checkpoint,
+    /// that stores the addresses which `key` identifies. If there is none, allocates one, and fails
+    /// if its page numbers would not fit below `capacity`.
+    fn find_or_allocate_chunk(&mut self, key: u64, capacity: u32) -> Result<u32> {
+        if let Some(chunk) = self.chunks_by_key.get(&key) {
             return Ok(*chunk);
         }
-        let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
+        let first_new_chunk = self.keys.len() as u32;
+        let chunk = self.free_chunks.pop().unwrap_or(first_new_chunk);
         if chunk >= capacity / CHUNK_PAGES {
             let text = "uses more memory than the heap has; raise the page server's heap-bytes, as \
                         in 'plurix run --server-option heap-bytes=4TiB'";
             return Err(Error::Unsupported(text.to_owned()));
         }
-        self.insert(address, chunk);
+        self.insert(key, chunk);
         Ok(chunk)
     }
 
-    /// Records that the page numbers of `chunk` hold the chunk at `address`.
-    fn insert(&mut self, address: u64, chunk: u32) {
-        let length = self.addresses.len().max(chunk as usize + 1);
-        self.addresses.resize(length, None);
-        self.addresses[chunk as usize] = Some(address);
-        self.chunks.insert(address, chunk);
+    /// Records that `chunk` stores the addresses which `key` identifies.
+    fn insert(&mut self, key: u64, chunk: u32) {
+        let length = self.keys.len().max(chunk as usize + 1);
+        self.keys.resize(length, None);
+        self.keys[chunk as usize] = Some(key);
+        self.chunks_by_key.insert(key, chunk);
     }
 
     /// Returns what another station needs to upload the program's `pages` for a checkpoint: their
     /// page numbers, which are assigned below `capacity` if necessary, and their previous digests.
-    /// The digests leave this map until [`on_delegated`](Self::on_delegated) returns them.
+    /// The digests leave this map until [`merge_delegated`](Self::merge_delegated) returns them.
     pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
         // While an older checkpoint is retained, new contents go to a separate layer of chunks.
         let layer = if self.overlay.is_some() {
@@ -207,13 +240,17 @@ impl PageMap {
         } else {
             BASE
         };
+
         // Page numbers are assigned in whole chunks, so find the chunks that the pages touch.
         let parts = pages.iter().flat_map(|range| split(range, CHUNK_BYTES));
-        let mut addresses = Vec::from_iter(parts.map(|range| range.start / CHUNK_BYTES));
-        addresses.dedup();
+        let mut starts = Vec::from_iter(parts.map(|part| part.start - part.start % CHUNK_BYTES));
+        starts.dedup();
+
         let mut chunks = Vec::new();
-        for address in addresses {
-            chunks.push((address, self.chunk(address | layer, capacity)?));
+        for start in starts {
+            let chunk = self.find_or_allocate_chunk(chunk_key(start, layer), capacity)?;
+            // The other station's map has only a base layer.
+            chunks.push((chunk_key(start, BASE), chunk));
         }
         Ok(Assignment {
             chunks,
@@ -224,15 +261,15 @@ impl PageMap {
 
     /// Adds an assignment to the map of the station that uploads it, and returns its pages.
     pub(crate) fn accept(&mut self, assignment: Assignment) -> RangeSet {
-        for (address, chunk) in assignment.chunks {
-            self.insert(address, chunk);
+        for (key, chunk) in assignment.chunks {
+            self.insert(key, chunk);
         }
         self.digests.merge(assignment.digests);
         assignment.pages
     }
 
     /// Records the `digests` of delegated pages, of which the `changed` ones have been uploaded.
-    pub(crate) fn on_delegated(&mut self, changed: &RangeSet, digests: Digests) {
+    pub(crate) fn merge_delegated(&mut self, changed: &RangeSet, digests: Digests) {
         if let Some(overlay) = &mut self.overlay {
             *overlay = overlay.union(changed);
         }
@@ -240,8 +277,8 @@ impl PageMap {
     }
 
     /// Returns the page numbers of addresses within one chunk. `layer` is [`BASE`] or [`OVERLAY`].
-    fn numbers(&self, part: Range<u64>, layer: u64) -> Option<Range<u32>> {
-        let chunk = self.chunks.get(&((part.start / CHUNK_BYTES) | layer))?;
+    fn numbers_of(&self, part: Range<u64>, layer: u64) -> Option<Range<u32>> {
+        let chunk = self.chunks_by_key.get(&chunk_key(part.start, layer))?;
         let first = chunk * CHUNK_PAGES + (part.start % CHUNK_BYTES / PAGE_BYTES) as u32;
         Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
     }
@@ -259,7 +296,7 @@ impl PageMap {
         let mut numbers = Vec::new();
         for (pages, layer) in [(in_base, BASE), (in_overlay, OVERLAY)] {
             for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
-                numbers.push(self.numbers(part, layer)?);
+                numbers.push(self.numbers_of(part, layer)?);
             }
         }
         Some(numbers)
@@ -268,35 +305,31 @@ impl PageMap {
     /// Translates a checkpoint's page `numbers` back to addresses. Only the numbers within one
     /// chunk of `CHUNK_PAGES` have contiguous addresses, so this yields one part per chunk, with
     /// `None` as the addresses of a free chunk.
-    pub(crate) fn addresses(
+    pub(crate) fn addresses_of(
         &self,
         numbers: Range<u32>,
     ) -> impl Iterator<Item = (Range<u32>, Option<Range<u64>>)> {
-        split(numbers.start.into()..numbers.end.into(), CHUNK_PAGES.into()).map(|part| {
+        let numbers = u64::from(numbers.start)..u64::from(numbers.end);
+        split(numbers, CHUNK_PAGES.into()).map(|part| {
             let part = part.start as u32..part.end as u32;
-            let addresses = self.entry(part.start).map(|entry| {
-                // An entry is an address in units of chunks, plus a flag for its layer.
-                let chunk_start = (entry & !OVERLAY) * CHUNK_BYTES;
-                let start = chunk_start + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES;
-                start..start + part.len() as u64 * PAGE_BYTES
-            });
-            (part, addresses)
+            let Some(key) = self.key_of(part.start) else {
+                return (part, None);
+            };
+            let offset_in_chunk = u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES;
+            let start = chunk_start(key) + offset_in_chunk;
+            let end = start + part.len() as u64 * PAGE_BYTES;
+            (part, Some(start..end))
         })
     }
 
-    /// Returns the entry of the chunk of page `number`, unless that chunk is free.
-    fn entry(&self, number: u32) -> Option<u64> {
-        *self.addresses.get((number / CHUNK_PAGES) as usize)?
-    }
-
-    /// Returns whether the chunk of page `number` is free.
-    pub(crate) fn is_free(&self, number: u32) -> bool {
-        self.entry(number).is_none()
+    /// Returns the key of the chunk of page `number`, unless that chunk is free.
+    fn key_of(&self, number: u32) -> Option<u64> {
+        *self.keys.get((number / CHUNK_PAGES) as usize)?
     }
 
     /// Returns whether page `number` belongs to the fallback, and therefore cannot be rewritten.
     pub(crate) fn is_pinned(&self, number: u32) -> bool {
-        self.overlay.is_some() && self.entry(number).is_some_and(|it| it & OVERLAY == 0)
+        self.overlay.is_some() && self.key_of(number).is_some_and(|key| !is_in_overlay(key))
     }
 
     /// Pins the current pages. Returns `false` instead if older ones are pinned.
@@ -308,7 +341,7 @@ impl PageMap {
 
     /// Returns whether the overlay cannot grow, given that page numbers end at `capacity`.
     pub(crate) fn is_full(&self, capacity: u32) -> bool {
-        self.chunks.len() >= (capacity / CHUNK_PAGES) as usize
+        self.chunks_by_key.len() >= (capacity / CHUNK_PAGES) as usize
             || self.overlay.iter().flat_map(RangeSet::iter).count() > OVERLAY_RANGES_MAX
     }
 
@@ -317,34 +350,39 @@ impl PageMap {
     /// their older contents again.
     pub(crate) fn revert(&mut self) -> RangeSet {
         // `OVERLAY` is the highest bit of a key, so the overlay's chunks sort last.
-        for chunk in self.chunks.split_off(&OVERLAY).into_values() {
-            self.addresses[chunk as usize] = None;
-            self.free.push(chunk);
+        let overlay_chunks = self.chunks_by_key.split_off(&OVERLAY);
+        for chunk in overlay_chunks.into_values() {
+            self.keys[chunk as usize] = None;
+            self.free_chunks.push(chunk);
             // The page servers still store these pages, until a checkpoint zeros them.
-            self.obsolete
+            self.numbers_to_zero
                 .push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
         }
+
         let reverted = self.overlay.take().unwrap_or_default();
+        // Their digests describe the contents that have just been discarded.
         self.digests.remove(&reverted);
         reverted
     }
 
-    /// Frees the chunks of page numbers that hold none of the `needed` addresses of the program,
-    /// and forgets the digests of all other addresses. The chunks of a retained older checkpoint
-    /// (`is_pinned`), and those of the metadata from `TABLE` on, always remain.
-    pub(crate) fn retain(&mut self, needed: &RangeSet) {
-        self.digests.retain(needed);
-        self.chunks.retain(|address, chunk| {
-            let start = (address & !OVERLAY) * CHUNK_BYTES;
-            let is_pinned = self.overlay.is_some() && address & OVERLAY == 0;
-            let is_used = is_pinned
-                || start >= TABLE
-                || needed.within(start..start + CHUNK_BYTES).next().is_some();
-            if !is_used {
-                self.addresses[*chunk as usize] = None;
-                self.free.push(*chunk);
+    /// Frees the chunks of page numbers that hold none of the addresses that the program still
+    /// uses, `used_pages`. Also forgets the digests of all other addresses.
+    pub(crate) fn free_unused_chunks(&mut self, used_pages: &RangeSet) {
+        self.digests.retain(used_pages);
+        // While there is an overlay for new contents, all other chunks hold an older checkpoint.
+        let has_overlay = self.overlay.is_some();
+        self.chunks_by_key.retain(|&key, &mut chunk| {
+            let start = chunk_start(key);
+            let holds_older_checkpoint = has_overlay && !is_in_overlay(key);
+            let holds_metadata = start >= MAP_ADDRESS;
+            let is_needed = holds_older_checkpoint
+                || holds_metadata
+                || used_pages.overlaps(start..start + CHUNK_BYTES);
+            if !is_needed {
+                self.keys[chunk as usize] = None;
+                self.free_chunks.push(chunk);
             }
-            is_used
+            is_needed
         });
     }
 }
@@ -357,7 +395,7 @@ mod tests {
     /// Stores pages that are filled with `values`, and returns how many were uploaded.
     fn write(map: &mut PageMap, store: &mut BTreeMap<u32, u8>, values: [u8; 3]) -> usize {
         let bytes = values.map(|it| [it; PAGE_BYTES as usize]).concat();
-        let extents = map.extents(&(0..3 * PAGE_BYTES).into(), bytes.into(), u32::MAX);
+        let extents = map.changed_extents(&(0..3 * PAGE_BYTES).into(), bytes.into(), u32::MAX);
         let pages = (extents.unwrap().into_iter())
             .flat_map(|(numbers, bytes)| numbers.zip(bytes.into_iter().step_by(4096)));
         pages
@@ -382,7 +420,7 @@ mod tests {
         assert_eq!(read(map, store), [1, 2, 3]);
         assert_eq!(write(map, store, [1, 4, 5]), 2);
         assert_eq!(read(map, store), [1, 4, 5]);
-        map.retain(&RangeSet::default());
+        map.free_unused_chunks(&RangeSet::default());
         assert_eq!(write(map, store, [1, 4, 5]), 3);
     }
 
@@ -395,7 +433,7 @@ mod tests {
         let pages = other.accept(map.delegate((0..3 * PAGE_BYTES).into(), u32::MAX).unwrap());
         assert_eq!(write(&mut other, store, [1, 4, 3]), 1);
         let changed = (PAGE_BYTES..2 * PAGE_BYTES).into();
-        map.on_delegated(&changed, other.digests.split_off(&pages));
+        map.merge_delegated(&changed, other.digests.split_off(&pages));
         assert_eq!(read(map, store), [1, 4, 3]);
         assert_eq!(write(map, store, [1, 4, 3]), 0);
         map.revert();
@@ -404,17 +442,23 @@ mod tests {
 
     #[test]
     fn chunks_are_assigned_on_demand_and_reused() {
-        let (mut map, capacity) = (PageMap::default(), (TABLE_CHUNKS + 2) * CHUNK_PAGES);
+        let (mut map, capacity) = (PageMap::default(), (MAP_CHUNKS + 2) * CHUNK_PAGES);
         let pages = |chunk: u64| {
             RangeSet::from(chunk * CHUNK_BYTES - PAGE_BYTES..chunk * CHUNK_BYTES + PAGE_BYTES)
         };
-        let extents = map.extents(&pages(1 << 20), Bytes::new(), capacity);
+        let extents = map.changed_extents(&pages(1 << 20), Bytes::new(), capacity);
         let numbers = extents.unwrap().into_iter().map(|it| it.0);
-        let addresses = numbers.flat_map(|it| map.addresses(it));
+        let addresses = numbers.flat_map(|it| map.addresses_of(it));
         let addresses: RangeSet = addresses.filter_map(|it| it.1).collect();
         assert_eq!(addresses, pages(1 << 20));
-        assert!(map.extents(&pages(7), Bytes::new(), capacity).is_err());
-        map.retain(&pages(7));
-        assert!(map.extents(&pages(7), Bytes::new(), capacity).is_ok());
+        assert!(
+            map.changed_extents(&pages(7), Bytes::new(), capacity)
+                .is_err()
+        );
+        map.free_unused_chunks(&pages(7));
+        assert!(
+            map.changed_extents(&pages(7), Bytes::new(), capacity)
+                .is_ok()
+        );
     }
 }

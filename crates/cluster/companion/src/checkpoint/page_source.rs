@@ -10,7 +10,7 @@ use plurix::envelope::Format;
 use plurix_checkpointer::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::Serialize;
 
-use super::page_map::{PageMap, STATE, TABLE};
+use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
 use crate::{CompanionError, host_error};
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
@@ -71,13 +71,14 @@ impl PageSource for Source<'_> {
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
         let mut pages = Vec::new();
         for (numbers, bytes) in self.store.receive(wake).map_err(host_error)? {
-            // Translate the page numbers to addresses. Each request, and therefore each reply, lies
-            // within one chunk of the map, so there is only one part. A free chunk is skipped.
-            let Some((_, Some(addresses))) = self.map.addresses(numbers).next() else {
+            // Requests never cross a chunk of the page map, so a reply has one range of addresses.
+            let first_part = self.map.addresses_of(numbers).next();
+            let Some((_, Some(addresses))) = first_part else {
+                // No address uses these page numbers.
                 continue;
             };
             // With these digests, the next checkpoint can skip the pages that do not change.
-            self.map.record_digests(addresses.clone(), &bytes);
+            self.map.update_digests(addresses.clone(), &bytes);
             pages.push((addresses, bytes));
         }
         Ok(pages)
@@ -88,16 +89,18 @@ impl PageSource for Source<'_> {
 /// addresses, and the bytes, which are padded to whole pages. Their total length precedes the
 /// value, so that a reader learns from the first page how many more to fetch.
 pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
-    let mut bytes = FORMAT.encode(&(Length::default(), value))?;
+    let length_placeholder = Length::default();
+    let mut bytes = FORMAT.encode(&(length_placeholder, value))?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
     // The page map grows with the program's memory, and must end before the state begins.
-    if address == TABLE && length > STATE - TABLE {
+    if address == MAP_ADDRESS && length > STATE_ADDRESS - MAP_ADDRESS {
         let text = "uses more than 2 TiB of memory";
         return Err(Error::Unsupported(text.to_owned()));
     }
     bytes.resize(length as usize, 0);
-    // Overwrite the format's header and the zero placeholder, now that the length is known.
-    let header = FORMAT.wrap(&length.to_le_bytes());
-    bytes[..header.len()].copy_from_slice(&header);
+
+    // Fill in the placeholder. `wrap` prepends the same header with which `bytes` already start.
+    let header_and_length = FORMAT.wrap(&length.to_le_bytes());
+    bytes[..header_and_length.len()].copy_from_slice(&header_and_length);
     Ok(((address..address + length).into(), bytes.into()))
 }

@@ -26,52 +26,53 @@ pub(crate) struct Fallback {
     /// The value of [`UnmodifiedState::starts`] in the execution that retains the fallback.
     execution: u64,
     #[serde(skip, default = "Instant::now")]
-    restored: Instant,
+    restored_at: Instant,
 }
 
 impl Fallback {
     /// Chooses the *fallback* of a program that has just been restored: the checkpoint to return to
-    /// if the restore turns out to have damaged the program. `execution` counts the program's
-    /// starts.
+    /// if the restore turns out to have damaged the program. `execution` is the number of the
+    /// program's current start, so that a failure of this execution can be recognized later.
     ///
     /// If the restored checkpoint has a fallback itself, that `inherited` one remains. Otherwise
     /// the restored checkpoint, with this `number` and these journal `positions`, becomes the
     /// fallback, and its pages are pinned in `map` so that later checkpoints do not overwrite them.
-    pub(crate) fn retain(
+    pub(crate) fn after_restore(
         inherited: Option<Self>,
         number: u64,
         positions: Positions,
         execution: u64,
         map: &mut PageMap,
     ) -> Option<Self> {
-        let restored = Instant::now();
+        let restored_at = Instant::now();
         if let Some(inherited) = inherited {
             return Some(Self {
                 execution,
-                restored,
+                restored_at,
                 ..inherited
             });
         }
-        // The map can pin only one checkpoint, and still pins an older, unusable one.
-        if !map.pin() {
+        let is_pinned = map.pin();
+        if !is_pinned {
+            // The map can pin only one checkpoint, and still pins an older, unusable one.
             return None;
         }
         Some(Self {
             number,
             positions,
             execution,
-            restored,
+            restored_at,
         })
     }
 
     /// Returns whether the program has failed since it was restored from this fallback.
-    pub(crate) fn is_needed(&self, job: &UnmodifiedState) -> bool {
+    pub(crate) fn has_program_failed(&self, job: &UnmodifiedState) -> bool {
         self.execution <= job.failed_execution
     }
 
     /// Returns whether to drop the fallback, given the total length of the job's journals.
     pub(crate) fn has_expired(&self, journal_bytes: u64) -> bool {
-        self.restored.elapsed() >= RETENTION
+        self.restored_at.elapsed() >= RETENTION
             || journal_bytes > self.positions.total() + JOURNAL_BYTES_MAX
     }
 }

@@ -5,7 +5,7 @@ use plurix_checkpointer::{Error, Image, PageIndex, Result};
 use plurix_jobs::unmodified::UnmodifiedState;
 use serde::{Deserialize, Serialize};
 
-use super::page_map::{PageMap, STATE, TABLE};
+use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
 use super::page_source::Source;
 use super::restore_fallback::Fallback;
 use crate::streams::output_queue::Output;
@@ -51,25 +51,33 @@ impl Checkpoint {
     /// the fallback instead.
     fn load(store: &mut CheckpointStore, job: &UnmodifiedState) -> Result<Self> {
         // The stored page map is at fixed page numbers, so a default map suffices to read it.
-        let empty = &mut PageMap::default();
-        let mut map: PageMap = Source { store, map: empty }.decode(TABLE)?;
-        let load_state = |store: &mut _, map: &mut _| Source { store, map }.decode::<State>(STATE);
-        let mut state = load_state(store, &mut map)?;
+        let mut map: PageMap = read_value(store, &mut PageMap::default(), MAP_ADDRESS)?;
+        let mut state: State = read_value(store, &mut map, STATE_ADDRESS)?;
 
         if let Some(fallback) = state.fallback {
             if !fallback.positions.are_retained(job) {
                 // The undo log, the input or the output no longer reaches back to the fallback,
                 // which is therefore unusable. This happens after a full disk.
                 state.fallback = None;
-            } else if fallback.is_needed(job) {
-                // The reverted map resolves the same address to the fallback's state.
+            } else if fallback.has_program_failed(job) {
+                // After the revert, all addresses lead to the fallback's pages, so reload the
+                // state.
                 map.revert();
-                state = load_state(store, &mut map)?;
+                state = read_value(store, &mut map, STATE_ADDRESS)?;
                 state.fallback = None;
             }
         }
         Ok(Self { map, state })
     }
+}
+
+/// Reads the value that the latest checkpoint in `store` has at `address`, as `map` locates it.
+fn read_value<T: serde::de::DeserializeOwned>(
+    store: &mut CheckpointStore,
+    map: &mut PageMap,
+    address: u64,
+) -> Result<T> {
+    Source { store, map }.decode(address)
 }
 
 /// What a checkpoint contains in addition to the program's pages.

@@ -47,20 +47,20 @@ pub(crate) struct CheckpointThread {
     /// Whether the job takes checkpoints at all.
     is_enabled: bool,
     /// Whether the schedule's interval is so short that the thread always polls quickly.
-    is_frequent: bool,
+    always_polls_quickly: bool,
     poll_period: Duration,
     /// The total length of the journals at the latest poll.
-    polled_journal_bytes: u64,
+    journal_bytes_at_last_poll: u64,
     /// The total length of the journals at the latest attempt to take a checkpoint.
-    attempted_journal_bytes: u64,
+    journal_bytes_at_last_attempt: u64,
     /// The time by which the output commits so far are within their share of the time.
     output_commits_paid_at: Instant,
     /// The number of the latest request for a final checkpoint that needs no further action.
-    served_final_request: u64,
+    handled_stop_request: u64,
     /// The latest measurement of the program's resident pages, and the time of the next one.
     resident_pages: u64,
-    measure_at: Instant,
-    report_at: Instant,
+    next_measurement: Instant,
+    next_report: Instant,
 }
 
 /// A decision to take a checkpoint.
@@ -75,18 +75,20 @@ impl CheckpointThread {
     pub(crate) fn new(checkpointer: Checkpointer, job: &Job, options: BundleOptions) -> Self {
         // The interval depends on the cost of a checkpoint, and is shortest for a cost of zero.
         let shortest_interval = checkpointer.policy.schedule.interval(Duration::ZERO);
+        // Polling only once per `IDLE_PERIOD` would lengthen a short interval noticeably.
+        let always_polls_quickly = shortest_interval < 10 * IDLE_PERIOD;
         Self {
             obstacles: ObstacleWarnings::new(options),
             is_enabled: job.checkpoint_policy.is_some(),
-            is_frequent: shortest_interval < 10 * IDLE_PERIOD,
+            always_polls_quickly,
             poll_period: POLL_PERIOD,
-            polled_journal_bytes: 0,
-            attempted_journal_bytes: checkpointer.positions.total(),
+            journal_bytes_at_last_poll: 0,
+            journal_bytes_at_last_attempt: checkpointer.journal_positions.total(),
             output_commits_paid_at: Instant::now(),
-            served_final_request: 0,
+            handled_stop_request: 0,
             resident_pages: 0,
-            measure_at: Instant::now(),
-            report_at: Instant::now(),
+            next_measurement: Instant::now(),
+            next_report: Instant::now(),
             checkpointer,
         }
     }
@@ -105,23 +107,25 @@ impl CheckpointThread {
     /// checkpoint when one is due or when the program waits for disk space. Runs until the program
     /// ends or the cluster fails.
     pub(crate) fn run(&mut self) -> Result<()> {
+        // If the program was restored, keep that checkpoint, in case the restore was faulty.
         self.checkpointer.retain_fallback()?;
-        // Requests to stop the job that predate this thread are ignored.
-        self.served_final_request = self.latest_final_request()?;
+        // Requests to stop the job are numbered. Ignore those that predate this thread.
+        self.handled_stop_request = self.latest_stop_request()?;
         loop {
             self.idle(until_tick(self.poll_period))?;
-            let job = self.poll()?;
+            let job = self.poll_obstacles_and_requests()?;
             let now = Instant::now();
             self.measure_memory(now);
-            self.report_program()?;
+            self.publish_status()?;
 
             let shared = &self.checkpointer.shared;
             // With distributed threads, pages are in the stations' caches instead of the process.
             let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
             let resident_pages = self.resident_pages.max(cached_pages);
-            if shared.needs_space.swap(false, Ordering::Relaxed) {
+            let needs_disk_space = shared.needs_space.swap(false, Ordering::Relaxed);
+            if needs_disk_space {
                 self.free_disk_space(resident_pages)?;
-            } else if let Some(due) = self.check_due(&job, resident_pages, now) {
+            } else if let Some(due) = self.decide_checkpoint(&job, resident_pages, now) {
                 self.take_checkpoint(&due, resident_pages, now)?;
                 self.poll_period = POLL_PERIOD;
             }
@@ -136,7 +140,7 @@ impl CheckpointThread {
 
     /// Checks whether the program has state that prevents checkpoints, and lets the store look in
     /// the heap for a checkpoint that the user has requested. Returns the job's current state.
-    fn poll(&mut self) -> Result<UnmodifiedState> {
+    fn poll_obstacles_and_requests(&mut self) -> Result<UnmodifiedState> {
         let heap = &self.checkpointer.shared.heap;
         if self.is_enabled {
             self.obstacles.poll(&self.checkpointer.tracer, heap)?;
@@ -149,19 +153,19 @@ impl CheckpointThread {
 
     /// Updates the number of the program's resident pages, if a measurement is due at `now`.
     fn measure_memory(&mut self, now: Instant) {
-        if now >= self.measure_at {
+        if now >= self.next_measurement {
             self.resident_pages = JobMemory::measure().resident_bytes / PAGE_BYTES;
             let delay = MEASUREMENT_COST_FACTOR * now.elapsed();
-            self.measure_at = now + delay.min(Duration::from_secs(1));
+            self.next_measurement = now + delay.min(Duration::from_secs(1));
         }
     }
 
     /// Publishes the program's status for `plurix status` and `plurix top`: its largest processes,
     /// what prevents checkpoints, and conflicts with other users of its files. Does nothing until
     /// the next report is due.
-    fn report_program(&mut self) -> Result<()> {
+    fn publish_status(&mut self) -> Result<()> {
         let now = Instant::now();
-        if now < self.report_at {
+        if now < self.next_report {
             return Ok(());
         }
         let ids = self.checkpointer.tracer.call(|tree, _| Ok(tree.ids()))?;
@@ -169,7 +173,7 @@ impl CheckpointThread {
         let processes = process_stats::largest(&ids);
         // Measuring many processes is slow, so the interval grows with the measurement's duration.
         let delay = MEASUREMENT_COST_FACTOR * start.elapsed();
-        self.report_at = now + delay.clamp(REPORT_PERIOD, 10 * REPORT_PERIOD);
+        self.next_report = now + delay.clamp(REPORT_PERIOD, 10 * REPORT_PERIOD);
 
         let obstacle = self.obstacles.reported.clone();
         let conflicts = self.checkpointer.recorder.find_conflicts();
@@ -181,84 +185,119 @@ impl CheckpointThread {
         Ok(())
     }
 
-    /// Decides whether to take a checkpoint now, and sets `poll_period` for the next check.
-    ///
-    /// A checkpoint is due by the schedule, as a retry, or for one of three urgent reasons: (1) the
-    /// job's journals (undo log, input and output) are long, and only a checkpoint frees them; (2)
-    /// much output is waiting for a checkpoint; (3) the program has changed files that others may
-    /// build on, so that a rollback must not undo the change (an *output commit*).
-    fn check_due(
+    /// Decides whether to take a checkpoint now: according to the schedule, to retry a failed
+    /// attempt, or early for one of three urgent reasons. Also adapts the time of the next poll.
+    fn decide_checkpoint(
         &mut self,
         job: &UnmodifiedState,
         resident_pages: u64,
         now: Instant,
     ) -> Option<Due> {
-        let checkpointer = &mut self.checkpointer;
-        let shared = &checkpointer.shared;
-        // Time spent on backing up files counts as a cost of checkpoints in the schedule.
-        let saving_time = std::mem::take(&mut *lock(&shared.saving_time));
-        checkpointer.store.add_cost(saving_time);
+        self.charge_backup_time();
+        let journal_bytes = self.journal_bytes(job);
 
-        let output_end = job.output.end + lock(&shared.output).queued();
-        let journal_bytes = job.undo.end + job.input_fetched + output_end;
-        let are_journals_long =
-            journal_bytes > self.attempted_journal_bytes + journal_growth_max(job, resident_pages);
-        // Each output commit moves this time into the future, which limits how often they occur.
-        let has_time_budget = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW;
-        let is_output_commit = has_time_budget && checkpointer.recorder.has_published_changes();
-        let is_urgent = self.is_enabled
-            && (are_journals_long || is_output_commit || shared.has_much_held_output());
+        // Only a checkpoint frees the job's journals (undo log, input and output).
+        let journal_bytes_max =
+            self.journal_bytes_at_last_attempt + journal_growth_max(job, resident_pages);
+        let are_journals_long = journal_bytes > journal_bytes_max;
+        // Other processes may build on the program's changes to files, so a rollback must not undo
+        // them.
+        let is_output_commit = self.needs_output_commit(now);
+        // With `--hold-output`, only a checkpoint releases the output.
+        let has_much_held_output = || self.checkpointer.shared.has_much_held_output();
+        let is_urgent =
+            self.is_enabled && (are_journals_long || is_output_commit || has_much_held_output());
 
-        // Poll quickly if the schedule's interval is short, or if the journals are growing fast.
-        let is_busy = journal_bytes.abs_diff(self.polled_journal_bytes) >= BUSY_JOURNAL_BYTES;
-        self.polled_journal_bytes = journal_bytes;
-        self.poll_period = if self.is_frequent || is_busy {
-            POLL_PERIOD
-        } else {
-            IDLE_PERIOD
-        };
-
-        let expected_pages = checkpointer.expected_pages(resident_pages);
-        let is_overdue = self.obstacles.is_checkpoint_overdue();
-        let is_scheduled = checkpointer.store.is_due(expected_pages, is_overdue);
-        let is_due = is_scheduled || self.obstacles.wants_retry() || is_urgent;
+        self.adapt_poll_period(journal_bytes);
+        let is_due = self.is_scheduled(resident_pages) || self.obstacles.wants_retry() || is_urgent;
         is_due.then_some(Due {
             journal_bytes,
             is_output_commit,
         })
     }
 
+    /// Adds the time recently spent on backing up files to the cost of checkpoints in the schedule.
+    fn charge_backup_time(&mut self) {
+        let backup_time = std::mem::take(&mut *lock(&self.checkpointer.shared.saving_time));
+        self.checkpointer.store.add_cost(backup_time);
+    }
+
+    /// Returns the total length of the undo log, the fetched input and the output of `job`.
+    fn journal_bytes(&self, job: &UnmodifiedState) -> u64 {
+        let output_end = job.output.end + lock(&self.checkpointer.shared.output).queued();
+        job.undo.end + job.input_fetched + output_end
+    }
+
+    /// Returns whether an early checkpoint should make the program's changes to shared files
+    /// permanent (an *output commit*), and the time budget for such checkpoints allows it.
+    fn needs_output_commit(&self, now: Instant) -> bool {
+        let has_time_budget = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW;
+        has_time_budget && self.checkpointer.recorder.has_published_changes()
+    }
+
+    /// Charges a multiple of the duration of the output commit that began at `start` to the time
+    /// budget, so that such checkpoints take at most one part in `OUTPUT_COMMIT_SHARE` of the time.
+    fn charge_output_commit(&mut self, start: Instant) {
+        let charge = start.elapsed() * OUTPUT_COMMIT_SHARE;
+        self.output_commits_paid_at = self.output_commits_paid_at.max(start) + charge;
+    }
+
+    /// Makes the thread poll quickly if a checkpoint can become due soon: if the schedule's
+    /// interval is short, or if the job's journals, now `journal_bytes` long, are growing fast.
+    fn adapt_poll_period(&mut self, journal_bytes: u64) {
+        let growth = journal_bytes.abs_diff(self.journal_bytes_at_last_poll);
+        self.journal_bytes_at_last_poll = journal_bytes;
+        self.poll_period = if self.always_polls_quickly || growth >= BUSY_JOURNAL_BYTES {
+            POLL_PERIOD
+        } else {
+            IDLE_PERIOD
+        };
+    }
+
+    /// Returns whether the schedule or a request from the user calls for a checkpoint now.
+    fn is_scheduled(&mut self, resident_pages: u64) -> bool {
+        let expected_pages = self.checkpointer.expected_pages(resident_pages);
+        let is_overdue = self.obstacles.is_checkpoint_overdue();
+        self.checkpointer.store.is_due(expected_pages, is_overdue)
+    }
+
     /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program. Only
     /// fatal errors are returned; after others, the thread tries again later.
-    ///
-    /// A checkpoint is *final* if a command has requested it in order to stop the job. The program
-    /// then stays paused while this waits to be killed, and continues only if that does not happen.
     fn take_checkpoint(&mut self, due: &Due, resident_pages: u64, start: Instant) -> Result<()> {
-        self.attempted_journal_bytes = due.journal_bytes;
+        self.journal_bytes_at_last_attempt = due.journal_bytes;
+        // The older checkpoint that is retained after a restore may no longer be worth its space.
         self.checkpointer.expire_fallback(due.journal_bytes);
-        let is_final = self.latest_final_request()? > self.served_final_request;
+
+        // If a command wants to stop the job, this checkpoint is final, and the program stays
+        // paused after it.
+        let is_final = self.latest_stop_request()? > self.handled_stop_request;
         self.checkpointer.is_final = is_final;
-        let result = self.checkpointer.checkpoint(resident_pages);
+        let outcome = self.checkpointer.checkpoint(resident_pages);
         self.checkpointer.is_final = false;
 
-        if is_final && result.is_ok() {
+        if is_final && outcome.is_ok() {
             self.await_stop()?;
-            self.served_final_request = self.latest_final_request()?;
+            // The command has not killed this process after all, so the job continues.
+            self.handled_stop_request = self.latest_stop_request()?;
         }
         if due.is_output_commit {
-            // This checkpoint was taken early, to make changes to shared files permanent. Charge a
-            // multiple of its duration, so that `check_due` limits such checkpoints to one part in
-            // `OUTPUT_COMMIT_SHARE` of the time.
-            let charge = start.elapsed() * OUTPUT_COMMIT_SHARE;
-            self.output_commits_paid_at = self.output_commits_paid_at.max(start) + charge;
+            // Early checkpoints that make changes to shared files permanent have a time budget.
+            self.charge_output_commit(start);
         }
-        let is_fatal = matches!(&result, Err(Process(error)) if error.is_fatal());
+        self.resume_after_attempt(outcome)
+    }
+
+    /// Resumes the program after an attempt to take a checkpoint, and updates the warnings for the
+    /// user according to its `outcome`. After a fatal error, returns that instead of resuming.
+    fn resume_after_attempt(&mut self, outcome: Result<(), CheckpointError>) -> Result<()> {
+        let is_fatal = matches!(&outcome, Err(Process(error)) if error.is_fatal());
         if !is_fatal {
             self.checkpointer.resume_program()?;
         }
 
-        match result {
+        match outcome {
             Ok(()) => {
+                // Withdraw any warning that checkpoints are paused.
                 let Checkpointer { shared, store, .. } = &mut self.checkpointer;
                 self.obstacles.on_checkpoint(&shared.heap)?;
                 store.report(|status| status.obstacle = None);
@@ -271,7 +310,8 @@ impl CheckpointThread {
         }
     }
 
-    fn latest_final_request(&self) -> Result<u64> {
+    /// Returns the number of the latest request to stop the job after a final checkpoint.
+    fn latest_stop_request(&self) -> Result<u64> {
         let heap = &self.checkpointer.shared.heap;
         heap.transaction(|tx, _| latest_final_request(tx))
     }
@@ -296,7 +336,7 @@ impl CheckpointThread {
     /// unnecessary. In any case, deletes those that the latest checkpoint does not need, and
     /// unblocks the program.
     fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
-        // The older checkpoint that is retained after a restore would keep its backups.
+        // Drop the older checkpoint that is retained after a restore, to free its backups too.
         self.checkpointer.drop_fallback();
         let start = Instant::now();
         let mut has_checkpoint = false;
@@ -313,7 +353,10 @@ impl CheckpointThread {
             }
         }
 
-        self.checkpointer.retire(self.checkpointer.positions)?;
+        let latest_positions = self.checkpointer.journal_positions;
+        self.checkpointer
+            .free_rollback_data_before(latest_positions)?;
+        // Unblock the program. Without a checkpoint, this may delete even the needed backups.
         self.checkpointer.recorder.end_reclaim(has_checkpoint)?;
         if !has_checkpoint && let Some(error) = failure {
             // Record the failure, so that the main loop retries the checkpoint.
@@ -334,11 +377,12 @@ impl CheckpointThread {
                 "warning: releasing held output without a checkpoint, because there is too much";
             shared.heap.notify(tag::WARNING, text)?;
             let mut output = lock(&shared.output);
-            let accepted = output.accepted();
+            let accepted = output.accepted_bytes();
             output.release(accepted);
         }
         // Retry less often the longer the attempts have been failing, up to a limit.
-        self.idle((failing_since.elapsed() / 16).min(WARN_AFTER / 4))
+        let retry_delay = (failing_since.elapsed() / 16).min(WARN_AFTER / 4);
+        self.idle(retry_delay)
     }
 }
 

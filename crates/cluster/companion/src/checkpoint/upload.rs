@@ -11,7 +11,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::checkpoint::MemoryBudget;
+use plurix::checkpoint::{CheckpointTicket, MemoryBudget};
 use plurix_checkpointer::{
     Error, MappingFlags, PAGE_BYTES, RangeSet, Result, Snapshot, Tracker, resident_buffer,
 };
@@ -25,6 +25,8 @@ use crate::process_stats::JobMemory;
 
 /// Fewer dirty bytes than this are copied during the pause without trying to reduce them.
 const PRECOPY_BYTES_MIN: u64 = 4 << 20;
+/// Copying fewer bytes than this is not worth another thread.
+const THREAD_BYTES_MIN: u64 = PRECOPY_BYTES_MIN;
 const PRECOPY_ROUNDS_MAX: usize = 5;
 /// Time that the program gets to reveal the pages that it writes constantly.
 const PRECOPY_DELAY: Duration = Duration::from_millis(20);
@@ -57,12 +59,11 @@ impl Checkpointer {
     /// Uploads and commits one checkpoint, and returns the number of uploaded bytes.
     ///
     /// To keep the program's pause short, modified pages are uploaded before it (*pre-copy*), or
-    /// are only secured during it, by a copy-on-write fork or in a buffer, and uploaded afterwards.
-    /// `expected_stations` is the number of stations that have last run the program's threads. Each
-    /// station uploads the pages that it caches as its own *shard*.
-    pub(super) fn upload(&mut self, expected_stations: usize) -> Uploaded {
-        // While the program runs, do as much as possible to shorten the pause.
-        let mut ticket = self.store.begin(expected_stations as u16);
+    /// are only copied during it, and uploaded afterwards. The program's threads have last run on
+    /// `expected_stations`, each of which uploads the pages that it caches.
+    pub(super) fn upload_and_commit(&mut self, expected_stations: usize) -> Uploaded {
+        // 1. While the program runs, do as much as possible to shorten the pause.
+        let ticket = self.store.begin(expected_stations as u16);
         let start = Instant::now();
         if let Some(tracker) = &mut self.tracker {
             tracker.survey_files();
@@ -72,40 +73,39 @@ impl Checkpointer {
         } else {
             self.precopy()?
         };
-        let flags = self.read_mapping_flags()?;
-        let budget = self.budget();
+        let mapping_flags = self.read_mapping_flags()?;
+        let budget = self.memory_budget();
         let buffer_limit = self.buffer_limit(budget);
         let buffer = self.allocate_buffer(buffer_limit, budget);
 
-        // During the pause, capture the state, and secure the contents of all dirty pages.
+        // 2. Pause the program, and preserve its dirty pages: the `remote` ones in snapshots of the
+        // stations' caches, and the others in copy-on-write forks or else in the buffer.
         let paused_at = Instant::now();
-        let mut state = self.capture(flags)?;
+        let mut state = self.capture(mapping_flags)?;
         let pages_by_node = self.tracer.call(|tree, _| Ok(tree.pages_by_node()))?;
-        let shards = pages_by_node.len().max(1);
-        if shards != expected_stations {
-            // The program has spread to other stations or left them meanwhile. Beginning again with
-            // the right number of shards discards the pre-copied pages, so they count as modified.
-            ticket = self.store.begin(shards as u16);
-            self.store_again(&precopied.pages);
-        }
+        let stations = pages_by_node.len().max(1);
+        let ticket = if stations == expected_stations {
+            ticket
+        } else {
+            self.begin_again(stations, &precopied)
+        };
         let (index, dirty) = self.tracker()?.scan()?;
         self.tracker()?.mark_clean(&dirty);
         let remote = self.begin_shards(ticket, &pages_by_node, &dirty)?;
-        // A fork needs memory for page tables, and a shortage may have failed the last attempt.
-        let can_fork = !self.has_failed && buffer_limit > index.pages.len() / BYTES_PER_TABLE_BYTE;
-        let fork_threshold = can_fork.then_some(FORK_BYTES_MIN);
+        let fork_threshold = self.fork_threshold(index.pages.len(), buffer_limit);
         let (snapshot, unforked) = self.fork(dirty.difference(&remote.pages), fork_threshold)?;
         state.index = index;
-        let copied = self.end_pause(&unforked, buffer, buffer_limit);
+        let copy_result = self.copy_and_resume(&unforked, buffer, buffer_limit);
         let pause = paused_at.elapsed();
 
-        // After the pause, upload the copies. An error stays in `sent` until `end_snapshots` has
-        // freed them.
-        let sent = copied.and_then(|(sent_in_pause, buffered)| {
+        // 3. Upload the copies, and commit. An error is returned only by `end_snapshots`, so that
+        // the snapshots are freed in any case.
+        let send_result = copy_result.and_then(|(sent_in_pause, buffered)| {
             Ok(sent_in_pause + self.send_copies(&buffered, &snapshot, &remote, budget)?)
         });
         let forked = snapshot.pages().len();
-        let uploaded = precopied.sent_bytes + self.end_snapshots(snapshot, shards - 1, sent)?;
+        let sent_since_pause = self.end_snapshots(snapshot, stations - 1, send_result)?;
+        let uploaded = precopied.sent_bytes + sent_since_pause;
         self.commit(state)?;
         debug!(
             target: "plurix::jobs",
@@ -120,6 +120,23 @@ impl Checkpointer {
             "checkpoint"
         );
         Ok(uploaded)
+    }
+
+    /// Begins the checkpoint in progress again, because the number of `stations` that run the
+    /// program has changed. That discards the `precopied` pages, so they must be uploaded again.
+    fn begin_again(&mut self, stations: usize, precopied: &Precopied) -> CheckpointTicket {
+        let ticket = self.store.begin(stations as u16);
+        self.include_in_next_checkpoint(&precopied.pages);
+        ticket
+    }
+
+    /// Returns the number of dirty bytes from which on a process is forked, or `None` if there may
+    /// be too little memory to fork a program that has `program_bytes` of pages.
+    fn fork_threshold(&self, program_bytes: u64, buffer_limit: u64) -> Option<u64> {
+        let page_table_bytes = program_bytes / BYTES_PER_TABLE_BYTE;
+        // The last upload may have failed for lack of memory.
+        let can_fork = !self.has_last_upload_failed && buffer_limit > page_table_bytes;
+        can_fork.then_some(FORK_BYTES_MIN)
     }
 
     /// Returns the flags of the mappings of each process that still exists, with its id.
@@ -137,7 +154,7 @@ impl Checkpointer {
             return 0;
         }
         // The last checkpoint may have failed for lack of memory, so use little this time.
-        let room = if self.has_failed {
+        let room = if self.has_last_upload_failed {
             budget.bytes.min(FORK_BYTES_MIN)
         } else {
             budget.bytes
@@ -149,7 +166,7 @@ impl Checkpointer {
     /// faults.
     fn allocate_buffer(&self, limit: u64, budget: MemoryBudget) -> Vec<u8> {
         let shared_bytes = self.tracker.as_ref().map_or(0, Tracker::shared_bytes);
-        let expected = shared_bytes.max(self.buffered_bytes) * 9 / 8;
+        let expected = shared_bytes.max(self.expected_buffer_bytes) * 9 / 8;
         // The program is still running, and the memory is not watched yet.
         resident_buffer(expected.min(limit).min(budget.reserve / 2) as usize)
     }
@@ -180,33 +197,36 @@ impl Checkpointer {
     /// Frees the copy-on-write forks in `snapshot`, waits until the `other_nodes` stations have
     /// uploaded their parts of the checkpoint, and frees their snapshots too.
     ///
-    /// `sent` is the outcome of this station's upload; the snapshots are freed even if it is an
-    /// error. Returns the bytes that all stations have uploaded.
+    /// `local_result` is the outcome of this station's upload. All errors are deferred until the
+    /// snapshots are freed. Returns the bytes that all stations have uploaded.
     fn end_snapshots(
         &mut self,
         snapshot: Arc<Snapshot>,
         other_nodes: usize,
-        sent: Uploaded,
+        local_result: Uploaded,
     ) -> Uploaded {
         // Free the forks before waiting, because nothing limits their memory during the wait.
-        let discarded = self.tracer.call(move |tree, _| {
+        let free_local_result = self.tracer.call(move |tree, _| {
             snapshot.discard(tree);
             Ok(())
         });
-        let total = sent.and_then(|sent| Ok(sent + self.await_shards(other_nodes)?));
-        let ended = self.tracer.call(|tree, _| tree.end_remote_snapshot());
-        // The loss of a station also ends the program. Report that cause, and not the `Gone` that
-        // follows from it.
-        if total.is_err() && matches!(ended, Err(Error::Gone)) {
-            return total;
+        let upload_result =
+            local_result.and_then(|local_bytes| Ok(local_bytes + self.await_shards(other_nodes)?));
+        let free_remote_result = self.tracer.call(|tree, _| tree.end_remote_snapshot());
+
+        // The loss of a station fails the upload, and also ends the program. Report the upload's
+        // error then, because `Gone` is only its consequence.
+        let has_program_ended = matches!(free_remote_result, Err(Error::Gone));
+        if upload_result.is_err() && has_program_ended {
+            return upload_result;
         }
-        discarded?;
-        ended?;
-        total
+        free_local_result?;
+        free_remote_result?;
+        upload_result
     }
 
     /// Measures how much memory the copies of a checkpoint may use now.
-    fn budget(&self) -> MemoryBudget {
+    fn memory_budget(&self) -> MemoryBudget {
         let memory = JobMemory::measure();
         MemoryBudget::measure(self.policy, memory.resident_bytes, memory.peak_bytes)
     }
@@ -219,24 +239,30 @@ impl Checkpointer {
     /// Uploads dirty pages in rounds while the program runs, as a live migration does, so that few
     /// remain for the checkpoint's pause. Stops when further rounds would not help.
     fn precopy(&mut self) -> Result<Precopied, CheckpointError> {
-        let budget = self.budget();
-        // The memory for copies of pages. The last checkpoint may have failed for lack of it.
-        let room = if self.has_failed { 0 } else { budget.bytes };
+        let budget = self.memory_budget();
+        // The last upload may have failed for lack of memory, so count on none in that case.
+        let spare_memory = if self.has_last_upload_failed {
+            0
+        } else {
+            budget.bytes
+        };
         let mut precopied = Precopied::default();
-        let mut previous = RangeSet::default();
+        let mut previous_round = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
             let mut dirty = self.tracker()?.scan_running()?;
-            if dirty.len() < room {
-                // The copies fit into memory, so skip the processes that the pause will fork.
+            if dirty.len() < spare_memory {
+                // There is room for copy-on-write forks, which the pause makes of processes with
+                // many dirty pages. Those processes need no upload in advance.
                 dirty = self.tracker()?.without_forkable(&dirty, FORK_BYTES_MIN);
             }
-            // Stop if little is left, or if the program has rewritten most of the previous round.
-            if dirty.len() < PRECOPY_BYTES_MIN
-                || dirty.intersection(&previous).len() > previous.len() / 2
-            {
-                if dirty.len() < room {
+
+            let is_little_left = dirty.len() < PRECOPY_BYTES_MIN;
+            let was_mostly_rewritten =
+                || dirty.intersection(&previous_round).len() > previous_round.len() / 2;
+            if is_little_left || was_mostly_rewritten() {
+                if dirty.len() < spare_memory {
                     // The pause will copy about this much, so size its buffer accordingly.
-                    self.buffered_bytes = self.buffered_bytes.max(dirty.len());
+                    self.expected_buffer_bytes = self.expected_buffer_bytes.max(dirty.len());
                 }
                 break;
             }
@@ -245,7 +271,7 @@ impl Checkpointer {
             std::thread::sleep(PRECOPY_DELAY);
             precopied.sent_bytes += self.precopy_round(&dirty)?;
             precopied.pages = precopied.pages.union(&dirty);
-            previous = dirty;
+            previous_round = dirty;
         }
         Ok(precopied)
     }
@@ -254,35 +280,32 @@ impl Checkpointer {
     /// checkpoint's pause need not copy them. Skips the pages that the program has written again
     /// since they were found, because those must be copied later anyway. Returns the bytes sent.
     fn precopy_round(&mut self, dirty: &RangeSet) -> Uploaded {
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         let mut copied = RangeSet::default();
         for batch in dirty.chunks(BATCH_BYTES) {
             let pages = self.tracker()?.without_written(&batch);
             let mut bytes = vec![0; pages.len() as usize];
             let unreadable = self.tracker()?.read(&pages, &mut bytes)?;
-            sent += self.send(&pages, bytes.into())?;
+            sent_bytes += self.send(&pages, bytes.into())?;
             // Pages that could not be read stay dirty, so that they are read again.
             copied.extend(pages.difference(&unreadable).iter());
         }
         self.tracker()?.mark_clean(&copied);
-        Ok(sent)
+        Ok(sent_bytes)
     }
 
-    /// Secures the contents of the paused program's `pages`: copies up to `limit` bytes to `buffer`
-    /// for a later upload, and uploads the rest now. Then resumes the program, unless it must stay
-    /// paused for the whole checkpoint. Returns the number of uploaded bytes, and the copies.
-    fn end_pause(
+    /// Copies up to `limit` bytes of the paused program's `pages` to `buffer` for a later upload,
+    /// and uploads the rest now. Then resumes the program, unless it must stay paused for the whole
+    /// checkpoint. Returns the number of uploaded bytes, and the copies.
+    fn copy_and_resume(
         &mut self,
         pages: &RangeSet,
         mut buffer: Vec<u8>,
         limit: u64,
     ) -> Result<(u64, Buffered), CheckpointError> {
-        let to_buffer = if limit > 0 {
-            pages.chunks(limit).into_iter().next().unwrap_or_default()
-        } else {
-            RangeSet::default()
-        };
-        self.buffered_bytes = to_buffer.len();
+        let to_buffer = first_bytes(pages, limit);
+        // The next checkpoint preallocates its buffer accordingly.
+        self.expected_buffer_bytes = to_buffer.len();
         if (buffer.len() as u64) < to_buffer.len() {
             // The preallocated buffer is too small. Free it first, because there may not be memory
             // for both.
@@ -292,11 +315,11 @@ impl Checkpointer {
         buffer.truncate(to_buffer.len() as usize);
         read_in_parallel(self.tracker()?, &to_buffer, &mut buffer)?;
 
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         for batch in pages.difference(&to_buffer).chunks(BATCH_BYTES) {
             let mut bytes = vec![0; batch.len() as usize];
             self.tracker()?.read(&batch, &mut bytes)?;
-            sent += self.send(&batch, bytes.into())?;
+            sent_bytes += self.send(&batch, bytes.into())?;
         }
 
         let is_blocking = self.is_blocking();
@@ -309,7 +332,7 @@ impl Checkpointer {
             pages: to_buffer,
             contents: Mutex::new(buffer),
         };
-        Ok((sent, buffered))
+        Ok((sent_bytes, buffered))
     }
 
     /// Uploads and frees the copies of pages that were made during a checkpoint's pause: this
@@ -337,7 +360,7 @@ impl Checkpointer {
             snapshot.kill();
             *lock(&buffered.contents) = Vec::new();
         };
-        memory_throttle::during(&tracer, discard, budget, send)?
+        memory_throttle::upload_with_memory_guard(&tracer, discard, budget, send)?
     }
 
     /// Uploads the pages that were `buffered` during a checkpoint's pause, and frees the buffer.
@@ -345,29 +368,30 @@ impl Checkpointer {
     /// which happens when memory runs out.
     fn send_buffer(&mut self, buffered: &Buffered) -> Uploaded {
         let discarded = || Error::Unsupported("has left no memory for a checkpoint".to_owned());
-        let mut sent = 0;
-        let offsets = (0..).step_by(BATCH_BYTES as usize);
-        for (batch, offset) in buffered.pages.chunks(BATCH_BYTES).into_iter().zip(offsets) {
+        let mut sent_bytes = 0;
+        let mut offset = 0;
+        for batch in buffered.pages.chunks(BATCH_BYTES) {
             let range = offset..offset + batch.len() as usize;
+            offset = range.end;
             // Lock for one batch only, so that the other thread need not wait for the upload.
             let bytes = lock(&buffered.contents).get(range).map(<[u8]>::to_vec);
-            sent += self.send(&batch, bytes.ok_or_else(discarded)?.into())?;
+            sent_bytes += self.send(&batch, bytes.ok_or_else(discarded)?.into())?;
         }
         *lock(&buffered.contents) = Vec::new();
-        Ok(sent)
+        Ok(sent_bytes)
     }
 
     /// Uploads the pages of the copy-on-write forks in `snapshot`, and returns the number of sent
-    /// bytes. The forks release each part as soon as it has been sent, so that their copies are
-    /// freed, and the program's later writes to that part cause no more.
+    /// bytes. The forks release each part as soon as it has been sent. That frees their memory, and
+    /// the program's later writes to that part no longer copy pages.
     fn send_snapshot(&mut self, snapshot: &Arc<Snapshot>) -> Uploaded {
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         let mut released_end = 0;
         for part in snapshot.pages().chunks(RELEASE_BYTES) {
             for batch in part.chunks(BATCH_BYTES) {
                 let mut bytes = vec![0; batch.len() as usize];
                 snapshot.read(&batch, &mut bytes);
-                sent += self.send(&batch, bytes.into())?;
+                sent_bytes += self.send(&batch, bytes.into())?;
             }
             let part_end = part.iter().last().map_or(0, |range| range.end);
             let snapshot = Arc::clone(snapshot);
@@ -375,19 +399,31 @@ impl Checkpointer {
                 .call(move |tree, _| snapshot.release(tree, released_end..part_end))?;
             released_end = part_end;
         }
-        Ok(sent)
+        Ok(sent_bytes)
     }
+}
+
+/// Returns the lowest addresses in `pages`, up to `limit` bytes in total.
+fn first_bytes(pages: &RangeSet, limit: u64) -> RangeSet {
+    if limit == 0 {
+        return RangeSet::default();
+    }
+    pages.chunks(limit).into_iter().next().unwrap_or_default()
 }
 
 /// Copies `pages` of the paused program to `buffer`, with up to four threads. This shortens the
 /// pause, during which the program's cores are idle anyway.
 fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(4) as u64);
-    // The bytes per thread. A small share would not be worth a thread.
-    let share = pages.len().div_ceil(cores).max(PRECOPY_BYTES_MIN);
-    let share = share.next_multiple_of(PAGE_BYTES);
-    let buffers = buffer.chunks_mut(share as usize);
-    let mut parts = pages.chunks(share).into_iter().zip(buffers);
+    let bytes_per_thread = pages
+        .len()
+        .div_ceil(cores)
+        .max(THREAD_BYTES_MIN)
+        .next_multiple_of(PAGE_BYTES);
+    let buffers = buffer.chunks_mut(bytes_per_thread as usize);
+    let mut parts = pages.chunks(bytes_per_thread).into_iter().zip(buffers);
+
+    // The set of unreadable pages that `read` returns is not needed here.
     let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
     std::thread::scope(|scope| {
         // This thread copies the first part itself.

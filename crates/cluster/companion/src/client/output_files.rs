@@ -110,9 +110,11 @@ impl ClientFiles {
         Ok((self.continued_streams(&stored), former_path))
     }
 
-    /// Prints the output that the finished job `number` has written directly to files again, from
-    /// the copies in its `--dir`, because repeating the command may have truncated those files.
-    /// Returns for standard output and standard error whether this command has the job's file.
+    /// Prints the output of the finished job `number` again, for a user who repeats its command.
+    /// This covers the streams that the job has written directly to files. The shell may have
+    /// truncated those files by now, so the output comes from copies in the job's `--dir`.
+    ///
+    /// Returns for standard output and standard error whether they lead to the job's file.
     pub fn attach_finished(
         &self,
         station: &mut plurix::Station,
@@ -120,15 +122,16 @@ impl ClientFiles {
     ) -> Result<[bool; 2], ClientError> {
         let stored = load_settings(station, number)?;
         if let Some(file) = &stored.former_output {
+            // An earlier command has sent the start of the output to another file.
             return Err(ClientError::OutputSplit(file.path().to_owned()));
         }
 
-        let is_continued = self.continued_streams(&stored);
+        let leads_to_job_file = self.continued_streams(&stored);
         if let Some(dir) = stored.job_directory() {
             let streams = [stdout(), stderr()];
             for (index, _) in stored.distinct_outputs() {
                 let copy = &output_copies(dir)[index];
-                let destination = if is_continued[index] {
+                let destination = if leads_to_job_file[index] {
                     Destination::JobFile
                 } else {
                     Destination::Elsewhere
@@ -140,7 +143,7 @@ impl ClientFiles {
                 }
             }
         }
-        Ok(is_continued)
+        Ok(leads_to_job_file)
     }
 
     /// Returns for standard output and standard error whether this command's file takes the place
@@ -170,9 +173,10 @@ fn print_again(
     stream: BorrowedFd<'_>,
     destination: Destination,
 ) -> Result<(), ClientError> {
-    let is_same_file = destination == Destination::JobFile;
+    let is_job_file = destination == Destination::JobFile;
     let mut stream = File::from(stream.try_clone_to_owned().map_err(ClientError::Output)?);
-    let size = stream.metadata().map_or(0, |it| it.len());
+    let file_size = stream.metadata().map_or(0, |metadata| metadata.len());
+
     // The job leaves a symbolic link instead of a copy if its output was too large to retain.
     let output = if copy.is_symlink() {
         None
@@ -180,8 +184,9 @@ fn print_again(
         fs::read(copy).ok()
     };
     let Some(output) = output else {
-        // Nothing can be printed. That is harmless if the job's own file is still that large.
-        let seems_intact = is_same_file && size > OUTPUT_BYTES_MAX;
+        // Without a copy, nothing can be printed. That is harmless if the stream is the job's own
+        // file, and its size shows that it has not been truncated.
+        let seems_intact = is_job_file && file_size > OUTPUT_BYTES_MAX;
         return if seems_intact {
             Ok(())
         } else {
@@ -190,12 +195,12 @@ fn print_again(
     };
 
     // Avoid printing the output twice. A file too large to search is assumed to have it.
-    let is_too_large_to_search = size > 2 * OUTPUT_BYTES_MAX;
+    let is_too_large_to_search = file_size > 2 * OUTPUT_BYTES_MAX;
     let contains_output = || {
         fs::read(path_of(&stream))
             .is_ok_and(|contents| memchr::memmem::find(&contents, &output).is_some())
     };
-    if is_same_file && (is_too_large_to_search || contains_output()) {
+    if is_job_file && (is_too_large_to_search || contains_output()) {
         return Ok(());
     }
     stream.write_all(&output).map_err(ClientError::Output)

@@ -57,11 +57,11 @@ pub struct Input {
     stream: Option<File>,
     ended_at: Option<Instant>,
     /// The path of a file, and the offset to start at.
-    named: Option<(PathBuf, u64)>,
+    path_and_offset: Option<(PathBuf, u64)>,
     /// The metadata of a file whose contents are stored with the job.
-    stored: Option<fs::Metadata>,
+    copied_file: Option<fs::Metadata>,
     /// The number of bytes of the stream that the heap has, and their checksum.
-    position: u64,
+    uploaded_bytes: u64,
     crc: crc32fast::Hasher,
     /// Bytes that have been read, but may not be in the heap yet.
     unsent: Vec<u8>,
@@ -84,7 +84,9 @@ impl Input {
         // The job has its own `/proc`, in which the same path would name another file.
         let can_open = has_name && !absolute_path.starts_with("/proc");
 
-        let has_copy = metadata.is_file() && (metadata.len() <= STORED_BYTES_MAX || !can_open);
+        // A file that the job cannot open is copied regardless of its size.
+        let is_too_large_to_copy = can_open && metadata.len() > STORED_BYTES_MAX;
+        let has_copy = metadata.is_file() && !is_too_large_to_copy;
         let copy = if has_copy {
             // Read beyond the reported size, because files in `/proc` report zero.
             read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
@@ -92,19 +94,18 @@ impl Input {
             Vec::new()
         };
 
-        let directory = std::env::current_dir()?;
-        let path = absolute_path.strip_prefix(directory);
-        let path = path.unwrap_or(&absolute_path).to_owned();
+        let path = relative_to_working_directory(&absolute_path)?;
+        let is_null_device =
+            metadata.file_type().is_char_device() && absolute_path == Path::new("/dev/null");
+        let is_visible_to_job =
+            || hosts == JobHosts::Local || plurix_undo::is_on_file_server(&path);
         let kind = if file.is_terminal() {
             InputKind::Terminal
-        } else if metadata.file_type().is_char_device() && absolute_path == Path::new("/dev/null") {
+        } else if is_null_device {
             InputKind::Empty
         } else if !metadata.is_file() {
             InputKind::Stream
-        } else if can_open
-            && (hosts == JobHosts::Local || !has_copy || plurix_undo::is_on_file_server(&path))
-        {
-            // The job can see the file, or must, because it is too large to store.
+        } else if can_open && (is_too_large_to_copy || is_visible_to_job()) {
             InputKind::File(InputFile {
                 path: path.clone().into(),
                 flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
@@ -119,11 +120,11 @@ impl Input {
 
         let input = Self {
             stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
-            named: has_name.then_some((path, offset)),
-            stored: (kind == InputKind::Stored).then_some(metadata),
+            path_and_offset: has_name.then_some((path, offset)),
+            copied_file: (kind == InputKind::Stored).then_some(metadata),
             kind,
             ended_at: None,
-            position: 0,
+            uploaded_bytes: 0,
             crc: crc32fast::Hasher::new(),
             unsent: Vec::new(),
         };
@@ -133,12 +134,12 @@ impl Input {
     /// Returns the path of the file on standard input, if it has one, and the offset to start at.
     #[must_use]
     pub fn file(&self) -> Option<&(PathBuf, u64)> {
-        self.named.as_ref()
+        self.path_and_offset.as_ref()
     }
 
     /// Returns whether the job has read an outdated copy of a file. Later calls return `false`.
     pub fn take_outdated(&mut self) -> bool {
-        let Some(stored) = self.stored.take() else {
+        let Some(stored) = self.copied_file.take() else {
             return false;
         };
         fs::metadata("/proc/self/fd/0")
@@ -221,20 +222,19 @@ impl Input {
 
         // The job's input was not a pipe, but this command's is. Accept that if the pipe stays
         // silent, as one does that is merely inherited, for example from `ssh`.
-        let has_data = is_readable(stream, IDLE_TIMEOUT)? && has_more(stream)?;
+        let has_data = is_readable(stream, IDLE_TIMEOUT)? && try_consume_byte(stream)?;
         self.stream = None;
         if has_data {
             return Err(input_mismatch());
         }
-        // With the stream closed, this takes the path for an input without a pipe.
+        // The stream is closed now, so this second call ends in `resume_without_pipe`.
         self.resume(station, number)
     }
 
     /// Continues the input of `job` for a command whose standard input is not an open pipe. Marks
     /// the input as complete, unless a terminal can still supply more.
     ///
-    /// Fails if the job has been reading from a pipe, and either has input that this command has
-    /// not repeated, or would lose what the pipeline has yet to produce.
+    /// Fails if the job needs the pipe from which it has been reading.
     fn resume_without_pipe(
         &mut self,
         station: &mut Station,
@@ -242,18 +242,22 @@ impl Input {
         job: &UnmodifiedState,
     ) -> Result<(), ClientError> {
         let is_complete = job.is_input_complete != 0;
-        let has_unverified_input = job.input.end > 0 && job.input.end != self.position;
-        // An unfinished shell pipeline is needed even if it has written nothing so far.
-        let lacks_producer =
-            job.is_input_piped == IN_PIPELINE && !is_complete && self.kind != InputKind::Stream;
-        if job.is_input_piped != NOT_PIPED && (has_unverified_input || lacks_producer) {
+        let was_piped = job.is_input_piped != NOT_PIPED;
+        // The job has input that this command has neither uploaded nor read again.
+        let has_unverified_input = job.input.end > 0 && job.input.end != self.uploaded_bytes;
+        // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
+        let has_unfinished_pipeline = job.is_input_piped == IN_PIPELINE && !is_complete;
+        let lacks_pipeline = has_unfinished_pipeline && self.kind != InputKind::Stream;
+        if was_piped && (has_unverified_input || lacks_pipeline) {
             return Err(ClientError::MissingPipe);
         }
 
-        self.position = job.input.end;
+        self.uploaded_bytes = job.input.end;
         if is_complete {
+            // The job accepts no more input, so stop reading a terminal.
             self.stream = None;
         } else if !self.is_open() {
+            // Nothing can supply more input, so let the program see its end.
             station.transaction(|tx| complete_input(tx, number))?;
         }
         Ok(())
@@ -267,27 +271,29 @@ impl Input {
         station: &mut Station,
         job: &UnmodifiedState,
     ) -> Result<(), ClientError> {
+        // The job already has these bytes, so they count as uploaded without being sent.
         let end = job.input.end;
-        while self.position < end {
+        while self.uploaded_bytes < end {
             if self.unsent.is_empty() {
                 self.read_entry_again(station, job.input)?;
             }
-            let count = self.unsent.len().min((end - self.position) as usize);
+            let count = self.unsent.len().min((end - self.uploaded_bytes) as usize);
             if count == 0 {
                 // The stream is shorter than the job's input.
                 self.ended_at = Some(Instant::now());
                 return Err(input_mismatch());
             }
             self.crc.update(self.unsent.drain(..count).as_slice());
-            self.position += count as u64;
+            self.uploaded_bytes += count as u64;
         }
 
-        // A wrong checksum is the more useful error, so excess input is reported after it.
+        // If the job's input is complete, close the stream, and note whether it had more. That is
+        // reported last, because a wrong checksum is the more useful error.
         let mut is_longer = false;
         if job.is_input_complete != 0
             && let Some(mut rest) = self.stream.take()
         {
-            is_longer = has_more(&mut rest)?;
+            is_longer = try_consume_byte(&mut rest)?;
         }
         if u64::from(self.crc.clone().finalize()) != job.input_crc {
             return Err(input_mismatch());
@@ -298,26 +304,28 @@ impl Input {
         Ok(())
     }
 
-    /// While a job is resumed, reads the next part of standard input into `unsent`, so that the
-    /// caller can compare it with the job's earlier input.
-    ///
-    /// The part matches one entry of the job's input `journal` if possible. Such entries are not
-    /// always synced, so this also rewrites the entry if a power failure has damaged it.
+    /// Reads the part of standard input that corresponds to the next entry of a resumed job's input
+    /// `journal` into `unsent`, for the caller to verify. Entries are not always synced, so this
+    /// also repairs the entry with those bytes if a power failure has damaged it.
     fn read_entry_again(
         &mut self,
         station: &mut Station,
         journal: Journal,
     ) -> Result<(), ClientError> {
-        let position = self.position;
+        let position = self.uploaded_bytes;
         let entry_length = station.transaction(|tx| journal.length_at(tx, position))?;
-        // Old entries may have been trimmed. Do not read past the first remaining one, so that
-        // later reads line up with the entries.
-        let boundary = if position < journal.start {
-            journal.start
-        } else {
-            journal.end
-        };
-        let length = entry_length.unwrap_or((boundary - position).min(ENTRY_BYTES as u64));
+        let length = entry_length.unwrap_or_else(|| {
+            // No entry starts here, usually because old ones have been trimmed. Stop at the first
+            // remaining entry, so that later reads line up with the entries.
+            let is_trimmed = position < journal.start;
+            let boundary = if is_trimmed {
+                journal.start
+            } else {
+                journal.end
+            };
+            (boundary - position).min(ENTRY_BYTES as u64)
+        });
+
         if let Some(stream) = &mut self.stream {
             stream.take(length).read_to_end(&mut self.unsent)?;
         }
@@ -351,8 +359,8 @@ impl Input {
             let is_entry_full = self.unsent.len() >= ENTRY_BYTES;
             self.upload_unsent(station, number, &job)?;
             self.ended_at = has_ended.then(Instant::now);
-            // Only a stream that fills whole entries keeps this loop going, because the caller has
-            // other work.
+            // Continue only while input arrives fast enough to fill whole journal entries.
+            // Otherwise return, because the caller has other work.
             if !is_entry_full {
                 break;
             }
@@ -382,23 +390,30 @@ impl Input {
         // Staging writes a large entry to the spool, and computes its checksum.
         let staged = spool.stage([&self.unsent[..]]).remove(0);
         let length = self.unsent.len() as u64;
-        let mut crc = self.crc.clone();
-        crc.combine(&crc32fast::Hasher::new_with_initial_len(staged.crc, length));
+        let entry_crc = crc32fast::Hasher::new_with_initial_len(staged.crc, length);
+        let mut total_crc = self.crc.clone();
+        total_crc.combine(&entry_crc);
 
         station.transaction(|tx| {
             UnmodifiedState::update(tx, number, |tx, job| {
                 if length > 0 {
                     job.input.push_staged(tx, &staged)?;
                 }
-                job.input_crc = crc.clone().finalize().into();
+                job.input_crc = total_crc.clone().finalize().into();
                 Ok(())
             })
         })?;
         self.unsent.clear();
-        self.position += length;
-        self.crc = crc;
+        self.uploaded_bytes += length;
+        self.crc = total_crc;
         Ok(())
     }
+}
+
+/// Returns `path` relative to the working directory if it lies below that, and otherwise unchanged.
+fn relative_to_working_directory(path: &Path) -> io::Result<PathBuf> {
+    let directory = std::env::current_dir()?;
+    Ok(path.strip_prefix(directory).unwrap_or(path).to_owned())
 }
 
 fn input_mismatch() -> ClientError {
@@ -412,7 +427,7 @@ fn names_file(path: &Path, metadata: &fs::Metadata) -> bool {
 }
 
 /// Consumes one byte of `stream`. Returns `false` at its end.
-fn has_more(stream: &mut File) -> io::Result<bool> {
+fn try_consume_byte(stream: &mut File) -> io::Result<bool> {
     Ok(stream.read(&mut [0])? > 0)
 }
 
@@ -466,11 +481,14 @@ fn is_in_pipeline() -> Option<bool> {
 fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut part = vec![0; ENTRY_BYTES];
-    while let position = offset + bytes.len() as u64
-        && position < end
-        && let count @ 1.. = file.read_at(&mut part, position)?
-    {
+    let mut position = offset;
+    while position < end {
+        let count = file.read_at(&mut part, position)?;
+        if count == 0 {
+            break;
+        }
         bytes.extend_from_slice(&part[..count]);
+        position += count as u64;
     }
     Ok(bytes)
 }

@@ -48,6 +48,7 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
         return Ok(());
     }
     let directory = station.transaction(|tx| UnmodifiedState::get(tx, number)?.directory(tx))?;
+    // Zeros stand for unknown inode numbers of the directory.
     let unknown_inodes = [0; 2];
     let Ok(root) = Root::open(&directory, unknown_inodes) else {
         return Ok(());
@@ -57,7 +58,7 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     // The history identifies the job, and the end of its undo log.
     let root = root.with_history(history(&job, &state));
 
-    // The undo log names the backups, and is read backwards through this function.
+    // The undo log names the backups. `Files::clean_up` reads it backwards through this closure.
     let mut undo_record_before = |end| {
         let last =
             station.transaction(|tx| UnmodifiedState::get(tx, number)?.undo.last(tx, 0..end));

@@ -81,6 +81,7 @@ fn input_stream(
     copy: Ptr<[u8]>,
     saved: Option<&State>,
 ) -> Result<OwnedFd> {
+    let is_restore = saved.is_some();
     let file = match kind {
         InputKind::Stream | InputKind::Terminal => {
             let position = saved.map_or(0, |state| state.positions.input);
@@ -88,16 +89,14 @@ fn input_stream(
             *lock(&shared.input) = Some(feeder);
             return Ok(pipe);
         }
-        InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. })
-            if saved.is_none() =>
-        {
+        InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. }) if !is_restore => {
             let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), copy)?;
             // Opening the file again makes it read-only, and starts at its beginning.
             File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))
         }
-        // The input is empty, or this is a placeholder: a restore reopens the program's files
+        // For a file, `/dev/null` is only a placeholder. A restore reopens the program's files
         // itself, and for a new program `open_input` substitutes the real file.
-        _ => File::open("/dev/null"),
+        InputKind::Empty | InputKind::Stored | InputKind::File(_) => File::open("/dev/null"),
     };
     Ok(file.map_err(host_error)?.into())
 }
@@ -117,6 +116,7 @@ pub(super) fn open_input(
     let InputKind::File(input) = input else {
         return Ok(None);
     };
+    // Resolve the path through the directory's descriptor in `/proc`.
     let directory = root.duplicate()?;
     let path = plurix_checkpointer::path_of(&directory).join(&input.path);
     let error = match reopen_input(input, &path, execution) {
@@ -142,19 +142,19 @@ pub(super) fn open_input(
 /// had at submission. Fails unless its inode, size and modification time show that it is still the
 /// file that `input` describes.
 fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Result<File> {
-    // Opening the file first could block, because the name may now belong to a FIFO.
+    // Check before opening: the name may now belong to a FIFO, on which `open` would block.
     let found = path.metadata()?;
-    let is_unchanged = file_version(&found) == input.version;
-    let is_input = if found.ino() == input.inode {
+    let has_same_size_and_time = file_version(&found) == input.version;
+    let is_acceptable = if found.ino() == input.inode {
         // During the first execution the submitting command keeps the file open, so the inode
         // number cannot have been reused, and suffices as proof.
-        is_unchanged || execution == Execution::First
+        has_same_size_and_time || execution == Execution::First
     } else {
-        // The user may have copied the job's directory, so accept a file that looks the same. If
-        // the job stores a copy, refuse it, because the copy certainly has the right contents.
-        is_unchanged && !input.has_copy
+        // The user may have copied the job's directory, so accept another file that looks the same,
+        // unless the job has stored the original contents, which are the safer choice.
+        has_same_size_and_time && !input.has_copy
     };
-    if !is_input {
+    if !is_acceptable {
         return Err(io::Error::other("it has changed since the job started"));
     }
 
@@ -182,7 +182,8 @@ pub(super) fn pass_outputs(
     saved: Option<&State>,
 ) -> io::Result<()> {
     for (index, output) in settings.outputs.iter().enumerate() {
-        let Some((output, file)) = output.as_ref().zip(root.output_file(index)) else {
+        let (Some(output), Some(file)) = (output, root.output_file(index)) else {
+            // This stream keeps its pipe.
             continue;
         };
         if saved.is_none() {

@@ -126,14 +126,16 @@ fn run_home(
     on_started: impl FnOnce(),
 ) -> Result<()> {
     let take_over = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
-        // Continue the output in new files, because the previous worker may still write to the old.
+        // The output journal keeps large entries in files. Start new files, because the previous
+        // worker may still write to the old ones.
         state.output.fence();
         Ok(*state)
     };
     let state = station
         .transaction(|tx| UnmodifiedState::update(tx, number, take_over))
         .map_err(host_error)?;
-    if state.exit != 0 {
+    let has_exited = state.exit != 0;
+    if has_exited {
         // The program has exited, but the previous worker failed before it could end the job.
         crate::clean_up(&mut station, number).map_err(host_error)?;
         return program_exit::end_job(&mut station, number, state.exit);
@@ -168,22 +170,24 @@ fn run_program(
         // A disconnected channel, which never yields a link.
         None => channel().1,
     };
+    // `_output_ends` keeps the program's output pipes open until this function returns.
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
+    let wait_for_nodes = || node_connections::wait_for_all(&shared, &new_links, slots);
     let mut links = Vec::new();
     if home.is_some() {
         // A new program waits for the nodes, so that its number of threads can match their CPUs.
         if !is_restore {
-            links = node_connections::wait_for_all(&shared, &new_links, slots)?;
+            links = wait_for_nodes()?;
         }
-        // The library makes OpenMP threads synchronize by messages instead of through memory.
+        // Plurix's library makes OpenMP threads synchronize by messages instead of through memory.
         preload_library(&mut launch.environment)?;
         set_default_thread_count(&mut launch.environment, &links);
     }
 
     let (mut tree, loader) = startup.start_program(namespaces, &mut launch)?;
     if tree.has_unloaded_pages() {
-        // The program is larger than this host, so its restore needs the nodes.
-        links = node_connections::wait_for_all(&shared, &new_links, slots)?;
+        // The restored program does not fit into this host, so the nodes must load its other pages.
+        links = wait_for_nodes()?;
     }
     if let Some(home) = home {
         tree.set_home(home);
@@ -192,6 +196,7 @@ fn run_program(
         tree.attach(link);
     }
     startup.load_on_nodes(&mut tree)?;
+
     on_started();
     startup.record_start()?;
 

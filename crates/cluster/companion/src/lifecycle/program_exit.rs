@@ -26,7 +26,7 @@ const EXITED: u64 = 256;
 /// Completes the job after its program has ended with `exit`: syncs the files, publishes the
 /// remaining output, records the result, and exits this process. Returns only with an error.
 ///
-/// If Plurix may have caused a failure (a *suspicion*), the job may instead be suspended with its
+/// If Plurix may have caused the program to fail, the job may instead be suspended with its
 /// checkpoint. `restored_at` is the time at which this process has restored the program, if it has.
 pub(super) fn finish(
     tree: &mut ProcessTree,
@@ -37,7 +37,7 @@ pub(super) fn finish(
     let shared = &host.shared;
     let heap = &shared.heap;
     let options = host.bundle.manifest.options;
-    let suspicion = find_suspicion(tree, heap, exit, restored_at)?;
+    let suspected_cause = find_suspected_cause(tree, heap, exit, restored_at)?;
     let status = encode_exit(exit, &host.bundle.manifest.cpu)?;
 
     let mut unsynced = tree.files().finish()?;
@@ -48,11 +48,11 @@ pub(super) fn finish(
 
     // Keep the stream thread from publishing output concurrently.
     let _publisher = lock(&shared.publisher);
-    let replayed = lock(&shared.output).finish();
-    // A restored program must have repeated the output that it printed before the rollback, unless
-    // it has failed prematurely.
-    if suspicion.is_none() {
-        replayed?;
+    // This fails if a restored program has not repeated the output that it had printed before.
+    // Tolerate that if Plurix may have ended the program prematurely.
+    let repetition_check = lock(&shared.output).finish();
+    if suspected_cause.is_none() {
+        repetition_check?;
     }
     while !lock(&shared.output).is_published() {
         output_queue::publish(&shared.output, heap)?;
@@ -61,22 +61,30 @@ pub(super) fn finish(
         profile::print(&tree.take_profile(), &host.bundle, heap)?;
     }
 
-    if let Some(circumstance) = suspicion
+    if let Some(circumstance) = suspected_cause
         && try_suspend(host, Ending::decode(status), circumstance)?
     {
         std::process::exit(0);
     }
 
+    record_result_and_exit(tree, host, status)
+}
+
+/// Makes the program's encoded exit `status` the job's final result, deletes the backups of its
+/// files, and exits this process. Returns only with an error.
+fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -> Result<()> {
+    let heap = &host.shared.heap;
     retain_outputs(heap, tree.files().root())?;
     heap.update(|_, state| {
         state.exit = status;
         Ok(())
     })?;
     // Make the exit durable before deleting the backups, without which no rollback is possible.
-    if !options.is_temporary {
+    if !host.bundle.manifest.options.is_temporary {
         heap.sync()?;
     }
     tree.files().clean_up_own();
+
     // Hold this lock until the exit. The other threads then block, instead of finding the job ended
     // and reporting that as a failure.
     let mut station = heap.station();
@@ -90,6 +98,7 @@ pub(super) fn finish(
 pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result<()> {
     let ending = Ending::decode(status);
     let exit = JobExit {
+        // The cluster rejects this exit if it has meanwhile declared this process failed.
         observer: station.incarnation(),
         exit_code: ending.code,
         failure: ending.crash.as_deref(),
@@ -151,7 +160,7 @@ impl Ending {
 /// Checks whether Plurix may have caused the program's failure, in which case the job should keep
 /// its checkpoint. Plurix's backups may have filled the disk, or the restore at `restored_at` may
 /// have damaged the program. Returns a phrase that names the circumstance for the user.
-fn find_suspicion(
+fn find_suspected_cause(
     tree: &mut ProcessTree,
     heap: &JobHeap,
     exit: Exit,
@@ -176,8 +185,9 @@ fn is_restore_suspect(exit: Exit, restored_at: Instant) -> bool {
     }
 }
 
-/// Returns whether the disk or the quota of the job's working directory is nearly exhausted. Always
-/// `false` for a job that is not resumable, which has no `--dir` that could have taken the space.
+/// Returns whether the job's `--dir` may have taken disk space that the program needed, because the
+/// disk or the quota of its working directory is nearly exhausted. Only a resumable job has a
+/// `--dir`.
 fn is_disk_full(heap: &JobHeap) -> Result<bool> {
     let (dir, job) = heap.transaction(|tx, job| Ok((job.directory(tx)?, *job)))?;
     let is_nearly_full = rustix::fs::statvfs(&dir).is_ok_and(|disk| {
@@ -186,9 +196,19 @@ fn is_disk_full(heap: &JobHeap) -> Result<bool> {
     });
     // `statvfs` does not show a quota, so try to write a file with a name unique to this job.
     let probe = dir.join(format!(".plurix-space-{:x}", job.team));
-    let is_out_of_space = |kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    let is_write_refused = || write_probe(&probe).is_err_and(|error| is_out_of_space(error.kind()));
-    Ok(job.is_resumable != 0 && (is_nearly_full || is_write_refused()))
+    let is_resumable = job.is_resumable != 0;
+    Ok(is_resumable && (is_nearly_full || lacks_space_for_probe(&probe)))
+}
+
+/// Returns whether writing a temporary file at `path` fails for lack of space or quota.
+fn lacks_space_for_probe(path: &Path) -> bool {
+    let Err(error) = write_probe(path) else {
+        return false;
+    };
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }
 
 /// Writes and syncs 1 MiB in a file that is deleted as soon as it has been created at `path`.
@@ -209,17 +229,16 @@ enum Verdict {
 }
 
 /// Tries to keep a job's checkpoint after a failure of the program that Plurix may have caused, as
-/// `circumstance` describes. A first crash moves the job to another station, if there is one.
-/// Otherwise the job is *suspended*, and this returns `true`: it waits until the user resumes it
-/// or, if it has crashed and is not temporary, until a new station starts.
-///
-/// Returns `false` if neither is possible, so that the failure is the job's result.
+/// `circumstance` describes. Returns `true` if the job is now *suspended*: it waits for the user to
+/// resume it, or for a new station. Returns `false` if the failure is the job's result.
 ///
 /// # Errors
-/// [`Error::Incompatible`] if another station should try first.
+/// [`Error::Incompatible`] after a first crash in a cluster with other stations. This error moves
+/// the job to one of them.
 fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<bool> {
     let heap = &host.shared.heap;
     let has_crashed = ending.crash.is_some();
+    // A crash may be specific to this host, so a present or future station is worth a try.
     let can_wait_for_station = has_crashed && !host.bundle.manifest.options.is_temporary;
     let can_move = has_crashed && heap.station().members() > 1;
     let reason = match ending.crash {

@@ -137,6 +137,7 @@ impl Startup {
         launch: &mut Launch,
     ) -> Result<(ProcessTree, Option<Loader>)> {
         if let Some(checkpoint) = &self.latest {
+            // Compare the saved resource limits with what this host allows.
             for warning in checkpoint.state.image.check_limits()? {
                 self.host.warn(warning);
             }
@@ -154,14 +155,7 @@ impl Startup {
             let image = &state.image;
             image.restore(namespaces, launch, files, &state.index, source)?
         } else {
-            let input = &self.host.bundle.manifest.input;
-            let execution = match self.state.starts {
-                0 => launch::Execution::First,
-                _ => launch::Execution::Restart,
-            };
-            if let Some(warning) = launch::open_input(launch, input, files.root(), execution)? {
-                self.host.warn(warning);
-            }
+            self.open_input(launch, files.root())?;
             (ProcessTree::start(namespaces, launch, files)?, None)
         };
         for warning in tree.warnings() {
@@ -171,11 +165,27 @@ impl Startup {
         Ok((tree, loader))
     }
 
+    /// If a program that starts from its beginning has a named file as standard input, opens it in
+    /// the working directory `root`, and adds it to `launch`. Warns if a stored copy replaces it.
+    fn open_input(&mut self, launch: &mut Launch, root: &Root) -> Result<()> {
+        let input = &self.host.bundle.manifest.input;
+        let execution = match self.state.starts {
+            0 => launch::Execution::First,
+            _ => launch::Execution::Restart,
+        };
+        if let Some(warning) = launch::open_input(launch, input, root, execution)? {
+            self.host.warn(warning);
+        }
+        Ok(())
+    }
+
     /// Undoes the program's changes to files since the latest checkpoint, or since the start of the
     /// job if there is none. Adds the files on standard output and standard error to `launch`.
     /// Returns the state with which further changes are recorded.
     fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
         let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
+        // `root` is the working directory, with the output files, and the job's identity and the
+        // end of its undo log (its history).
         let root = open_root(&mut self.host)?
             .with_outputs(outputs)?
             .with_history(client::history(&self.job, &self.state));
@@ -190,6 +200,7 @@ impl Startup {
             }
             None => None,
         };
+        // The shared state gives access to the undo log in the heap.
         let undo_host = Arc::clone(&self.host.shared);
         let files = roll_back_files(
             root,
@@ -296,7 +307,8 @@ fn open_outputs(heap: &JobHeap) -> Result<(FileSettings, [Option<File>; 2])> {
         .each_ref()
         .map(|output| output.as_ref()?.open());
     for (index, file) in files.iter().enumerate() {
-        if file.is_none() && settings.outputs[index].is_some() {
+        let is_redirected = settings.outputs[index].is_some();
+        if is_redirected && file.is_none() {
             settings.abandon_output(index);
             heap.update(|tx, state| settings.store(tx, state))?;
         }

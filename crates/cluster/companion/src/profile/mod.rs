@@ -65,12 +65,13 @@ impl Cost {
     fn row(&self, name: &str) -> String {
         // First accesses and requests for write permission are of neither kind.
         let classified = self.true_sharing + self.false_sharing;
-        // Name a kind if at least a tenth of the faults have one, and two thirds of those agree.
-        let sharing = if 10 * classified < self.faults {
+        let is_below_a_tenth = 10 * classified < self.faults;
+        let is_two_thirds = |count: u64| 3 * count >= 2 * classified;
+        let sharing = if is_below_a_tenth {
             "-"
-        } else if 3 * self.false_sharing <= classified {
+        } else if is_two_thirds(self.true_sharing) {
             "true"
-        } else if 3 * self.false_sharing >= 2 * classified {
+        } else if is_two_thirds(self.false_sharing) {
             "false"
         } else {
             "mixed"
@@ -88,10 +89,12 @@ pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Resul
         Some(name) => bundle.contents(&mut heap.station(), name.as_ref()),
         None => std::fs::read(path).ok(),
     };
+    // A module is an executable or a library, with the address at which it is mapped.
     let files = profile.modules.iter().filter_map(|(start, path)| {
         let name = path.file_name()?.to_str()?.trim_start_matches("memfd:");
         Some((name, *start, read(path)?))
     });
+    // The parsed modules borrow the files' contents, so collect those first.
     let files = Vec::from_iter(files);
     let modules = files
         .iter()
@@ -132,18 +135,21 @@ fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
         .pages
         .iter()
         .filter(|page| symbols.is_synchronization(page.instruction));
-    // This is subtracted from the total time in faults below, so it must not exceed that.
-    let sync_faulting = usage
+    // Split the total time in page faults into two columns, neither of which may be negative.
+    let sync_fault_time = usage
         .faulting
         .min(sync_faults.map(|page| page.waiting).sum());
+    let other_fault_time = usage.faulting - sync_fault_time;
+
     let running = seconds(usage.running);
     // Spinning is not timed, but estimated from its share of the samples.
     let spinning = running * usage.spinning_samples as f64 / usage.samples.max(1) as f64;
+    let computing = (running - spinning).max(0.0);
     format!(
         "{:13.3} {:12.3} {:12.3} {:8.3} {:9.3} {spinning:11.3} {:13.3}  {}",
-        (running - spinning).max(0.0),
-        seconds(usage.faulting - sync_faulting),
-        seconds(sync_faulting),
+        computing,
+        seconds(other_fault_time),
+        seconds(sync_fault_time),
         seconds(usage.locking),
         seconds(usage.synchronizing),
         seconds(usage.calling),
@@ -161,12 +167,12 @@ fn object_at(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
     if profile.main_stack.contains(&address) {
         return Object::Named("stack of thread 0".to_owned());
     }
-    let site = match profile.allocations.find(address) {
+    let allocating_call = match profile.allocations.find(address) {
         Some(Origin::Stack(thread)) => return Object::Named(format!("stack of thread {thread}")),
         Some(Origin::Block { registers, stack }) => symbols.allocation_site(*registers, stack),
         None => None,
     };
-    match site {
+    match allocating_call {
         Some(call) => Object::Site(call),
         None => Object::Named("small heap blocks and other memory".to_owned()),
     }
@@ -180,7 +186,7 @@ struct Group<'a> {
 }
 
 /// Groups `pages` by `key`, and returns the `count` groups with the most faults.
-fn largest<'a, K: Ord>(
+fn groups_with_most_faults<'a, K: Ord>(
     pages: impl IntoIterator<Item = &'a PageProfile>,
     count: usize,
     mut key: impl FnMut(&PageProfile) -> K,
@@ -212,7 +218,7 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
     let object = |page: &PageProfile| object_at(profile, symbols, page.address);
 
     let mut rows = Vec::new();
-    for (object, group) in largest(pages, OBJECTS_MAX, object) {
+    for (object, group) in groups_with_most_faults(pages, OBJECTS_MAX, object) {
         let name = match object {
             Object::Named(name) => name,
             Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),
@@ -220,7 +226,9 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
         rows.push(group.cost.row(&name));
         // Omit lines with at most 5 % of the object's faults, or with at most two.
         let negligible_faults = (group.cost.faults / 20).max(2);
-        for (line, Group { cost, .. }) in largest(group.pages, LINES_MAX, &mut source_line) {
+        for (line, Group { cost, .. }) in
+            groups_with_most_faults(group.pages, LINES_MAX, &mut source_line)
+        {
             if cost.faults > negligible_faults {
                 rows.push(cost.row(&format!("    {line}")));
             }

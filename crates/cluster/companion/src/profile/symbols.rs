@@ -29,6 +29,26 @@ const NAME_CHARS_MAX: usize = 80;
 
 type Reader<'a> = EndianSlice<'a, LittleEndian>;
 
+/// Returns the end and the name of each function and variable in `elf`, by its start. `bias`
+/// converts addresses in the file to those in the process.
+fn read_symbols<'a>(
+    elf: &ElfFile64<'a, object::Endianness>,
+    bias: u64,
+) -> BTreeMap<u64, (u64, &'a str)> {
+    let mut symbols = BTreeMap::new();
+    for symbol in elf.symbols().chain(elf.dynamic_symbols()) {
+        let has_address = symbol.kind() != SymbolKind::Tls && !symbol.is_undefined();
+        if has_address
+            && symbol.size() > 0
+            && let Ok(name) = symbol.name()
+        {
+            let start = symbol.address().wrapping_add(bias);
+            symbols.insert(start, (start + symbol.size(), name));
+        }
+    }
+    symbols
+}
+
 /// An executable or a library.
 pub(super) struct Module<'a> {
     pub(super) name: &'a str,
@@ -53,20 +73,10 @@ impl<'a> Module<'a> {
             .segments()
             .map(|segment| segment.address() + segment.size())
             .max()?;
+        let lowest_page = lowest - lowest % PAGE_BYTES;
         // Adding the bias to an address in the file gives the address in the process.
-        let bias = start.wrapping_sub(lowest & !(PAGE_BYTES - 1));
-
-        let mut symbols = BTreeMap::new();
-        for symbol in elf.symbols().chain(elf.dynamic_symbols()) {
-            let has_address = symbol.kind() != SymbolKind::Tls && !symbol.is_undefined();
-            if has_address
-                && symbol.size() > 0
-                && let Ok(name) = symbol.name()
-            {
-                let start = symbol.address().wrapping_add(bias);
-                symbols.insert(start, (start + symbol.size(), name));
-            }
-        }
+        let bias = start.wrapping_sub(lowest_page);
+        let symbols = read_symbols(&elf, bias);
 
         // A compressed section would need its own buffer, and is treated as missing.
         let section = |name| match elf
@@ -110,7 +120,9 @@ impl<'a> Module<'a> {
         let lookup = self.lines.as_ref()?.find_frames(instruction - self.bias);
         // The frames are the inlined calls at the instruction, the innermost first.
         let mut frames = lookup.skip_all_loads().ok()?;
-        std::iter::from_fn(|| frames.next().ok()?).find_map(|frame| {
+        let mut readable_frames = std::iter::from_fn(|| frames.next().ok()?);
+        // In the closure, `?` skips a frame that lacks information or is in the C++ library.
+        readable_frames.find_map(|frame| {
             let location = frame.location?;
             let path = location
                 .file

@@ -41,30 +41,32 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
     let mut traffic = ClientTraffic::new();
     loop {
         shared.stream_waker.reset();
-        let has_output = !lock(&shared.output).is_published();
+        let had_output = !lock(&shared.output).is_published();
         shared.publish_output()?;
+        // This is the program's input pipe, if more input waits for room in it.
         let full_pipe = match lock(&shared.input).as_mut() {
             Some(feeder) => feeder.feed(heap)?,
             None => None,
         };
 
         let job = heap.state()?;
-        let unprinted = job.output.end - job.output_printed;
-        let is_backlogged = is_attached && unprinted >= backlog_limit(&job);
+        let unprinted_bytes = job.output.end - job.output_printed;
+        // The tracer thread makes the program's writes wait while this flag is set.
+        let is_backlogged = is_attached && unprinted_bytes >= backlog_limit(&job);
         shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
-        if !is_attached && unprinted > RETAINED_BYTES {
+        if !is_attached && unprinted_bytes > RETAINED_BYTES {
             return Err(host_error(CompanionError::TooMuchOutput));
         }
-        // These count the pending `SIGUSR1` and `SIGUSR2`.
-        if job.signals != [0, 0] {
+        let has_pending_signals = job.signals != [0, 0];
+        if has_pending_signals {
             deliver_signals(heap, tracer)?;
         }
 
-        // Commits do not wake this thread, so it polls more often while data is flowing.
-        traffic.observe(&job);
+        // Changes in the heap do not wake this thread, so it polls often while data is flowing.
+        traffic.record_progress(&job);
         let period = if traffic.is_busy() {
             STREAM_PERIOD / 10
-        } else if has_output || is_backlogged || traffic.has_recent_input() {
+        } else if had_output || is_backlogged || traffic.has_recent_input() {
             STREAM_PERIOD
         } else {
             IDLE_PERIOD
@@ -119,7 +121,7 @@ struct ClientTraffic {
     transferred: u64,
     busy_until: Instant,
     input_end: u64,
-    input_at: Instant,
+    last_input_at: Instant,
 }
 
 impl ClientTraffic {
@@ -128,13 +130,14 @@ impl ClientTraffic {
             transferred: 0,
             busy_until: Instant::now(),
             input_end: 0,
-            input_at: Instant::now(),
+            last_input_at: Instant::now(),
         }
     }
 
     /// Notes whether the client has supplied input or printed output of `job` since the last call.
     /// The stream thread polls more often for a while after such traffic.
-    fn observe(&mut self, job: &UnmodifiedState) {
+    fn record_progress(&mut self, job: &UnmodifiedState) {
+        // Only a change of this sum matters, as a sign of traffic in either direction.
         let transferred = job.input.end + job.output_printed;
         if transferred != self.transferred {
             self.transferred = transferred;
@@ -142,7 +145,7 @@ impl ClientTraffic {
         }
         if job.input.end != self.input_end {
             self.input_end = job.input.end;
-            self.input_at = Instant::now();
+            self.last_input_at = Instant::now();
         }
     }
 
@@ -151,6 +154,6 @@ impl ClientTraffic {
     }
 
     fn has_recent_input(&self) -> bool {
-        self.input_at.elapsed() < INPUT_IDLE_AFTER
+        self.last_input_at.elapsed() < INPUT_IDLE_AFTER
     }
 }

@@ -9,7 +9,7 @@ use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
 use plurix_checkpointer::{Diverged, Replay, Result};
-use plurix_jobs::unmodified::{UnmodifiedState, tag};
+use plurix_jobs::unmodified::{Staged, UnmodifiedState, tag};
 use serde::{Deserialize, Serialize};
 
 use crate::file_settings::{STDERR, STDOUT};
@@ -18,6 +18,8 @@ use crate::{CompanionError, host_error, lock};
 
 /// Maximum size of an entry in the heap.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
+/// Size of the tag at the start of an entry.
+const TAG_BYTES: usize = 1;
 /// The approximate space that an entry takes in a commit, in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of bytes that share a sync of the spool.
@@ -34,17 +36,17 @@ pub(crate) struct Output {
     /// The unpublished entries. Each starts with its [`tag`], which for a stream is its index.
     queue: VecDeque<Bytes>,
     /// The entry that follows those, and that can still grow. It may be empty.
-    open: BytesMut,
+    growing_entry: BytesMut,
     /// Number of bytes of the two streams that may be published, if the rest is held back.
-    released: Option<[u64; 2]>,
+    publish_limits: Option<[u64; 2]>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Stream {
     /// Number of bytes that are published or queued.
-    accepted: u64,
+    accepted_bytes: u64,
     /// Number of bytes that have left the queue.
-    dequeued: u64,
+    published_bytes: u64,
     replay: Replay,
     /// The end of a full stdio buffer. It waits for the rest of its line, so that a [`Replay`] can
     /// compare whole lines.
@@ -60,97 +62,108 @@ impl Output {
     pub(crate) fn resume(mut self, heap: &JobHeap) -> Result<Self> {
         let job = heap.state()?;
         self.drop_published(job.output_bytes);
-        self.expect_repetition(heap, &job)?;
+        self.prepare_replay_filters(heap, &job)?;
+
         for (index, stream) in self.streams.iter_mut().enumerate() {
-            stream.accepted = stream.accepted.max(job.output_bytes[index]);
-            stream.dequeued = job.output_bytes[index];
+            let bytes_in_heap = job.output_bytes[index];
+            stream.published_bytes = bytes_in_heap;
+            // The accepted bytes are the published ones plus those in the queue.
+            stream.accepted_bytes = stream.accepted_bytes.max(bytes_in_heap);
+            // Once several threads may have written, the order of the lines stays unreliable.
             stream.is_concurrent |= job.is_concurrent[index] != 0;
         }
-        // Nothing is held back until the caller asks for that again.
-        self.released = None;
+        // With `--hold-output`, the caller sets new limits by calling `hold`.
+        self.publish_limits = None;
         Ok(self)
     }
 
     /// Holds all further output back until it is [released](Self::release).
     pub(crate) fn hold(&mut self) {
-        self.released = Some(self.accepted());
+        self.publish_limits = Some(self.accepted_bytes());
     }
 
     /// Removes from a restored queue what was published after its checkpoint, so that it does not
-    /// appear twice. `published` is the number of bytes of each stream that the heap has. Queued
-    /// messages from Plurix are removed as well.
-    fn drop_published(&mut self, published: [u64; 2]) {
-        self.seal();
+    /// appear twice. The heap has `bytes_in_heap` of each stream. Queued messages from Plurix are
+    /// removed as well. A queue entry is a tag, which selects the stream, followed by text.
+    fn drop_published(&mut self, bytes_in_heap: [u64; 2]) {
+        self.queue_growing_entry();
         for entry in &mut self.queue {
-            // An entry's first byte is its tag: the index of a stream, or a higher value for a
-            // message.
-            let index = usize::from(entry[0]);
-            if let Some(stream) = self.streams.get_mut(index) {
-                let duplicates = published[index].saturating_sub(stream.dequeued);
-                let count = (entry.len() - 1).min(duplicates as usize);
-                stream.dequeued += count as u64;
-                *entry = skip(entry, count);
-            }
+            let index = tag_of(entry);
+            let Some(stream) = self.streams.get_mut(index) else {
+                // This is a message, which is removed below.
+                continue;
+            };
+            let published_since = bytes_in_heap[index].saturating_sub(stream.published_bytes);
+            let duplicate_bytes = text_length(entry).min(published_since as usize);
+            stream.published_bytes += duplicate_bytes as u64;
+            *entry = without_text_prefix(entry, duplicate_bytes);
         }
+
+        let is_message = |entry: &Bytes| tag_of(entry) > usize::from(tag::STDERR);
         self.queue
-            .retain(|entry| entry.len() > 1 && entry[0] <= tag::STDERR);
+            .retain(|entry| text_length(entry) > 0 && !is_message(entry));
     }
 
     /// Passes the bytes that the program has printed after the restored checkpoint to each stream's
     /// replay filter. The program will print them again, and the filter then drops them.
-    fn expect_repetition(&mut self, heap: &JobHeap, job: &UnmodifiedState) -> Result<()> {
-        // The number of such bytes per stream. They are the last in the job's output journal, which
-        // is therefore read backwards.
-        let mut missing = [STDOUT, STDERR].map(|index| {
-            job.output_bytes[index].saturating_sub(self.streams[index].accepted) as usize
+    fn prepare_replay_filters(&mut self, heap: &JobHeap, job: &UnmodifiedState) -> Result<()> {
+        // These bytes are those that the heap has beyond the checkpoint's count for each stream.
+        let mut bytes_to_find = [STDOUT, STDERR].map(|index| {
+            job.output_bytes[index].saturating_sub(self.streams[index].accepted_bytes) as usize
         });
-        let mut end = job.output.end;
-        let mut repeated = Vec::new();
-        while missing != [0, 0] {
-            let last = heap.transaction(|tx, job| job.output.last(tx, 0..end))?;
-            let (position, mut entry) =
+
+        // They are the newest in the job's output journal, so read that backwards.
+        let mut unread_end = job.output.end;
+        let mut newest_first = Vec::new();
+        while bytes_to_find != [0, 0] {
+            let last = heap.transaction(|tx, job| job.output.last(tx, 0..unread_end))?;
+            let (entry_start, mut entry) =
                 last.ok_or_else(|| host_error(CompanionError::Lost("the job's output")))?;
-            // An entry's first byte is its tag. Messages from Plurix have no stream, and are
-            // skipped.
-            let index = usize::from(entry[0]);
-            if let Some(missing) = missing.get_mut(index) {
-                // Take the missing bytes from the end of the entry, but never its tag.
-                let tail = entry.split_off(entry.len().saturating_sub(*missing).max(1));
-                *missing -= tail.len();
-                repeated.push((index, tail));
-            }
-            end = position;
+            unread_end = entry_start;
+
+            let index = tag_of(&entry);
+            let Some(wanted_bytes) = bytes_to_find.get_mut(index) else {
+                // The entry is a message from Plurix, and belongs to neither stream.
+                continue;
+            };
+            let tail_length = text_length(&entry).min(*wanted_bytes);
+            *wanted_bytes -= tail_length;
+            newest_first.push((index, entry.split_off(entry.len() - tail_length)));
         }
-        for (index, bytes) in repeated.into_iter().rev() {
+
+        for (index, bytes) in newest_first.into_iter().rev() {
             self.streams[index].replay.expect(&bytes);
         }
         Ok(())
     }
 
     /// Returns the number of bytes of each stream so far.
-    pub(crate) fn accepted(&self) -> [u64; 2] {
-        self.streams.each_ref().map(|it| it.accepted)
+    pub(crate) fn accepted_bytes(&self) -> [u64; 2] {
+        self.streams.each_ref().map(|it| it.accepted_bytes)
     }
 
     /// Returns the number of unpublished bytes.
     pub(crate) fn queued(&self) -> u64 {
-        let unpublished = self.streams.iter().map(|it| it.accepted - it.dequeued);
+        let unpublished = self
+            .streams
+            .iter()
+            .map(|it| it.accepted_bytes - it.published_bytes);
         unpublished.sum()
     }
 
     /// Returns whether all output is in the heap.
     pub(crate) fn is_published(&self) -> bool {
-        self.queue.is_empty() && self.open.is_empty()
+        self.queue.is_empty() && self.growing_entry.is_empty()
     }
 
     /// Returns whether output is held back until a checkpoint contains it.
     pub(crate) fn is_held(&self) -> bool {
-        self.released.is_some()
+        self.publish_limits.is_some()
     }
 
-    /// Allows the held output up to the given [`accepted`](Self::accepted) counts to be published.
+    /// Allows the held output up to the given [counts](Self::accepted_bytes) to be published.
     pub(crate) fn release(&mut self, accepted: [u64; 2]) {
-        if let Some(released) = &mut self.released {
+        if let Some(released) = &mut self.publish_limits {
             *released = [STDOUT, STDERR].map(|index| released[index].max(accepted[index]));
         }
     }
@@ -162,15 +175,22 @@ impl Output {
         self.streams[index].is_concurrent = true;
     }
 
+    /// Returns 1 for each stream whose lines may come in another order after a restore, else 0.
+    fn concurrency_flags(&self) -> [u64; 2] {
+        [STDOUT, STDERR].map(|index| u64::from(self.streams[index].is_concurrent))
+    }
+
     /// Queues `bytes` that the program has written to stream `index`. After a rollback, the replay
     /// filter drops what the program had already printed before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
         let stream = &mut self.streams[index];
-        // The filter compares whole lines, so a line that a full stdio buffer has split waits for
-        // the next write.
+        // The filter compares whole lines. If a full stdio buffer has split the last line, keep
+        // that line for the next write, and emit the one that the previous write has kept.
         let (lines, partial) = split_partial_line(bytes);
         let earlier_partial = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+
         if stream.replay.is_idle() {
+            // No repeated output is expected, so nothing needs to be filtered.
             self.push(index, &earlier_partial);
             self.push(index, lines);
             return Ok(());
@@ -185,7 +205,7 @@ impl Output {
     /// filters still hold. Also releases the output that was waiting for a checkpoint. Fails if a
     /// restored program's output has diverged from what it had printed before.
     pub(crate) fn finish(&mut self) -> Result<()> {
-        self.released = None;
+        self.publish_limits = None;
         for index in [STDOUT, STDERR] {
             let rest = take(&mut self.streams[index].partial_line);
             self.push_filtered(index, |replay, is_ordered, output| {
@@ -223,91 +243,117 @@ impl Output {
     }
 
     /// Queues `bytes` for publication. `tag` is the index of their stream, or marks a message from
-    /// Plurix. Consecutive writes with the same tag are merged in the `open` entry, whose first
-    /// byte is that tag, until it reaches `ENTRY_BYTES`.
+    /// Plurix. Consecutive writes with the same tag are merged in one entry, whose first byte is
+    /// that tag, until it reaches `ENTRY_BYTES`.
     fn push(&mut self, tag: usize, bytes: &[u8]) {
+        // A message has no stream, and is not counted.
         if let Some(stream) = self.streams.get_mut(tag) {
-            stream.accepted += bytes.len() as u64;
+            stream.accepted_bytes += bytes.len() as u64;
         }
         for part in bytes.chunks(ENTRY_BYTES) {
-            let has_same_tag = self.open.first() == Some(&(tag as u8));
-            if !has_same_tag || self.open.len() + part.len() > ENTRY_BYTES {
-                self.seal();
-                self.open.extend_from_slice(&[tag as u8]);
-            } else if self.open.len() > ENTRY_BYTES / 16 {
+            let has_same_tag = self.growing_entry.first() == Some(&(tag as u8));
+            let has_room = self.growing_entry.len() + part.len() <= ENTRY_BYTES;
+            if !has_same_tag || !has_room {
+                // Start a new entry.
+                self.queue_growing_entry();
+                self.growing_entry.extend_from_slice(&[tag as u8]);
+            } else if self.growing_entry.len() > ENTRY_BYTES / 16 {
                 // This looks like bulk output. Reserve a full entry now, to avoid copying on
                 // growth.
-                self.open.reserve(ENTRY_BYTES - self.open.len());
+                self.growing_entry
+                    .reserve(ENTRY_BYTES - self.growing_entry.len());
             }
-            self.open.extend_from_slice(part);
+            self.growing_entry.extend_from_slice(part);
         }
     }
 
-    /// Moves the open entry to the queue.
-    fn seal(&mut self) {
-        if !self.open.is_empty() {
-            self.queue.push_back(take(&mut self.open).freeze());
+    /// Moves the growing entry to the queue.
+    fn queue_growing_entry(&mut self) {
+        if !self.growing_entry.is_empty() {
+            self.queue.push_back(take(&mut self.growing_entry).freeze());
         }
     }
 
-    /// Returns the next entries to publish, up to about `bytes_max`, and leaves them in the queue
-    /// for `consume`. An entry is a tag byte followed by text. Output that waits for a checkpoint
-    /// is left out, so the last entry may be partial.
-    fn peek(&mut self, bytes_max: usize) -> Vec<Bytes> {
-        // The bytes that each stream may still publish. There is no limit unless output is held.
-        let released = self.released.unwrap_or([u64::MAX; 2]);
-        let mut allowed = [STDOUT, STDERR]
-            .map(|index| released[index].saturating_sub(self.streams[index].dequeued));
-        // Queue the entry that is still growing, so that small writes appear promptly. During bulk
-        // output, let it fill up instead.
-        let is_bulk = self
-            .queue
-            .back()
-            .is_some_and(|last| last.len() >= ENTRY_BYTES / 2);
-        if !is_bulk && allowed != [0, 0] {
-            self.seal();
+    /// Returns for each stream how many more bytes may be published. There is no limit unless
+    /// output is held back for a checkpoint.
+    fn publishable_bytes(&self) -> [u64; 2] {
+        let limits = self.publish_limits.unwrap_or([u64::MAX; 2]);
+        [STDOUT, STDERR]
+            .map(|index| limits[index].saturating_sub(self.streams[index].published_bytes))
+    }
+
+    /// Returns whether the program prints so fast that the last queued entry is at least half full.
+    fn is_bulk_output(&self) -> bool {
+        let last = self.queue.back();
+        last.is_some_and(|entry| entry.len() >= ENTRY_BYTES / 2)
+    }
+
+    /// Returns the next entries to publish, up to about `bytes_max`, and leaves them in the queue.
+    /// An entry is a tag byte, which selects the stream, followed by text. Output that is held back
+    /// for a checkpoint is left out, so the last entry may be partial.
+    fn next_batch(&mut self, bytes_max: usize) -> Vec<Bytes> {
+        let mut publishable_bytes = self.publishable_bytes();
+        // Include the entry that is still growing, so that small writes appear promptly. During
+        // bulk output, let it fill up instead.
+        if !self.is_bulk_output() && publishable_bytes != [0, 0] {
+            self.queue_growing_entry();
         }
 
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for entry in &self.queue {
-            let text_length = entry.len() as u64 - 1;
-            let mut length = text_length;
-            if let Some(allowed) = allowed.get_mut(usize::from(entry[0])) {
-                length = length.min(*allowed);
-                *allowed -= length;
+            let text_bytes = text_length(entry) as u64;
+            let mut taken_bytes = text_bytes;
+            // Messages from Plurix have no stream, and therefore no limit.
+            if let Some(publishable) = publishable_bytes.get_mut(tag_of(entry)) {
+                taken_bytes = text_bytes.min(*publishable);
+                *publishable -= taken_bytes;
             }
-            if length > 0 {
-                // The inclusive range covers the tag and `length` bytes of text.
-                batch.push(entry.slice(..=length as usize));
+            if taken_bytes > 0 {
+                batch.push(entry.slice(..TAG_BYTES + taken_bytes as usize));
             }
+
             batch_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
-            if length < text_length || batch_bytes > bytes_max {
+            let is_rest_held_back = taken_bytes < text_bytes;
+            if is_rest_held_back || batch_bytes > bytes_max {
                 break;
             }
         }
         batch
     }
 
-    /// Removes a `batch` that [`peek`](Self::peek) has returned from the queue, once it is
-    /// published. Each entry is a tag byte, which selects the stream, followed by text.
-    fn consume(&mut self, batch: &[Bytes]) {
+    /// Removes a `batch` that [`next_batch`](Self::next_batch) has returned from the queue, once it
+    /// is published. Each entry is a tag byte, which selects the stream, followed by text.
+    fn remove_published(&mut self, batch: &[Bytes]) {
         for published in batch {
-            if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
-                stream.dequeued += published.len() as u64 - 1;
+            let published_length = text_length(published);
+            // Messages from Plurix have no stream, and are not counted.
+            if let Some(stream) = self.streams.get_mut(tag_of(published)) {
+                stream.published_bytes += published_length as u64;
             }
             if let Some(entry) = self.queue.pop_front()
                 && entry.len() > published.len()
             {
                 // Only the start of this entry was published, so requeue the rest.
-                self.queue.push_front(skip(&entry, published.len() - 1));
+                let rest = without_text_prefix(&entry, published_length);
+                self.queue.push_front(rest);
             }
         }
     }
 }
 
+/// Returns the tag of `entry`: the index of its stream, or a higher value for a message.
+fn tag_of(entry: &[u8]) -> usize {
+    usize::from(entry[0])
+}
+
+/// Returns the number of bytes of `entry` that follow its tag.
+fn text_length(entry: &[u8]) -> usize {
+    entry.len() - TAG_BYTES
+}
+
 /// Returns `entry` without the first `count` bytes after its tag.
-fn skip(entry: &[u8], count: usize) -> Bytes {
+fn without_text_prefix(entry: &[u8], count: usize) -> Bytes {
     [&entry[..1], &entry[1 + count..]].concat().into()
 }
 
@@ -337,47 +383,61 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     };
     let (batch, is_concurrent) = {
         let mut output = lock(output);
-        let is_concurrent = output
-            .streams
-            .each_ref()
-            .map(|stream| stream.is_concurrent.into());
-        (output.peek(bytes_max), is_concurrent)
+        let is_concurrent = output.concurrency_flags();
+        (output.next_batch(bytes_max), is_concurrent)
     };
     if batch.is_empty() {
         return Ok(false);
     }
 
+    // Staging writes the large entries to the spool.
     let staged = spool.stage(batch.iter().map(|entry| &entry[..]));
-    // Entries that the spool has not taken go into the commit, whose size is limited, so the batch
-    // may need several transactions.
-    let mut published = 0;
-    while published < batch.len() {
-        published += heap.update(|tx, job| {
-            // A restored program needs to know whether each stream's lines can come in another
-            // order.
-            job.is_concurrent = is_concurrent;
-            let mut count = 0;
-            let mut commit_bytes = 0;
-            for (entry, staged) in batch.iter().zip(&staged).skip(published) {
-                job.output.push_staged(tx, staged)?;
-                // The first byte is the tag, which selects the stream and is not counted.
-                if let Some(stream_bytes) = job.output_bytes.get_mut(usize::from(entry[0])) {
-                    *stream_bytes += entry.len() as u64 - 1;
-                }
-                count += 1;
-                commit_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
-                if commit_bytes > ENTRY_BYTES {
-                    break;
-                }
-            }
-            Ok(count)
-        })?;
+    // The size of a commit is limited, so the batch may need several.
+    let mut committed = 0;
+    while committed < batch.len() {
+        committed += commit_entries(
+            heap,
+            &batch[committed..],
+            &staged[committed..],
+            is_concurrent,
+        )?;
     }
 
     let mut output = lock(output);
-    output.consume(&batch);
+    output.remove_published(&batch);
     // Ignore the entry that is still growing, so that small writes accumulate in it.
     Ok(!output.queue.is_empty())
+}
+
+/// Appends as many output `entries` to the job's journal as fit into one commit, and returns their
+/// number. `staged` has the same entries in the form that the journal stores.
+///
+/// Also records for each stream whether it `is_concurrent`, so that a restored program's repeated
+/// lines are accepted in another order.
+fn commit_entries(
+    heap: &JobHeap,
+    entries: &[Bytes],
+    staged: &[Staged<'_>],
+    is_concurrent: [u64; 2],
+) -> Result<usize> {
+    heap.update(|tx, job| {
+        job.is_concurrent = is_concurrent;
+        let mut count = 0;
+        let mut commit_bytes = 0;
+        for (entry, staged_entry) in entries.iter().zip(staged) {
+            job.output.push_staged(tx, staged_entry)?;
+            // Messages from Plurix have no stream, and are not counted.
+            if let Some(stream_bytes) = job.output_bytes.get_mut(tag_of(entry)) {
+                *stream_bytes += text_length(entry) as u64;
+            }
+            count += 1;
+            commit_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+            if commit_bytes > ENTRY_BYTES {
+                break;
+            }
+        }
+        Ok(count)
+    })
 }
 
 #[cfg(test)]
@@ -392,6 +452,9 @@ mod tests {
             output.mark_concurrent(0);
             output.write(0, line.as_bytes()).unwrap();
         }
-        assert_eq!(output.peek(ENTRY_BYTES).last().unwrap(), "\x002 1\n2 2\n");
+        assert_eq!(
+            output.next_batch(ENTRY_BYTES).last().unwrap(),
+            "\x002 1\n2 2\n"
+        );
     }
 }

@@ -33,9 +33,9 @@ pub(crate) struct Feeder {
     position: u64,
     /// The latest entry, and its part from `position` on.
     source: Source,
-    remaining: Range<u64>,
+    unwritten: Range<u64>,
     /// Entries before this position may have survived a failure, so their checksums are verified.
-    verified_end: Option<u64>,
+    verify_checksums_before: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -75,16 +75,16 @@ impl Feeder {
         let (reader, writer) = io::pipe()?;
         fcntl_setfl(&writer, OFlags::NONBLOCK)?;
         // The feeder keeps a read end too, to measure how much the program has not read yet.
-        let stream = reader.try_clone()?.into();
+        let program_end = reader.try_clone()?.into();
         let feeder = Self {
             reader,
             writer: Some(writer),
             position,
             source: Source::Memory(Vec::new()),
-            remaining: 0..0,
-            verified_end: None,
+            unwritten: 0..0,
+            verify_checksums_before: None,
         };
-        Ok((feeder, stream))
+        Ok((feeder, program_end))
     }
 
     /// Returns the number of bytes that the program has read.
@@ -97,22 +97,25 @@ impl Feeder {
     /// for room. Returns `None` if no more input is available.
     pub(crate) fn feed(&mut self, heap: &JobHeap) -> Result<Option<PipeWriter>> {
         while let Some(writer) = &self.writer {
-            if self.remaining.is_empty() {
-                if !self.fetch_entry(heap)? {
+            if self.unwritten.is_empty() {
+                let has_entry = self.fetch_entry(heap)?;
+                if !has_entry {
                     break;
                 }
                 continue;
             }
-            match self.source.write_to(writer, self.remaining.clone()) {
+            let is_spliced = matches!(self.source, Source::File(_));
+            match self.source.write_to(writer, self.unwritten.clone()) {
                 Err(Errno::AGAIN) => return writer.try_clone().map(Some).map_err(host_error),
-                Ok(0) | Err(_) if matches!(self.source, Source::File(_)) => {
-                    // Splicing from the entry's file has failed. From now on, read entries into
-                    // memory and verify them, which either succeeds or gives a precise error.
-                    self.remaining = 0..0;
-                    self.verified_end = Some(u64::MAX);
+                Ok(0) | Err(_) if is_spliced => {
+                    // Splicing from the entry's file has failed. Drop the entry, so that the loop
+                    // fetches it again. From now on, read all entries into memory and verify them,
+                    // which either succeeds or gives a precise error.
+                    self.unwritten = 0..0;
+                    self.verify_checksums_before = Some(u64::MAX);
                 }
                 Ok(count) => {
-                    self.remaining.start += count as u64;
+                    self.unwritten.start += count as u64;
                     self.position += count as u64;
                 }
                 Err(error) => return Err(host_error(error)),
@@ -127,8 +130,10 @@ impl Feeder {
     fn fetch_entry(&mut self, heap: &JobHeap) -> Result<bool> {
         let position = self.position;
         let job = heap.state()?;
-        // Entries that existed at the first call may have been damaged by a power failure.
-        let needs_checksum = position < *self.verified_end.get_or_insert(job.input.end);
+        // The entries that exist at the first call may predate a power failure, and be damaged.
+        let suspect_end = *self.verify_checksums_before.get_or_insert(job.input.end);
+        let needs_checksum = position < suspect_end;
+
         if position >= job.input.end {
             if job.is_input_complete != 0 {
                 self.writer = None;
@@ -136,29 +141,17 @@ impl Feeder {
             return Ok(false);
         }
         if position >= job.input_fetched + WINDOW_BYTES / 4 {
-            // Publish the position, because the client uploads only a limited amount beyond it.
+            // The client uploads at most `WINDOW_BYTES` beyond `input_fetched`, so advance that.
             heap.update(|_, job| {
                 job.input_fetched = position;
                 Ok(())
             })?;
         }
 
-        let entry = heap.transaction(|tx, job| {
-            // An entry in a file can be spliced. Otherwise, read it, which verifies its checksum.
-            if !needs_checksum && let Some((file, range)) = job.input.locate(tx, position)? {
-                return Ok(Some((Source::File(file), range)));
-            }
-            let entry = job.input.last(tx, 0..position + 1)?;
-            Ok(entry.map(|(start, bytes)| {
-                let range = position - start..bytes.len() as u64;
-                (Source::Memory(bytes), range)
-            }))
-        })?;
-        let lost = || host_error(CompanionError::Lost("the job's input"));
-        let (source, range) = entry.ok_or_else(lost)?;
+        let (source, range) = load_entry(heap, position, needs_checksum)?;
         let is_bulk = range.end - range.start >= ENTRY_BYTES as u64 / 2;
         self.source = source;
-        self.remaining = range;
+        self.unwritten = range;
 
         if is_bulk && let Some(writer) = &self.writer {
             // A larger pipe needs fewer wake-ups. It is optional, and fails at the user's limit.
@@ -166,4 +159,22 @@ impl Feeder {
         }
         Ok(true)
     }
+}
+
+/// Returns the entry of the job's input journal that contains `position`, and the range in it that
+/// the program has yet to get. An entry that `needs_checksum` is always read into memory, because
+/// only reading verifies it. Others are left in their files if possible, to be spliced from there.
+fn load_entry(heap: &JobHeap, position: u64, needs_checksum: bool) -> Result<(Source, Range<u64>)> {
+    let entry = heap.transaction(|tx, job| {
+        if !needs_checksum && let Some((file, range)) = job.input.locate(tx, position)? {
+            return Ok(Some((Source::File(file), range)));
+        }
+        // Read the last entry that starts at or before `position`.
+        let Some((entry_start, bytes)) = job.input.last(tx, 0..position + 1)? else {
+            return Ok(None);
+        };
+        let range = position - entry_start..bytes.len() as u64;
+        Ok(Some((Source::Memory(bytes), range)))
+    })?;
+    entry.ok_or_else(|| host_error(CompanionError::Lost("the job's input")))
 }

@@ -32,7 +32,7 @@ struct Session {
     number: Option<u32>,
     liveness: Arc<JobLiveness>,
     inputs: Sink<Input>,
-    presence: Weak<()>,
+    handle: Weak<()>,
 }
 
 impl Presence {
@@ -51,7 +51,7 @@ impl Presence {
             number,
             liveness,
             inputs,
-            presence: Arc::downgrade(&alive),
+            handle: Arc::downgrade(&alive),
         };
         spawn("plurix-presence", move || session.rejoin_loop(&cluster))?;
         Ok(Self { _alive: alive })
@@ -59,6 +59,11 @@ impl Presence {
 }
 
 impl Session {
+    /// Whether the agent still has its [`Presence`] handle.
+    fn is_wanted(&self) -> bool {
+        self.handle.strong_count() > 0
+    }
+
     /// Keeps the agent joined to the cluster: joins, watches the cluster until the session ends,
     /// and joins again with a back-off. Reports a long outage once. Returns when the agent has
     /// dropped its [`Presence`] handle.
@@ -69,14 +74,14 @@ impl Session {
         options.join_timeout = Duration::ZERO;
         let mut outage_start = Instant::now();
         let mut is_reported = false;
-        while self.presence.strong_count() > 0 {
+        while self.is_wanted() {
             match Station::join(&cluster.address(), options.clone()) {
                 Ok(mut station) => {
                     // An error only ends this session. If its cause persists, the next join fails
                     // too, and that failure is reported below.
-                    let _ = self.observe(&mut station);
+                    let _ = self.report_changes(&mut station);
                     // `None` informs the agent that it has no session.
-                    (self.inputs)(Input::Event(Event::Session(None)));
+                    (self.inputs)(Input::Event(Event::StationCount(None)));
                     outage_start = Instant::now();
                     is_reported = false;
                 }
@@ -93,7 +98,7 @@ impl Session {
     /// Watches the cluster through the agent's observer `station`. Sends the agent an event
     /// whenever the job's layout (its hosts and page servers, as stored in the heap) or the number
     /// of live stations changes. Returns when the session ends or the [`Presence`] is dropped.
-    fn observe(&self, station: &mut Station) -> plurix::Result<()> {
+    fn report_changes(&self, station: &mut Station) -> plurix::Result<()> {
         let incarnation = station.incarnation();
         let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
         let mut reported_layout = Vec::new();
@@ -101,10 +106,11 @@ impl Session {
         // A station that the cluster has removed rejoins automatically, as a new incarnation and
         // possibly under another number. Return in that case, so that the caller reports the lost
         // session and joins under the right number.
-        while self.presence.strong_count() > 0
-            && self.number.is_none_or(|it| it == station.number())
-            && station.incarnation() == incarnation
-        {
+        let is_same_session = |station: &Station| {
+            self.number.is_none_or(|it| it == station.number())
+                && station.incarnation() == incarnation
+        };
+        while self.is_wanted() && is_same_session(station) {
             let polled_at = Instant::now();
             // This transaction also refreshes the member list.
             let bytes = station.transaction(|tx| Ok(layout::read(tx)?.to_vec()))?;
@@ -116,11 +122,12 @@ impl Session {
             }
             if reported_count != Some(station.members()) {
                 reported_count = Some(station.members());
-                (self.inputs)(Input::Event(Event::Session(reported_count)));
+                (self.inputs)(Input::Event(Event::StationCount(reported_count)));
             }
 
             // A daemon without a launcher asks whether any work is left, to decide when to exit.
-            let is_idle = self.liveness.wants_idle.load(Ordering::Relaxed) && !has_work(station)?;
+            let is_idle =
+                self.liveness.should_check_idle.load(Ordering::Relaxed) && !has_work(station)?;
             self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
 
             sleep(pacer.pause_after(polled_at.elapsed()));

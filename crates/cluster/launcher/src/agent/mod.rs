@@ -51,9 +51,9 @@ pub(crate) struct Agent {
 #[derive(Debug, Default)]
 pub(crate) struct JobLiveness {
     /// Set whenever a leader reports a cluster that has stations.
-    pub(crate) has_stations: AtomicBool,
+    pub(crate) has_seen_stations: AtomicBool,
     /// Set by the daemon while it needs `is_idle`.
-    pub(crate) wants_idle: AtomicBool,
+    pub(crate) should_check_idle: AtomicBool,
     /// Whether the heap holds no unfinished work.
     pub(crate) is_idle: AtomicBool,
 }
@@ -84,11 +84,11 @@ impl Agent {
         crate::signals::retain_exit_statuses()?;
         let (sender, inbox) = channel();
         let requests = sink(&sender, Input::Request);
-        let inputs = sink(&sender, |it| it);
-        let report = move |at, status| drop(sender.send(Input::Status(at, status)));
+        let inputs = sink(&sender, |input| input);
+        let report_status = move |at, status| drop(sender.send(Input::Status(at, status)));
         let liveness = Arc::<JobLiveness>::default();
         let mut driver = Driver {
-            probe: Probe::spawn(site.cluster.clone(), report)?,
+            probe: Probe::spawn(site.cluster.clone(), report_status)?,
             supervisor: Supervisor::new(job, host),
             processes: BTreeMap::new(),
             presence: None,
@@ -103,7 +103,7 @@ impl Agent {
         // On several hosts, the agent joins the cluster too, so that the loss of its host is
         // detected.
         if !driver.supervisor.job().is_local {
-            driver.join(Some(agent_number(host)))?;
+            driver.join_cluster(Some(agent_number(host)))?;
         }
 
         // All processes are started from this thread. They get their parent-death signal when it
@@ -180,13 +180,13 @@ impl Driver {
             return Some(Event::Tick(suspended.map(|(member, _)| *member).collect()));
         };
         let input = inbox.recv_timeout(wait).ok()?;
-        self.translate(input, clock.now())
+        self.input_to_event(input, clock.now())
     }
 
     /// Converts an `input` from another thread into an event for the supervisor, which makes the
     /// agent's decisions. An input that needs no decision is handled here, and yields `None`. `now`
     /// is the time on the supervisor's clock.
-    fn translate(&mut self, input: Input, now: Duration) -> Option<Event> {
+    fn input_to_event(&mut self, input: Input, now: Duration) -> Option<Event> {
         match input {
             Input::Event(event) => return Some(event),
             Input::Line(member, line) => return self.handle_line(member, line),
@@ -194,11 +194,12 @@ impl Driver {
             Input::Status(requested_at, Ok(status)) => {
                 // This shows the daemon that the job is alive, even if no launcher is attached.
                 if status.stations.iter().any(|it| !it.observer) {
-                    self.liveness.has_stations.store(true, Ordering::Relaxed);
+                    self.liveness
+                        .has_seen_stations
+                        .store(true, Ordering::Relaxed);
                 }
-                // Convert the instant to the supervisor's clock.
-                let requested_at = now.saturating_sub(requested_at.elapsed());
-                return Some(Event::Status(requested_at, status));
+                let age = requested_at.elapsed();
+                return Some(Event::Status(now.saturating_sub(age), status));
             }
             Input::Request(Request::Start { job, .. }) => {
                 // The agent already runs the job, so the only news is that its start-up is
@@ -214,10 +215,12 @@ impl Driver {
                 return Some(Event::Stop);
             }
             Input::Request(Request::Inject(pid, fault)) => {
-                let process = self.processes.values_mut().find(|it| it.pid() == pid);
-                process?.inject(fault);
+                if let Some(process) = self.processes.values_mut().find(|it| it.pid() == pid) {
+                    process.inject(fault);
+                }
             }
-            // The old checkpoints are deleted later, after the page servers have stopped.
+            // The job has finished at `commit`. `free_space` deletes the older checkpoints after
+            // the page servers have stopped.
             Input::Request(Request::Shrink(commit)) => self.final_commit = Some(commit),
             Input::Notice(text) => self.reply(Reply::Notice(text)),
             // The daemon handles the other requests, and the probe repeats a failed status request.
@@ -234,22 +237,26 @@ impl Driver {
             self.reply(Reply::Alert(member, alert));
             return None;
         }
-        let json = serde_json::from_str::<JsonLine>(&line).ok();
-        // The last line of plain text serves as the error message if the process exits.
-        if json.is_none() {
-            self.processes.get_mut(&member)?.last_line.clone_from(&line);
-        }
+        let ready_message = match serde_json::from_str::<JsonLine>(&line) {
+            Ok(json) => json.ready.is_some().then_some(json),
+            Err(_) => {
+                // The last line of plain text serves as the error message if the process exits.
+                self.processes.get_mut(&member)?.last_line.clone_from(&line);
+                None
+            }
+        };
+        let Some(JsonLine { addresses, .. }) = ready_message else {
+            self.reply(Reply::Member(member, Report::Line(line)));
+            return None;
+        };
 
-        let ready = json.filter(|it| it.ready.is_some());
         // A seeding page server runs only to forget the peers of an earlier run. It restarts as
         // soon as it is ready, so the launchers must not consider it ready yet.
-        let is_seed_ready = ready.is_some() && self.supervisor.is_seeding();
-        if !is_seed_ready {
+        if !self.supervisor.is_seeding() {
             self.reply(Reply::Member(member, Report::Line(line)));
         }
-        let addresses = ready?.addresses;
         self.site
-            .on_ready(self.supervisor.job(), member, &addresses);
+            .learn_server_address(self.supervisor.job(), member, &addresses);
         Some(Event::Ready(member))
     }
 
@@ -313,9 +320,9 @@ impl Driver {
     fn reply(&mut self, reply: Reply) {
         match reply {
             // The other hosts take this host's stations over once its agent's station number has
-            // left the cluster, so rejoin under an arbitrary number. A failure is harmless, because
-            // the new session only watches for layout changes.
-            Reply::Retired(_) => drop(self.join(None)),
+            // left the cluster, so rejoin under an arbitrary number (`None`). Ignore a failure,
+            // because the new session only watches for layout changes.
+            Reply::Retired(_) => _ = self.join_cluster(None),
             Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
             _ => {}
         }
@@ -323,7 +330,7 @@ impl Driver {
     }
 
     /// Replaces the agent's session by one with the station number `number`, or with any.
-    fn join(&mut self, number: Option<u32>) -> Result<()> {
+    fn join_cluster(&mut self, number: Option<u32>) -> Result<()> {
         self.presence = None;
         let cluster = self.site.cluster.clone();
         let liveness = Arc::clone(&self.liveness);
@@ -397,26 +404,25 @@ fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -
     let mut station = cluster.join()?;
     let status = cluster.status()?;
     let is_due = |job: &Job| next_action(job, host, &status) == Some(action);
-    match action {
-        Action::Replace(lost) => job.update(&mut station, |job| {
-            ensure!(is_due(job), Refused: "the layout has changed");
-            job.replace_voter(lost, host);
-            Ok(())
-        }),
-        Action::Invite(subject) | Action::Remove(subject) => {
-            // Load the latest layout from the heap.
-            station.latest()?;
-            station.transaction(|tx| job.refresh(tx))?;
-            if let Some(server) = job.server_on(subject)
-                && is_due(&job)
-            {
-                let change = match action {
-                    Action::Invite(_) => MembershipChange::Add,
-                    _ => MembershipChange::Remove,
-                };
-                cluster.change_servers(&server.endpoint(), change)?;
-            }
-            Ok(())
+    let (server_host, change) = match action {
+        Action::Invite(server_host) => (server_host, MembershipChange::Add),
+        Action::Remove(server_host) => (server_host, MembershipChange::Remove),
+        Action::Replace(lost) => {
+            return job.update(&mut station, |job| {
+                ensure!(is_due(job), Refused: "the layout has changed");
+                job.replace_voter(lost, host);
+                Ok(())
+            });
         }
+    };
+
+    // Load the latest layout from the heap.
+    station.latest()?;
+    station.transaction(|tx| job.refresh(tx))?;
+    if let Some(server) = job.server_on(server_host)
+        && is_due(&job)
+    {
+        cluster.change_servers(&server.endpoint(), change)?;
     }
+    Ok(())
 }

@@ -20,7 +20,7 @@ use crate::protocol::Replica;
 use crate::threads::spawn;
 
 /// Name of the file whose presence identifies a directory as a page server's replica.
-const IDENTITY: &str = "cluster";
+const IDENTITY_FILE: &str = "cluster";
 /// Name of the subdirectory in which a page server stores its shards.
 const SHARDS: &str = "shards";
 
@@ -32,11 +32,11 @@ const SHARDS: &str = "shards";
 /// If there are replicas but none is readable. Starting over would discard their progress.
 pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
     let mut replicas = Vec::new();
-    let mut failure = None;
+    let mut unreadable = None;
     // The standalone page server of a local run uses `dir` itself.
-    for name in names(dir).chain([".".to_owned()]) {
+    for name in server_dir_names(dir).chain([".".to_owned()]) {
         let path = dir.join(&name);
-        if !path.join(IDENTITY).exists() {
+        if !path.join(IDENTITY_FILE).exists() {
             continue;
         }
         match inspect(&path) {
@@ -50,27 +50,27 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
                     has_shards: shard_files(&path).next().is_some(),
                 });
             }
-            Err(error) => failure = Some((path, error)),
+            Err(error) => unreadable = Some((path, error)),
         }
     }
 
-    let newest = replicas.iter().max_by_key(|it| it.commit);
-    if let Some(newest) = newest {
+    if let Some(newest) = replicas.iter().max_by_key(|it| it.commit) {
         newest.check_same_job(&replicas)?;
+        return Ok(Some(newest.clone()));
     }
-    // An unreadable replica matters only if there is no readable one.
-    match failure {
-        Some((path, error)) if replicas.is_empty() => {
+    match unreadable {
+        Some((path, error)) => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
         }
-        _ => Ok(newest.cloned()),
+        None => Ok(None),
     }
 }
 
 /// Returns the names of the directories in `dir` that hold shards and that no page server is using.
 pub(crate) fn with_shards(dir: &Path) -> Vec<String> {
-    let names = names(dir).chain([".".to_owned()]);
-    let is_available = |path: &Path| shard_files(path).next().is_some() && lock(path).is_some();
+    let names = server_dir_names(dir).chain([".".to_owned()]);
+    let is_available =
+        |path: &Path| shard_files(path).next().is_some() && lock_if_unused(path).is_some();
     names.filter(|it| is_available(&dir.join(it))).collect()
 }
 
@@ -81,24 +81,30 @@ pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
     let target = dir.join(&server.name).join(SHARDS);
     for name in &server.inherited {
         let source = dir.join(name);
-        let inherit = || -> io::Result<()> {
-            plurix::private::create_dir(&target)?;
-            let sync = |path: &Path| File::open(path)?.sync_all();
-            // Sync the server's directory and `dir`, so that the new directory entries survive a
-            // power failure before the only copies of the shards are moved there.
-            for parent in target.ancestors().skip(1).take(2) {
-                sync(parent)?;
-            }
-            for file in shard_files(&source) {
-                fs::rename(file.path(), target.join(file.file_name()))?;
-            }
-            sync(&target)
-        };
         let from = source.display();
         let to = target.display();
-        inherit().with_context(|| format!("cannot move the shards in {from} to {to}"))?;
+        move_shards(&source, &target)
+            .with_context(|| format!("cannot move the shards in {from} to {to}"))?;
     }
     Ok(())
+}
+
+/// Moves the checkpoint shards of the page server directory `source` to `target`, the `shards`
+/// subdirectory of another page server. Creates `target` if necessary.
+fn move_shards(source: &Path, target: &Path) -> io::Result<()> {
+    let sync = |path: &Path| File::open(path)?.sync_all();
+    plurix::private::create_dir(target)?;
+    // The new directory entries must survive a power failure before the only copies of the shards
+    // are moved there.
+    let server_dir_and_data_dir = target.ancestors().skip(1).take(2);
+    for parent in server_dir_and_data_dir {
+        sync(parent)?;
+    }
+
+    for file in shard_files(source) {
+        fs::rename(file.path(), target.join(file.file_name()))?;
+    }
+    sync(target)
 }
 
 /// Iterates over the complete shard files of the page server directory `path`.
@@ -114,12 +120,12 @@ fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     // Errors are ignored, because the next launch tries again.
     let _ = spawn("plurix-remove", move || {
-        for name in names(&dir).filter(|it| has_launch_id(it) && !current.contains(it)) {
+        for name in server_dir_names(&dir).filter(|it| has_launch_id(it) && !current.contains(it)) {
             let path = dir.join(name);
-            if let Some(_lock) = lock(&path) {
+            if let Some(_lock) = lock_if_unused(&path) {
                 // Remove the identity file first, so that no launch resumes from a partly deleted
                 // or outdated directory.
-                let _ = fs::remove_file(path.join(IDENTITY));
+                let _ = fs::remove_file(path.join(IDENTITY_FILE));
                 if shard_files(&path).next().is_none() {
                     let _ = fs::remove_dir_all(&path);
                 }
@@ -137,9 +143,12 @@ fn has_launch_id(name: &str) -> bool {
 /// Removes the directories of a drained host's page server, so that no launch resumes from them.
 pub(crate) fn remove_drained(dir: &Path, server: &Server) {
     let is_own = |name: &String| *name == server.name || server.inherited.contains(name);
-    for path in names(dir).filter(is_own).map(|name| dir.join(name)) {
+    for path in server_dir_names(dir)
+        .filter(is_own)
+        .map(|name| dir.join(name))
+    {
         // What cannot be removed now is removed after the next launch.
-        let _ = fs::remove_file(path.join(IDENTITY));
+        let _ = fs::remove_file(path.join(IDENTITY_FILE));
         let _ = fs::remove_dir_all(path);
     }
 }
@@ -150,20 +159,20 @@ pub(crate) fn shrink(path: &Path, commit: u64) -> io::Result<()> {
     for file in shard_files(path) {
         fs::remove_file(file.path())?;
     }
-    if path.join(IDENTITY).exists() {
+    if path.join(IDENTITY_FILE).exists() {
         plurix::checkpoints::shrink(path, commit)?;
     }
     Ok(())
 }
 
 /// Locks a replica's directory, unless a page server holds its shared lock on it.
-fn lock(path: &Path) -> Option<File> {
+fn lock_if_unused(path: &Path) -> Option<File> {
     let directory = File::open(path).ok()?;
     flock(&directory, FlockOperation::NonBlockingLockExclusive).ok()?;
     Some(directory)
 }
 
-fn names(dir: &Path) -> impl Iterator<Item = String> {
+fn server_dir_names(dir: &Path) -> impl Iterator<Item = String> {
     file_names(dir).filter(|name| name.starts_with("server-") || name.starts_with("store-"))
 }
 
@@ -179,7 +188,7 @@ mod tests {
         fs::write(replica.join("lock"), "").unwrap();
         fs::write(dir.path().join("notes"), "").unwrap();
         assert!(newest(dir.path()).unwrap().is_none());
-        fs::write(replica.join(IDENTITY), "damaged").unwrap();
+        fs::write(replica.join(IDENTITY_FILE), "damaged").unwrap();
         assert!(newest(dir.path()).is_err());
     }
 }

@@ -24,9 +24,9 @@ pub(crate) struct Site {
     pub(crate) dir: PathBuf,
     pub(crate) cluster: Cluster,
     /// The arguments that give the members their credentials.
-    pub(crate) security: Vec<OsString>,
+    pub(crate) credential_arguments: Vec<OsString>,
     /// On an emulated network, the command that runs the executable for each member number.
-    pub(crate) emulated: Vec<Command>,
+    pub(crate) namespace_wrappers: Vec<Command>,
     /// Holds the links to the executable and the keys, and the heap if the job has no directory.
     pub(crate) _runtime: Option<(TemporaryDir, Vec<File>)>,
 }
@@ -40,7 +40,8 @@ impl Site {
         // Start the processes through `/proc`, because the daemon's executable may be an unlinked
         // copy, or be replaced during a long job.
         symlink(format!("/proc/{}/exe", std::process::id()), &executable)?;
-        let key_files = if job.revision == 0 {
+        let has_initial_hosts = job.revision == 0;
+        let key_files = if has_initial_hosts {
             job.keys.expose(&keys)?
         } else {
             // The job's layout has changed since its start, so this host may have been added later
@@ -53,8 +54,8 @@ impl Site {
             executable,
             dir: (job.dir.as_ref()).map_or_else(|| runtime.heap(), PathBuf::from),
             cluster: Cluster::new(job.address(), credentials),
-            security: vec!["--keys".into(), keys.into()],
-            emulated: Vec::new(),
+            credential_arguments: vec!["--keys".into(), keys.into()],
+            namespace_wrappers: Vec::new(),
             // The links work only while the directory exists and the key files are open.
             _runtime: Some((runtime, key_files)),
         })
@@ -66,9 +67,9 @@ impl Site {
 
     /// Records where a local standalone page server listens, because the OS may have chosen its
     /// port. A Unix socket precedes the port among its `addresses`.
-    pub(super) fn on_ready(&self, job: &Job, member: MemberId, addresses: &[String]) {
+    pub(super) fn learn_server_address(&self, job: &Job, member: MemberId, addresses: &[String]) {
         let is_standalone =
-            job.is_local && member == MemberId::Server(0) && self.emulated.is_empty();
+            job.is_local && member == MemberId::Server(0) && self.namespace_wrappers.is_empty();
         if is_standalone && let Some(Ok(address)) = addresses.last().map(|it| it.parse()) {
             self.cluster.learn(address);
         }
@@ -81,12 +82,12 @@ impl Site {
     /// That server then runs standalone, so that it forgets the Raft peers of the earlier run.
     pub(super) fn command(&self, job: &Job, member: MemberId, is_seeding: bool) -> Result<Command> {
         let mut command = Command::new(&self.executable);
-        let mut join = self.cluster.address();
+        let mut join_address = self.cluster.address();
         // On an emulated network, a wrapper runs the executable in the member's network namespace,
         // from where the page server is reached at its emulated address.
-        if let Some(wrapper) = self.emulated.get(member.number() as usize) {
+        if let Some(wrapper) = self.namespace_wrappers.get(member.number() as usize) {
             command = Command::new(wrapper.get_program());
-            join = job.address();
+            join_address = job.address();
             command.args(wrapper.get_args());
         }
 
@@ -97,29 +98,37 @@ impl Site {
             // A standalone server rejects the replicated levels of durability, so omit that option
             // while seeding.
             let is_durability = |it: &OsString| it.as_encoded_bytes().starts_with(b"--durability=");
-            let arguments = job.settings.server_arguments.iter();
-            command.args(arguments.filter(|it| !is_seeding || !is_durability(it)));
+            for argument in &job.settings.server_arguments {
+                if !(is_seeding && is_durability(argument)) {
+                    command.arg(argument);
+                }
+            }
             if job.stores.contains(server) {
                 command.arg(format!("--listen={}", server.address));
-                command.arg("--store-only").arg(format!("--join={join}"));
+                command
+                    .arg("--store-only")
+                    .arg(format!("--join={join_address}"));
             } else {
-                self.add_voter_arguments(&mut command, job, server, is_seeding);
+                self.add_network_arguments(&mut command, job, server, is_seeding);
+                add_restore_and_backup_arguments(&mut command, job, server);
             }
         } else {
             command.arg("station");
             command.arg(format!("--station={}", member.number()));
-            command.arg(format!("--join={join}"));
+            command.arg(format!("--join={join_address}"));
             command.args(&job.settings.station_arguments);
-            command.args(job.resumption().map(|it| format!("--resume-id={}", it.id)));
+            if let Some(resumption) = job.resumption() {
+                command.arg(format!("--resume-id={}", resumption.id));
+            }
         }
-        command.arg("--json").args(&self.security);
+        command.arg("--json").args(&self.credential_arguments);
         Ok(command)
     }
 
-    /// Adds the arguments of a page server that stores the heap: where it listens, its Raft peers,
-    /// and the options for restores and backups. While it `is_seeding`, the server runs alone once,
-    /// to forget the peers of the run from which the job resumes.
-    fn add_voter_arguments(
+    /// Adds the listen addresses and Raft peers of `server`, a page server that stores the heap.
+    /// While it `is_seeding`, the server runs alone once, to forget the peers of the run from which
+    /// the job resumes.
+    fn add_network_arguments(
         &self,
         command: &mut Command,
         job: &Job,
@@ -140,7 +149,7 @@ impl Site {
             // The only page server of a local run. On an emulated network, it needs a second
             // address for the members in the other namespaces.
             command.arg(format!("--listen={}", self.cluster.address()));
-            if !self.emulated.is_empty() {
+            if !self.namespace_wrappers.is_empty() {
                 command.arg(listen);
             }
         } else {
@@ -148,17 +157,21 @@ impl Site {
             // cluster, whose peers it must forget.
             command.arg(listen).arg("--force-new-cluster");
         }
+    }
+}
 
-        // Only the initial start may roll the heap back. A restart must keep the job's progress.
-        if !job.is_committed {
-            command.args(&job.settings.restore_arguments);
-        }
-        // Replicas count from 1, and each gets its own backup location. A standalone server is 0.
-        if let Some((location, arguments)) = &job.settings.backup {
-            command.args(arguments).arg(match server.member.number() {
-                0 => format!("--backup-to={location}"),
-                number => format!("--backup-to={location}/server-{number}"),
-            });
-        }
+/// Adds the user's options for restores and backups to the `command` of the page server `server`.
+fn add_restore_and_backup_arguments(command: &mut Command, job: &Job, server: &Server) {
+    // Only the initial start may roll the heap back. A restart must keep the job's progress.
+    let is_initial_start = !job.is_committed;
+    if is_initial_start {
+        command.args(&job.settings.restore_arguments);
+    }
+    // Replicas count from 1, and each gets its own backup location. A standalone server is 0.
+    if let Some((location, arguments)) = &job.settings.backup {
+        command.args(arguments).arg(match server.member.number() {
+            0 => format!("--backup-to={location}"),
+            number => format!("--backup-to={location}/server-{number}"),
+        });
     }
 }

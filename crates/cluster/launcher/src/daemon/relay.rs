@@ -31,8 +31,8 @@ const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 /// between its standard streams and the socket of the host's daemon `name`, and starts that daemon
 /// if necessary. `in_step` is set if the daemon must stay inside the Slurm job step.
 pub fn relay(name: &str, in_step: bool) -> Result<()> {
-    let mut daemon = None;
-    let mut stream = connect(name, in_step, &mut daemon)?;
+    let mut started_daemon = None;
+    let mut stream = connect(name, in_step, &mut started_daemon)?;
 
     // Slurm may signal only this process, and kills the rest of the step when it exits. So survive
     // stop signals, and pass each one to the daemon on a separate connection.
@@ -53,14 +53,19 @@ pub fn relay(name: &str, in_step: bool) -> Result<()> {
     let _ = forward(&mut stream, &mut io::stdout());
     let _ = stream.shutdown(Shutdown::Both);
 
-    // If this process has started the daemon, reap it. Over SSH, wait only briefly, because the
-    // daemon may continue the job without a launcher.
+    if let Some(daemon) = &mut started_daemon {
+        reap(daemon, in_step)?;
+    }
+    Ok(())
+}
+
+/// Waits for the exit of the `daemon` that this process has started. Over SSH, waits only briefly,
+/// because the daemon may continue the job without a launcher. If it is `in_step` (inside a Slurm
+/// job step), waits without a limit, because Slurm would kill the daemon when this process exits.
+fn reap(daemon: &mut Child, in_step: bool) -> io::Result<()> {
     let deadline = Instant::now() + REAP_TIMEOUT;
-    while let Some(daemon) = &mut daemon
-        && daemon.try_wait()?.is_none()
-    {
+    while daemon.try_wait()?.is_none() {
         if in_step {
-            // Wait without a limit, because Slurm would kill the daemon when this process exits.
             daemon.wait()?;
         } else if Instant::now() > deadline {
             break;

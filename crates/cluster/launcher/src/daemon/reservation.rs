@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use super::{Daemon, FAILURE_TIMEOUT, HeldLease, Input, SHORT_GRACE_TIMEOUTS};
 use crate::directory_lease::{Lease, LeaseState};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::protocol::Reply;
 use crate::threads::spawn;
 
 impl Daemon {
     /// Starts a thread that acquires the lease (the exclusive reservation) of the data directory
-    /// `dir` for the run with the id `run`. The launcher `number` requests this after it has found
-    /// no running job. The outcome arrives as `Input::Reserved`.
-    pub(super) fn reserve(&mut self, number: u64, dir: PathBuf, run: u64) -> io::Result<()> {
-        // With a contender waiting, `update_lease` stops the remains of an earlier job and releases
-        // their lease, unless another launcher is still working on them.
-        self.contenders += 1;
+    /// `dir` for the run with the id `run`. The launcher `launcher_id` requests this after it has
+    /// found no running job. The outcome arrives as `Input::Reserved`.
+    pub(super) fn reserve(&mut self, launcher_id: u64, dir: PathBuf, run: u64) -> io::Result<()> {
+        // With a reservation pending, `update_lease` stops an earlier job on this host and releases
+        // its lease, unless that job's launcher is still alive.
+        self.pending_reservations += 1;
         self.update_lease(self.last_seen);
-        let replies = self.launchers.get(&number).map(|it| it.replies.clone());
+        let replies = self
+            .launchers
+            .get(&launcher_id)
+            .map(|it| it.replies.clone());
         let inputs = self.inputs.clone();
         spawn("plurix-reserve", move || {
             let report = |text| {
@@ -27,66 +30,96 @@ impl Daemon {
                     replies(Reply::Waiting(text));
                 }
             };
-            let _ = inputs.send(Input::Reserved(number, Lease::acquire(&dir, run, report)));
+            let _ = inputs.send(Input::Reserved(
+                launcher_id,
+                Lease::acquire(&dir, run, report),
+            ));
         })
     }
 
+    /// Handles the `result` of acquiring the lease (the exclusive reservation) of the data
+    /// directory for the launcher `launcher_id`: keeps the lease, and answers that launcher. Fails
+    /// on any error other than that another run uses the directory.
+    pub(super) fn finish_reservation(
+        &mut self,
+        launcher_id: u64,
+        result: Result<Lease>,
+    ) -> Result<()> {
+        self.pending_reservations -= 1;
+        match result {
+            Ok(lease) => {
+                self.lease = Some(HeldLease { lease, launcher_id });
+                self.reply(launcher_id, Reply::Reserved);
+            }
+            Err(Error::InUse(error)) => self.reply(launcher_id, Reply::InUse(error.to_string())),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Makes sure that this daemon holds the lease (the exclusive reservation) of the data
-    /// directory `dir` for the run with the id `run`, and records the launcher `number` as its
+    /// directory `dir` for the run with the id `run`, and records the launcher `launcher_id` as its
     /// user. The lease is missing if this host joins the run late, or if its daemon was restarted.
-    pub(super) fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> Result<()> {
+    pub(super) fn ensure_lease(&mut self, launcher_id: u64, dir: &Path, run: u64) -> Result<()> {
         let lease = match self.lease.take_if(|held| held.lease.run == run) {
             Some(held) => held.lease,
             None => {
                 // Release any other run's job and lease first, because they would block the new
                 // lease.
-                self.stop_members();
+                self.stop_job();
                 self.lease = None;
-                Lease::acquire(dir, run, |text| self.reply(number, Reply::Notice(text)))?
+                Lease::acquire(dir, run, |text| {
+                    self.reply(launcher_id, Reply::Notice(text))
+                })?
             }
         };
-        self.lease = Some(HeldLease {
-            lease,
-            launcher: number,
-        });
+        self.lease = Some(HeldLease { lease, launcher_id });
         Ok(())
     }
 
-    /// Releases the lease on the data directory if it is unused, or if a contender (a launcher that
-    /// wants to start a new run there) is waiting and the lease's own launcher is gone. Otherwise
-    /// marks the lease as active, which refuses other runs, or as ending, which makes them wait.
+    /// Updates the lease, the file that reserves the data directory for this daemon's job. Releases
+    /// it if nothing uses it, or if a new run waits for the directory and the launcher that holds
+    /// the lease is gone. Otherwise refreshes the state that other runs read from it.
     pub(super) fn update_lease(&mut self, now: Duration) {
+        let is_new_run_waiting = self.pending_reservations > 0;
         let Some(held) = &self.lease else {
-            // Without a lease, no launcher is known to be working on the job, so stop the job in
-            // favor of the contender.
-            if self.contenders > 0 {
-                self.stop_members();
+            // No launcher is known to be working on the job, so it makes way for the new run.
+            if is_new_run_waiting {
+                self.stop_job();
             }
             return;
         };
 
-        let launcher = self.launchers.get(&held.launcher);
+        let launcher = self.launchers.get(&held.launcher_id);
         // A launcher that has disconnected counts as silent forever.
         let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
         let is_launcher_gone = silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT;
-        if self.contenders > 0 && is_launcher_gone {
-            self.stop_members();
+        let is_unused = self.hosted.is_none() && launcher.is_none();
+        if is_new_run_waiting && is_launcher_gone {
+            self.stop_job();
             self.lease = None;
-        } else if self.members.is_none() && launcher.is_none() {
+        } else if is_unused {
             self.lease = None;
         } else {
-            // The job has fully started, and a leader has recently reported its stations.
-            let is_running = self.members.as_ref().is_some_and(|members| {
-                members.job.is_committed && now - members.status_at < FAILURE_TIMEOUT
-            });
-            // The limit is short, so that the successor of a launcher that has just failed waits
-            // for the lease instead of being refused.
-            let has_live_launcher = silence < FAILURE_TIMEOUT / 2;
-            held.lease.set_state(if is_running || has_live_launcher {
-                LeaseState::Active
-            } else {
-                LeaseState::Ending
-            });
+            held.lease.set_state(self.lease_state(now, silence));
+        }
+    }
+
+    /// Returns the state that other runs should read from this daemon's lease on the data
+    /// directory: `Active`, which refuses them, while the job or its launcher is alive, or else
+    /// `Ending`, which makes them wait.
+    fn lease_state(&self, now: Duration, launcher_silence: Duration) -> LeaseState {
+        // The job has fully started, and a leader has recently reported its stations.
+        let is_job_alive = self.hosted.as_ref().is_some_and(|hosted| {
+            hosted.job.is_committed && now - hosted.stations_seen_at < FAILURE_TIMEOUT
+        });
+        // The limit is short, so that the successor of a launcher that has just failed waits for
+        // the lease instead of being refused.
+        let is_launcher_alive = launcher_silence < FAILURE_TIMEOUT / 2;
+        if is_job_alive || is_launcher_alive {
+            LeaseState::Active
+        } else {
+            LeaseState::Ending
         }
     }
 }

@@ -41,12 +41,12 @@ pub(crate) enum StopCause {
 
 /// The state of a run's final checkpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Preemption {
+pub(crate) struct FinalCheckpoint {
     /// Whether the job takes checkpoints, and stores them in a directory that outlives the run.
     pub(crate) is_resumable: bool,
-    pub(crate) stage: Stage,
+    pub(crate) program_stage: Stage,
     /// Since when a final checkpoint has been wanted.
-    pub(crate) since: Option<Duration>,
+    pub(crate) wanted_since: Option<Duration>,
     /// When the launcher first received a stop signal.
     pub(crate) signaled_at: Option<Duration>,
     is_requested: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Preemption {
     pub(crate) result: Option<Result<(), CheckpointError>>,
 }
 
-impl Preemption {
+impl FinalCheckpoint {
     /// Returns the state for a job that takes a final checkpoint. The default takes none.
     pub(crate) fn resumable() -> Self {
         Self {
@@ -81,21 +81,21 @@ impl Preemption {
         }
 
         // `since` is set once a final checkpoint is wanted.
-        if self.since.is_some() {
+        if self.wanted_since.is_some() {
             return false;
         }
-        if self.is_resumable && self.stage != Stage::Finish {
-            self.since = Some(now);
+        if self.is_resumable && self.program_stage != Stage::Finish {
+            self.wanted_since = Some(now);
         } else {
             self.abandon(CheckpointError::Disabled);
         }
-        self.since.is_some()
+        self.wanted_since.is_some()
     }
 
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.
     pub(crate) fn take_request(&mut self, now: Duration) -> Option<Duration> {
-        let since = self.since?;
-        if self.is_requested || self.stage == Stage::Setup {
+        let since = self.wanted_since?;
+        if self.is_requested || self.program_stage == Stage::Setup {
             return None;
         }
         self.is_requested = true;
@@ -104,7 +104,9 @@ impl Preemption {
 
     /// Returns whether the final checkpoint has ended. Gives it up if the setup takes too long.
     pub(crate) fn should_stop(&mut self, now: Duration) -> bool {
-        if self.stage == Stage::Setup && self.since.is_some_and(|it| now - it > START_TIMEOUT) {
+        if self.program_stage == Stage::Setup
+            && self.wanted_since.is_some_and(|it| now - it > START_TIMEOUT)
+        {
             self.abandon(CheckpointError::NotStarted);
         }
         self.result.is_some()
@@ -112,7 +114,7 @@ impl Preemption {
 
     pub(crate) fn on_checkpoint(&mut self, result: Result<(), CheckpointError>) {
         // A job that has ended meanwhile reports its result.
-        if self.stage != Stage::Finish {
+        if self.program_stage != Stage::Finish {
             self.result = Some(result);
         }
     }
@@ -129,12 +131,12 @@ mod tests {
     #[test]
     fn the_checkpoint_follows_the_setup_and_only_a_second_interrupt_skips_it() {
         let ms = Duration::from_millis;
-        let mut run = Preemption::resumable();
+        let mut run = FinalCheckpoint::resumable();
         assert!(run.on_stop(ms(0), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(1), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(900), &StopCause::Signal));
         assert_eq!(run.take_request(ms(900)), None);
-        run.stage = Stage::Work;
+        run.program_stage = Stage::Work;
         let requests = [950, 960].map(|now| run.take_request(ms(now)));
         assert_eq!(requests, [Some(ms(950)), None]);
         assert!(!run.should_stop(ms(960)));

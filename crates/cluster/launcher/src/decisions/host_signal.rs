@@ -28,43 +28,48 @@ pub(crate) struct StopSignal {
     /// Whether the agent itself has received the signal.
     pub(crate) is_leaving: bool,
     /// Set once [`Reaction::Checkpoint`] has succeeded or failed.
-    pub(crate) is_finished: bool,
+    pub(crate) has_checkpoint_ended: bool,
     since: Option<Duration>,
     /// The value of `is_leaving` in the latest report.
-    reported: Option<bool>,
-    is_requested: bool,
+    reported_is_leaving: Option<bool>,
+    is_checkpoint_requested: bool,
 }
 
 impl StopSignal {
     /// Returns the agent's next step after a stop signal on its host, if one is due. The steps are:
     /// report the signal to the launchers, take a checkpoint if the host `has_job`, and then exit
     /// if the agent itself was signaled (`is_leaving`), or else continue.
-    ///
-    /// `is_held` means that a launcher takes the final checkpoint, so the agent only reports.
-    pub(crate) fn poll(&mut self, now: Duration, has_job: bool, is_held: bool) -> Option<Reaction> {
+    /// A launcher that stops the whole job takes the checkpoint itself, so the agent only reports.
+    pub(crate) fn poll(
+        &mut self,
+        now: Duration,
+        has_job: bool,
+        is_launcher_stopping_job: bool,
+    ) -> Option<Reaction> {
         let elapsed = now - *self.since.get_or_insert(now);
         let is_leaving = self.is_leaving;
 
-        // If only another process was signaled, give the signal time to reach the agent too. Report
-        // again if it does so later.
-        if (is_leaving || elapsed >= REPORT_AFTER) && self.reported != Some(is_leaving) {
-            self.reported = Some(is_leaving);
+        // If only another process was signaled, give the signal time to reach the agent too.
+        let is_report_due = is_leaving || elapsed >= REPORT_AFTER;
+        let is_news = self.reported_is_leaving != Some(is_leaving);
+        if is_report_due && is_news {
+            self.reported_is_leaving = Some(is_leaving);
             return Some(Reaction::Report { is_leaving });
         }
         // Give a launcher the time to answer the report.
-        if is_held || elapsed < CHECKPOINT_AFTER {
+        if is_launcher_stopping_job || elapsed < CHECKPOINT_AFTER {
             return None;
         }
-        // The checkpoint has ended, or no job has started in time to take one.
-        if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
+        let has_waited_for_job_in_vain = !has_job && elapsed > START_TIMEOUT;
+        if self.has_checkpoint_ended || has_waited_for_job_in_vain {
             return Some(if is_leaving {
                 Reaction::Exit
             } else {
                 Reaction::Continue
             });
         }
-        if has_job && !self.is_requested {
-            self.is_requested = true;
+        if has_job && !self.is_checkpoint_requested {
+            self.is_checkpoint_requested = true;
             return Some(Reaction::Checkpoint);
         }
         None

@@ -1,7 +1,7 @@
 //! The launcher's decisions, as state machines without I/O, clocks, threads or randomness.
 //!
-//! A [`Supervisor`] decides for one host. [`preemption`] and [`obstacles`] decide when the whole
-//! run ends, and [`stop_signal`] when an agent leaves it.
+//! A [`Supervisor`] decides for one host. [`final_checkpoint`] and [`obstacles`] decide when the
+//! whole run ends, and [`host_signal`] when an agent leaves it.
 //!
 //! ```text
 //!   Running ── Stop, or the host is drained ──► Stopping ── no process is left ──► Exit
@@ -37,10 +37,10 @@ use std::time::Duration;
 
 use plurix::Status;
 
-use crate::job::{HostState, Job, Layout};
+use crate::job::{HostState, Job, Layout, Server};
 use crate::member::{ExitCause, Failure, MemberId, Report};
 use crate::protocol::Reply;
-use restarts::{Slots, StopReason};
+use restarts::{MemberTable, StopReason};
 use stations::Stations;
 use voter_replacement::{Action, VoterRepair};
 
@@ -62,7 +62,7 @@ pub(crate) enum Event {
     /// The leader's status, and when it was requested.
     Status(Duration, Box<Status>),
     /// The number of stations that the agent's session sees, or `None` without a session.
-    Session(Option<usize>),
+    StationCount(Option<usize>),
     Layout(Box<Layout>),
     /// A task has ended, and whether it has succeeded.
     Finished {
@@ -127,7 +127,8 @@ impl Context {
         self.commands.push(Command::Reply(reply));
     }
 
-    fn has(&self, mutant: Mutant) -> bool {
+    /// Whether the simulation test has enabled the deliberate bug `mutant`.
+    fn simulates_bug(&self, mutant: Mutant) -> bool {
         cfg!(test) && self.mutant == Some(mutant)
     }
 }
@@ -149,7 +150,7 @@ enum Phase {
 pub(crate) struct Supervisor {
     cx: Context,
     phase: Phase,
-    slots: Slots,
+    members: MemberTable,
     stations: Stations,
     voters: VoterRepair,
 }
@@ -177,7 +178,7 @@ impl Supervisor {
             } else {
                 Phase::Running
             },
-            slots: Slots::default(),
+            members: MemberTable::default(),
             stations: Stations::default(),
             voters: VoterRepair::default(),
         }
@@ -193,7 +194,7 @@ impl Supervisor {
 
     /// Returns when the next [`Event::Tick`] is due.
     pub(crate) fn deadline(&self) -> Duration {
-        self.slots.deadline(self.cx.now)
+        self.members.deadline(self.cx.now)
     }
 
     /// Advances the state machine that supervises this host's page servers and stations by one
@@ -201,24 +202,24 @@ impl Supervisor {
     /// [`ActiveClock`](crate::clock::ActiveClock).
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
         let cx = &mut self.cx;
-        let slots = &mut self.slots;
+        let members = &mut self.members;
         cx.now = now;
         match event {
-            Event::Tick(suspended) => slots.on_tick(&suspended, cx),
+            Event::Tick(suspended) => members.on_tick(&suspended, cx),
             Event::Ready(member) if self.phase == Phase::Seeding => {
                 // The page server of a resumed job has run standalone to forget its earlier peers.
                 // Stop it, so that it restarts as a member of the new cluster.
                 self.phase = Phase::Running;
-                slots.stop(member, StopReason::NewRole, BACKUP_GRACE, cx);
+                members.stop(member, StopReason::NewRole, BACKUP_GRACE, cx);
             }
-            Event::Ready(member) => slots.on_ready(member, now),
+            Event::Ready(member) => members.on_ready(member, now),
             Event::Exited(member, cause, message) => self.on_exit(member, cause, message),
             Event::Status(requested_at, status) if self.phase == Phase::Running => {
                 self.voters.on_status(&status, cx);
-                self.stations.on_status(requested_at, &status, slots, cx);
+                self.stations.on_status(requested_at, &status, members, cx);
             }
             Event::Status(..) => {}
-            Event::Session(stations) => self.stations.on_session(stations, now),
+            Event::StationCount(stations) => self.stations.on_session(stations, now),
             Event::Layout(layout) => self.adopt(*layout),
             Event::Finished { task, is_ok } => match task {
                 Task::Checkpoint => self.stations.on_checkpoint(is_ok),
@@ -226,16 +227,7 @@ impl Supervisor {
                 Task::Voters(action) => self.voters.on_finished(action, is_ok, cx),
             },
             Event::Committed => cx.job.is_committed = true,
-            Event::Stop => {
-                // A page server that is not running now cannot write its final backup.
-                if !matches!(self.phase, Phase::Stopping { .. }) {
-                    report_missing_backup(|it| !slots.processes.contains_key(&it), cx);
-                }
-                // A graceful stop lets the page servers write a final checkpoint. That is useful
-                // only if the heap outlives the run, or is backed up.
-                let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
-                self.phase = Phase::Stopping { is_graceful };
-            }
+            Event::Stop => self.begin_shutdown(),
             Event::Kill => self.phase = Phase::Stopping { is_graceful: false },
         }
 
@@ -247,36 +239,53 @@ impl Supervisor {
         std::mem::take(&mut self.cx.commands)
     }
 
+    /// Enters the phase in which this host's processes are stopped, one group after the other.
+    fn begin_shutdown(&mut self) {
+        let cx = &mut self.cx;
+        // A page server that is not running now cannot write its final backup.
+        let is_first_request = !matches!(self.phase, Phase::Stopping { .. });
+        if is_first_request {
+            report_missing_backup(|it| !self.members.processes.contains_key(&it), cx);
+        }
+        // A graceful stop lets the page servers write a final checkpoint. That is useful only if
+        // the heap outlives the run, or is backed up.
+        let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
+        self.phase = Phase::Stopping { is_graceful };
+    }
+
     /// Starts this host's processes that are not running and whose restart delay has passed: its
     /// page servers and, in a local job, its stations. On several hosts, `Stations::on_status`
     /// starts the stations instead, because only the cluster's status shows where they belong.
     fn start_due(&mut self) {
         let cx = &mut self.cx;
-        let slots = &mut self.slots;
-        // A local job starts its store-only servers and its stations only once its voting page
-        // servers are ready. The job then counts as committed, which means fully started.
-        let is_forming = cx.job.is_local && !cx.job.is_committed;
-        let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
-        let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
-        let servers = cx.job.servers.iter().chain(stores);
-        let own = servers.filter(|it| it.host == cx.host);
-        let mut members = Vec::from_iter(own.map(|it| it.member));
-        if has_formed {
-            members.extend(cx.job.stations().map(MemberId::Station));
+        let members = &mut self.members;
+        // A local job starts its voting page servers first, and the rest once those are ready.
+        let is_local_startup = cx.job.is_local && !cx.job.is_committed;
+        let voters = &cx.job.servers;
+        let awaits_voters =
+            is_local_startup && !voters.iter().all(|it| members.is_ready(it.member));
+        let completes_startup = is_local_startup && !awaits_voters;
+
+        let mut wanted = servers_on(cx.host, voters);
+        if !awaits_voters {
+            wanted.extend(servers_on(cx.host, &cx.job.stores));
+        }
+        if completes_startup {
+            wanted.extend(cx.job.stations().map(MemberId::Station));
         } else if cx.job.is_local {
-            // Restart failed stations without a status, because no other host can have taken them
-            // over.
-            members.extend(slots.stations());
+            // Restart failed stations right here, because no other host can have taken them over.
+            wanted.extend(members.stations());
+        }
+        for member in wanted {
+            members.start_if_due(member, cx);
         }
 
-        for member in members {
-            slots.start_if_due(member, cx);
-        }
-        if has_formed {
+        if completes_startup {
             cx.job.is_committed = true;
             cx.reply(Reply::Committed);
         }
-        self.stations.publish(slots, cx);
+        self.stations.report_if_changed(members, cx);
+        self.stations.update_poll_period(cx);
     }
 
     /// Advances the shutdown of this host, and is called after each event. Stops the stations
@@ -284,63 +293,75 @@ impl Supervisor {
     /// `is_graceful`, the processes are killed without a grace period.
     fn stop_next(&mut self, is_graceful: bool) {
         let cx = &mut self.cx;
-        let (servers, stations): (Vec<_>, _) = self.slots.running().partition(|it| it.is_server());
-        // A mutant is a deliberate bug that only the simulation test enables.
-        let (members, grace) = if !stations.is_empty() && !cx.has(Mutant::StopServersFirst) {
+        let (servers, stations): (Vec<_>, _) =
+            self.members.running().partition(|it| it.is_server());
+        let (next, grace) = if !stations.is_empty() && !cx.simulates_bug(Mutant::StopServersFirst) {
             (stations, STATION_GRACE)
         } else if cx.job.settings.backup.is_some() {
             (servers, BACKUP_GRACE)
         } else {
             (servers, SERVER_GRACE)
         };
-        if members.is_empty() {
+        if next.is_empty() {
             cx.commands.push(Command::Exit);
         }
         let grace = if is_graceful { grace } else { Duration::ZERO };
-        for member in members {
-            self.slots.stop(member, StopReason::Shutdown, grace, cx);
+        for member in next {
+            self.members.stop(member, StopReason::Shutdown, grace, cx);
         }
     }
 
     /// Handles the exit of the process of `member` (a station or page server), whose last output
-    /// was `message`. An unintended exit schedules a restart, or gives the member up if restarts
-    /// cannot help.
-    fn on_exit(&mut self, member: MemberId, mut cause: ExitCause, message: String) {
+    /// was `message`. The exit is a failure unless the supervisor has stopped a healthy process.
+    fn on_exit(&mut self, member: MemberId, cause: ExitCause, message: String) {
         let cx = &mut self.cx;
-        let slots = &mut self.slots;
-        let process = slots.on_exit(member);
-        let is_stopping = matches!(self.phase, Phase::Stopping { .. });
-        self.stations.on_exit(process.stop, cx.now);
-        // `stop` is the reason why the supervisor has ended the process, if it has.
-        match process.stop {
-            reason if is_stopping || reason == Some(StopReason::Shutdown) => {
-                slots.remove(member);
-                cx.reply(Reply::Member(member, Report::Stopped));
-                if member.is_server() && process.ready_at.is_some() {
-                    report_unclean_exit(&cause, message, cx);
-                } else {
-                    report_missing_backup(|it| it == member, cx);
-                }
-                return;
+        let process = self.members.on_exit(member);
+        self.stations.on_exit(process.stop_reason, cx.now);
+
+        let is_host_stopping = matches!(self.phase, Phase::Stopping { .. });
+        if is_host_stopping || process.stop_reason == Some(StopReason::Shutdown) {
+            self.members.stop_supervising(member);
+            cx.reply(Reply::Member(member, Report::Stopped));
+            // A page server writes its final backup while it exits, but only if it was ready.
+            if member.is_server() && process.ready_at.is_some() {
+                report_unclean_exit(&cause, message, cx);
+            } else {
+                report_missing_backup(|it| it == member, cx);
             }
-            // The process was killed because it hung, which counts as a failure.
-            Some(StopReason::Unresponsive) => cause = ExitCause::Unresponsive,
-            // The station moves, or the page server restarts in a new role. Neither is a failure.
-            Some(_) => return slots.remove(member),
-            None => {}
+            return;
         }
 
-        match slots.schedule_restart(member, &process, &cause, message, cx) {
-            Ok(()) => {
-                cx.reply(Reply::Member(member, Report::Failed(cause)));
-                // In a shrinking recovery, the surviving stations take over the failed station's
-                // work, so cancel its restart.
-                let has_survivor = slots.running().any(|it| !it.is_server());
-                if cx.job.settings.shrinks_on_failure && !member.is_server() && has_survivor {
-                    slots.remove(member);
-                }
+        match process.stop_reason {
+            None => self.on_failure(member, &process, cause, message),
+            Some(StopReason::Unresponsive) => {
+                self.on_failure(member, &process, ExitCause::Unresponsive, message)
             }
-            Err(failure) => self.give_up(member, failure),
+            // The station moves to another host, or the page server restarts in a new role.
+            Some(_) => self.members.stop_supervising(member),
+        }
+    }
+
+    /// Handles the failure of the `process` of `member` (a station or page server), whose last
+    /// output was `message`: schedules a restart, or gives the member up if restarts cannot help.
+    fn on_failure(
+        &mut self,
+        member: MemberId,
+        process: &restarts::Process,
+        cause: ExitCause,
+        message: String,
+    ) {
+        let cx = &mut self.cx;
+        let members = &mut self.members;
+        if let Err(failure) = members.schedule_restart(member, process, &cause, message, cx) {
+            return self.give_up(member, failure);
+        }
+        cx.reply(Reply::Member(member, Report::Failed(cause)));
+
+        // In a job that shrinks on failure, the surviving stations take over the failed station's
+        // work, so cancel its restart.
+        let has_surviving_station = members.running().any(|it| !it.is_server());
+        if cx.job.settings.shrinks_on_failure && !member.is_server() && has_surviving_station {
+            members.stop_supervising(member);
         }
     }
 
@@ -350,7 +371,7 @@ impl Supervisor {
     fn give_up(&mut self, member: MemberId, failure: Failure) {
         let cx = &mut self.cx;
         if !member.is_server() && cx.job.is_committed && !cx.job.is_local {
-            self.stations.retire(&mut self.slots, cx);
+            self.stations.retire(&mut self.members, cx);
             cx.reply(Reply::Retired(failure));
         } else {
             self.phase = Phase::Failed;
@@ -363,34 +384,42 @@ impl Supervisor {
     /// drained, which means removed from the job.
     fn adopt(&mut self, layout: Layout) {
         let cx = &mut self.cx;
-        let old = cx.job.server_on(cx.host).cloned();
+        let old_server = cx.job.server_on(cx.host).cloned();
         let old_state = cx.job.states[cx.host];
-        if !cx.job.adopt(layout) {
+        let is_newer = cx.job.adopt(layout);
+        if !is_newer {
             return;
         }
         let state = cx.job.states[cx.host];
         let is_drain_cancelled = old_state == HostState::Draining && state == HostState::Active;
+        let has_new_role = cx.job.server_on(cx.host) != old_server.as_ref();
         if state == HostState::Drained {
             self.phase = Phase::Stopping { is_graceful: false };
-        } else if let Some(old) = old
-            && (is_drain_cancelled || cx.job.server_on(cx.host) != Some(&old))
+        } else if let Some(server) = old_server
+            && (has_new_role || is_drain_cancelled)
         {
-            // Restart the page server, because its role has changed, or because a draining store
-            // accepts shards again only after a restart. `start_due` starts the new process.
-            self.slots
-                .stop(old.member, StopReason::NewRole, Duration::ZERO, cx);
+            // Only a restart changes a page server's role, or makes it accept shards again after a
+            // cancelled drain. So kill it now, and `start_due` starts the new process.
+            self.members
+                .stop(server.member, StopReason::NewRole, Duration::ZERO, cx);
         }
-        // Stations may have to move, so request a new status.
-        self.stations.unsettle();
+        // Stations may have to move.
+        self.stations.request_new_status();
         cx.reply(Reply::Layout(Box::new(cx.job.layout())));
     }
+}
+
+/// Returns the ids of those `servers` that run on `host`.
+fn servers_on(host: usize, servers: &[Server]) -> Vec<MemberId> {
+    let on_host = servers.iter().filter(|it| it.host == host);
+    on_host.map(|it| it.member).collect()
 }
 
 /// Reports that the final backup is missing if a voter on this host `is_down`.
 fn report_missing_backup(is_down: impl Fn(MemberId) -> bool, cx: &mut Context) {
     let is_due = cx.job.settings.backup.is_some() && cx.job.is_committed;
     let mut voters = cx.job.servers.iter().filter(|it| it.host == cx.host);
-    if is_due && voters.any(|it| is_down(it.member)) && !cx.has(Mutant::AssumeBackup) {
+    if is_due && voters.any(|it| is_down(it.member)) && !cx.simulates_bug(Mutant::AssumeBackup) {
         cx.reply(Reply::BackupFailed(Failure::BackupUnconfirmed));
     }
 }

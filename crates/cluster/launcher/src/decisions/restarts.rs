@@ -50,36 +50,41 @@ pub(super) struct Process {
     /// Since when the cluster has not listed this station.
     dropped_at: Option<Duration>,
     suspended_at: Option<Duration>,
-    pub(super) stop: Option<StopReason>,
+    pub(super) stop_reason: Option<StopReason>,
     /// The end of the grace period, until the process is killed.
     kill_at: Option<Duration>,
 }
 
 /// The state of one member across restarts.
 #[derive(Debug, Default)]
-struct Slot {
+struct RestartState {
     start_at: Duration,
-    restarts: Restarts,
+    quick_failures: Restarts,
     /// The failures that [`STABLE_AFTER`] applies to.
-    recurring: Restarts,
+    slow_failures: Restarts,
 }
 
 /// The members that this host is responsible for.
 #[derive(Debug, Default)]
-pub(super) struct Slots {
-    slots: BTreeMap<MemberId, Slot>,
+pub(super) struct MemberTable {
+    restart_states: BTreeMap<MemberId, RestartState>,
     pub(super) processes: BTreeMap<MemberId, Process>,
     tick_at: Duration,
 }
 
-impl Slots {
+impl MemberTable {
     pub(super) fn running(&self) -> impl Iterator<Item = MemberId> {
         self.processes.keys().copied()
     }
 
     /// Returns the stations that run or wait for their restart.
     pub(super) fn stations(&self) -> Vec<MemberId> {
-        Vec::from_iter(self.slots.keys().copied().filter(|it| !it.is_server()))
+        Vec::from_iter(
+            self.restart_states
+                .keys()
+                .copied()
+                .filter(|it| !it.is_server()),
+        )
     }
 
     pub(super) fn is_ready(&self, member: MemberId) -> bool {
@@ -89,12 +94,12 @@ impl Slots {
 
     /// Whether `member` has no process, and its back-off has expired by the time `at`.
     pub(super) fn is_due(&self, member: MemberId, at: Duration) -> bool {
-        let slot = self.slots.get(&member);
-        !self.processes.contains_key(&member) && slot.is_none_or(|it| it.start_at <= at)
+        let state = self.restart_states.get(&member);
+        !self.processes.contains_key(&member) && state.is_none_or(|it| it.start_at <= at)
     }
 
     pub(super) fn deadline(&self, now: Duration) -> Duration {
-        let starts = self.slots.values().map(|it| it.start_at);
+        let starts = self.restart_states.values().map(|it| it.start_at);
         let kills = self.processes.values().filter_map(|it| it.kill_at);
         let pending = starts.filter(|at| *at > now).chain(kills);
         pending.fold(self.tick_at, Duration::min)
@@ -105,7 +110,7 @@ impl Slots {
             let process = self.processes.entry(member).or_default();
             process.started_at = cx.now;
             process.known_servers = cx.job.servers.iter().map(|it| it.address.clone()).collect();
-            self.slots.entry(member).or_default();
+            self.restart_states.entry(member).or_default();
             cx.commands.push(Command::Start(member));
         }
     }
@@ -123,27 +128,25 @@ impl Slots {
         let Some(process) = self.processes.get_mut(&member) else {
             return;
         };
-        let is_first = process.stop.replace(reason).is_none();
+        let is_first_request = process.stop_reason.is_none();
+        process.stop_reason = Some(reason);
         let kill_at = cx.now + grace;
         if grace.is_zero() {
             cx.commands.push(Command::Kill(member));
-        } else if is_first {
+        } else if is_first_request {
             cx.commands.push(Command::ShutDown(member));
-            // A mutant is a deliberate bug that only the simulation test enables.
-            process.kill_at = (!cx.has(Mutant::WaitForever)).then_some(kill_at);
-        } else {
-            // `None` means that the process has already been killed. It is less than any `Some`, so
-            // no second kill is scheduled.
-            process.kill_at = process.kill_at.min(Some(kill_at));
+            process.kill_at = (!cx.simulates_bug(Mutant::WaitForever)).then_some(kill_at);
+        } else if let Some(scheduled_kill) = process.kill_at {
+            process.kill_at = Some(scheduled_kill.min(kill_at));
         }
-        if cx.has(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
+        if cx.simulates_bug(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
             self.processes.remove(&member);
         }
     }
 
     /// Gives up the responsibility for `member`.
-    pub(super) fn remove(&mut self, member: MemberId) {
-        self.slots.remove(&member);
+    pub(super) fn stop_supervising(&mut self, member: MemberId) {
+        self.restart_states.remove(&member);
     }
 
     pub(super) fn on_ready(&mut self, member: MemberId, now: Duration) {
@@ -172,7 +175,7 @@ impl Slots {
             reason = exit.to_string();
         }
         let cause = classify_exit(member, process, exit, &reason, cx)?;
-        let slot = self.slots.entry(member).or_default();
+        let state = self.restart_states.entry(member).or_default();
         let lifetime = cx.now - process.started_at;
 
         // A page server's lifetime counts only if it became ready. A station's always counts,
@@ -180,36 +183,38 @@ impl Slots {
         let has_started = process.ready_at.is_some() || !member.is_server();
         let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
 
-        // There are two failure counters. `restarts` is reset after a short healthy run.
-        // `recurring` is reset only after a long one, because it counts failures that take time to
-        // recur: memory fills slowly, and a page server may work until one request makes it fail.
-        if has_progressed || *exit == ExitCause::Injected || cx.has(Mutant::ForgetFailures) {
-            slot.restarts = Restarts::default();
+        // A healthy run resets the failure counters, a short run only that of the quick failures.
+        if has_progressed
+            || *exit == ExitCause::Injected
+            || cx.simulates_bug(Mutant::ForgetFailures)
+        {
+            state.quick_failures = Restarts::default();
         }
         if has_started && lifetime >= STABLE_AFTER {
-            slot.recurring = Restarts::default();
+            state.slow_failures = Restarts::default();
         }
-        let restarts = match cause {
-            Cause::OutOfMemory => &mut slot.recurring,
-            Cause::Error if member.is_server() && has_started => &mut slot.recurring,
-            _ => &mut slot.restarts,
+        // Memory fills slowly, and a page server may work until one request makes it fail.
+        let failures = match cause {
+            Cause::OutOfMemory => &mut state.slow_failures,
+            Cause::Error if member.is_server() && has_started => &mut state.slow_failures,
+            _ => &mut state.quick_failures,
         };
 
         // `fail` returns `None` instead of a delay once the member has failed too often.
-        let delay = restarts.fail(cause, lifetime);
-        let count = restarts.count();
+        let delay = failures.fail(cause, lifetime);
+        let count = failures.count();
         let delay = delay.ok_or_else(|| match cause {
             Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
             _ => Failure::CrashLoop(member, count, reason),
         })?;
-        slot.start_at = cx.now + delay;
+        state.start_at = cx.now + delay;
         Ok(())
     }
 
     /// Kills this host's station processes that the cluster has declared failed and dropped from
     /// its `status`, unless they rejoin within `REJOIN_GRACE`. They are restarted after their exit.
     /// Returns whether any station is currently dropped. `requested_at` is the time of the status.
-    pub(super) fn kill_dropped(
+    pub(super) fn kill_dropped_stations(
         &mut self,
         requested_at: Duration,
         status: &Status,
@@ -217,16 +222,16 @@ impl Slots {
     ) -> bool {
         for (member, process) in &mut self.processes {
             // A status that was requested before a station joined cannot list it, so it proves
-            // nothing. (A mutant is a deliberate bug that only the simulation test enables.)
+            // nothing.
             let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
-                || cx.has(Mutant::TrustStaleStatus);
+                || cx.simulates_bug(Mutant::TrustStaleStatus);
             if member.is_server() || !has_joined || is_listed(status, member.number()) {
                 process.dropped_at = None;
                 continue;
             }
             let dropped_at = *process.dropped_at.get_or_insert(requested_at);
             if requested_at >= dropped_at + REJOIN_GRACE {
-                process.declare_failed(*member, "was declared failed by the cluster", cx);
+                process.kill_as_unresponsive(*member, "was declared failed by the cluster", cx);
             }
         }
         self.processes.values().any(|it| it.dropped_at.is_some())
@@ -246,8 +251,8 @@ impl Slots {
             }
 
             // A station that has joined is left to the cluster's failure detector.
-            let is_monitored = !member.is_server() && process.ready_at.is_some();
-            if is_job_suspended || is_monitored || !suspended.contains(member) {
+            let is_joined_station = !member.is_server() && process.ready_at.is_some();
+            if is_job_suspended || is_joined_station || !suspended.contains(member) {
                 process.suspended_at = None;
                 continue;
             }
@@ -255,7 +260,7 @@ impl Slots {
             if cx.now - suspended_at >= timeout {
                 let timeout = format_duration(timeout);
                 let problem = format!("has been stopped for more than {timeout}");
-                process.declare_failed(*member, &problem, cx);
+                process.kill_as_unresponsive(*member, &problem, cx);
             }
         }
     }
@@ -295,9 +300,9 @@ fn classify_exit(
 }
 
 impl Process {
-    fn declare_failed(&mut self, member: MemberId, problem: &str, cx: &mut Context) {
-        if self.stop.is_none() {
-            self.stop = Some(StopReason::Unresponsive);
+    fn kill_as_unresponsive(&mut self, member: MemberId, problem: &str, cx: &mut Context) {
+        if self.stop_reason.is_none() {
+            self.stop_reason = Some(StopReason::Unresponsive);
             cx.commands.push(Command::Kill(member));
             let text = format!("{member} {problem}; killing and replacing its process");
             cx.reply(Reply::Notice(text));

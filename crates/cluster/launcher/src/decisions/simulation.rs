@@ -80,13 +80,20 @@ struct Host {
     status: Option<Event>,
     tasks: Vec<Task>,
     /// Whether a checkpoint has committed that no handover has used yet.
-    is_saved: bool,
+    has_unused_checkpoint: bool,
     /// The members that were ready when they were asked to shut down.
     backed_up: BTreeSet<MemberId>,
     has_failed_backup: bool,
     is_retired: bool,
     is_stopping: bool,
     has_exited: bool,
+}
+
+/// A station's membership in the cluster.
+struct Session {
+    host: usize,
+    /// When the station last responded.
+    seen_at: Duration,
 }
 
 struct World {
@@ -98,8 +105,8 @@ struct World {
     hosts: Vec<Host>,
     /// The hosts of the page servers in the Raft membership.
     voters: BTreeSet<usize>,
-    /// The host of each station that the cluster lists, and when it last responded.
-    sessions: BTreeMap<MemberId, (usize, Duration)>,
+    /// The stations that the cluster lists.
+    sessions: BTreeMap<MemberId, Session>,
 }
 
 impl World {
@@ -138,16 +145,16 @@ impl World {
         }
     }
 
-    fn below(&mut self, limit: usize) -> usize {
+    fn random_below(&mut self, limit: usize) -> usize {
         self.random.next_u32() as usize % limit
     }
 
-    fn is_present(&self, host: usize) -> bool {
+    fn is_reachable(&self, host: usize) -> bool {
         self.now - self.hosts[host].seen_at <= FAILURE_TIMEOUT
     }
 
     fn has_agent(&self, host: usize) -> bool {
-        self.is_present(host) && !self.hosts[host].is_retired
+        self.is_reachable(host) && !self.hosts[host].is_retired
     }
 
     /// Builds the status that the simulated cluster's leader would report now: the agents and
@@ -163,11 +170,11 @@ impl World {
                 ..Default::default()
             });
         }
-        for (member, (host, _)) in &self.sessions {
+        for (member, session) in &self.sessions {
             status.stations.push(StationStatus {
                 station: member.number(),
                 observer: false,
-                connected: self.hosts[*host].processes.contains_key(member),
+                connected: self.hosts[session.host].processes.contains_key(member),
                 ..Default::default()
             });
         }
@@ -177,7 +184,7 @@ impl World {
                 ..Default::default()
             });
         }
-        for host in (0..self.hosts.len()).filter(|it| self.is_present(*it)) {
+        for host in (0..self.hosts.len()).filter(|it| self.is_reachable(*it)) {
             status.shards.stores.push(StoreStatus {
                 address: host.to_string(),
                 ..Default::default()
@@ -189,7 +196,7 @@ impl World {
     /// Passes `event` to the supervisor of host number `index`, and applies its commands to the
     /// simulated host. Fails with the invariant that a command violates.
     fn deliver(&mut self, index: usize, event: Event) -> Verdict {
-        let was_saved = self.hosts[index].is_saved;
+        let had_checkpoint = self.hosts[index].has_unused_checkpoint;
         let host = &mut self.hosts[index];
         for command in self.supervisors[index].handle(self.now, event) {
             match command {
@@ -202,11 +209,14 @@ impl World {
                     let has_station = host.processes.keys().any(|it| !it.is_server());
                     require(ORDERED_SHUTDOWN, !member.is_server() || !has_station)?;
                     // Outside a shutdown, this is a handover, which needs a new checkpoint.
-                    require(LOSSLESS_HANDOVER, host.is_stopping || was_saved)?;
-                    host.is_saved = false;
+                    require(LOSSLESS_HANDOVER, host.is_stopping || had_checkpoint)?;
+                    host.has_unused_checkpoint = false;
                     let process = host.processes.get_mut(&member).unwrap();
                     let is_ready = *process == Process::Ready;
-                    host.backed_up.extend(is_ready.then_some(member));
+                    // Only a process that was ready writes a final backup.
+                    if is_ready {
+                        host.backed_up.insert(member);
+                    }
                     if is_ready || *process == Process::Starting {
                         *process = Process::Exiting(ExitCause::Code(0));
                     }
@@ -214,7 +224,10 @@ impl World {
                 Command::Kill(member) => {
                     let exiting = Process::Exiting(ExitCause::Killed);
                     let killed = host.processes.insert(member, exiting);
-                    let is_listed = self.sessions.get(&member).is_some_and(|it| it.0 == index);
+                    let is_listed = self
+                        .sessions
+                        .get(&member)
+                        .is_some_and(|it| it.host == index);
                     let is_working = is_listed && killed == Some(Process::Ready);
                     // A working station may be killed only if its host gives up running stations.
                     require(NO_FALSE_KILLS, !is_working || host.failed_starts.is_some())?;
@@ -234,15 +247,19 @@ impl World {
     /// station renews its session, a starting process fails or becomes ready, and an exiting
     /// process is reported to the supervisor. Starts and exits take a random time.
     fn run_process(&mut self, index: usize, member: MemberId) -> Verdict {
-        let session_host = self.sessions.get(&member).map(|it| it.0);
+        let session_host = self.sessions.get(&member).map(|it| it.host);
         let runs_elsewhere = session_host
             .is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
-        let is_slow = self.below(2) == 0;
+        let fresh_session = Session {
+            host: index,
+            seen_at: self.now,
+        };
+        let is_slow = self.random_below(2) == 0;
         let host = &mut self.hosts[index];
         let is_online = host.offline_until <= self.now;
         match (&host.processes[&member], &mut host.failed_starts) {
             (Process::Ready, _) if is_online && session_host == Some(index) => {
-                self.sessions.insert(member, (index, self.now));
+                self.sessions.insert(member, fresh_session);
             }
             _ if is_slow => {}
             // A station cannot start if its host is broken, in which case `failures` counts the
@@ -251,14 +268,14 @@ impl World {
                 if !member.is_server() && (failures.is_some() || runs_elsewhere) =>
             {
                 *failures = failures.map(|it| it + 1);
-                require(BOUNDED_RESTARTS, *failures <= Some(5 * STATIONS))?;
+                require(BOUNDED_RESTARTS, failures.unwrap_or(0) <= 5 * STATIONS)?;
                 host.processes
                     .insert(member, Process::Exiting(ExitCause::Code(1)));
             }
             (Process::Starting, _) if is_online => {
                 host.processes.insert(member, Process::Ready);
                 if !member.is_server() {
-                    self.sessions.insert(member, (index, self.now));
+                    self.sessions.insert(member, fresh_session);
                 }
                 self.deliver(index, Event::Ready(member))?;
             }
@@ -275,14 +292,14 @@ impl World {
     /// Simulates a background `task` of the agent on host number `index`, and reports the outcome
     /// to its supervisor. One in four tasks fails at random.
     fn run_task(&mut self, index: usize, task: Task) -> Verdict {
-        let mut is_ok = self.below(4) > 0;
+        let mut is_ok = self.random_below(4) > 0;
         // Like the real agent, refuse an action that the latest layout no longer calls for.
         if let Task::Voters(action) = task {
             is_ok &=
                 voter_replacement::next_action(&self.job, index, &self.status()) == Some(action);
         }
         match task {
-            Task::Checkpoint => self.hosts[index].is_saved = is_ok,
+            Task::Checkpoint => self.hosts[index].has_unused_checkpoint = is_ok,
             Task::Voters(Action::Invite(host)) if is_ok => _ = self.voters.insert(host),
             Task::Voters(Action::Remove(host)) if is_ok => _ = self.voters.remove(&host),
             Task::Voters(Action::Replace(lost)) if is_ok => {
@@ -302,17 +319,17 @@ impl World {
     /// advances.
     fn communicate(&mut self, index: usize) -> Verdict {
         // A host that has been silent for a failure timeout has lost its session.
-        if !self.is_present(index) {
-            self.deliver(index, Event::Session(None))?;
+        if !self.is_reachable(index) {
+            self.deliver(index, Event::StationCount(None))?;
         }
-        let choice = self.below(4);
+        let choice = self.random_below(4);
         let host = &mut self.hosts[index];
         if host.offline_until > self.now {
             return Ok(());
         }
         host.seen_at = self.now;
         if choice == 0 {
-            self.deliver(index, Event::Session(Some(self.sessions.len())))?;
+            self.deliver(index, Event::StationCount(Some(self.sessions.len())))?;
             self.deliver(index, Event::Layout(Box::new(self.job.layout())))?;
         } else if choice == 1
             && let Some(task) = host.tasks.pop()
@@ -339,7 +356,7 @@ impl World {
         while self.now < end {
             self.now += RESOLUTION;
             self.sessions
-                .retain(|_, (_, seen_at)| self.now - *seen_at <= FAILURE_TIMEOUT);
+                .retain(|_, session| self.now - session.seen_at <= FAILURE_TIMEOUT);
             for index in 0..self.hosts.len() {
                 for member in Vec::from_iter(self.hosts[index].processes.keys().copied()) {
                     self.run_process(index, member)?;
@@ -347,8 +364,9 @@ impl World {
                 self.communicate(index)?;
                 if self.supervisors[index].deadline() <= self.now {
                     let processes = self.hosts[index].processes.iter();
-                    let hung = processes.filter(|it| *it.1 == Process::Hung);
-                    self.deliver(index, Event::Tick(hung.map(|it| *it.0).collect()))?;
+                    let hung = processes.filter(|(_, process)| **process == Process::Hung);
+                    let hung = hung.map(|(member, _)| *member).collect();
+                    self.deliver(index, Event::Tick(hung))?;
                 }
             }
         }
@@ -363,11 +381,13 @@ impl World {
         } else {
             faults
         };
-        // `size` selects the affected process, or the length of a partition in time steps.
-        let [kind, index, size] = [faults.len(), self.hosts.len(), 60].map(|it| self.below(it));
+        let fault = faults[self.random_below(faults.len())];
+        let index = self.random_below(self.hosts.len());
+        // This selects the affected process, or the length of a partition in time steps.
+        let size = self.random_below(60);
         let host = &mut self.hosts[index];
         let victim = size % host.processes.len().max(1);
-        match (faults[kind], host.processes.values_mut().nth(victim)) {
+        match (fault, host.processes.values_mut().nth(victim)) {
             (Fault::HangProcess, Some(process @ (Process::Starting | Process::Ready))) => {
                 *process = Process::Hung
             }
@@ -389,26 +409,29 @@ impl World {
     /// ready on exactly one reachable, active host, and the job has three voters that match the
     /// Raft membership. Fails with the violated invariant.
     fn check_convergence(&self) -> Verdict {
-        let present = Vec::from_iter((0..self.hosts.len()).filter(|it| self.is_present(*it)));
+        let reachable = Vec::from_iter((0..self.hosts.len()).filter(|it| self.is_reachable(*it)));
         for member in self.job.stations().map(MemberId::Station) {
-            let find = |it: &usize| {
-                let process = self.hosts[*it].processes.get(&member)?;
-                Some((process, self.job.states[*it]))
+            let instance_on = |host: &usize| {
+                let process = self.hosts[*host].processes.get(&member)?;
+                Some((process, self.job.states[*host]))
             };
-            let found = Vec::from_iter(present.iter().filter_map(find));
-            require(CONVERGENCE, found == [(&Process::Ready, HostState::Active)])?;
+            let instances = Vec::from_iter(reachable.iter().filter_map(instance_on));
+            require(
+                CONVERGENCE,
+                instances == [(&Process::Ready, HostState::Active)],
+            )?;
         }
 
         let is_active = |it: &&Server| self.job.states[it.host] == HostState::Active;
         for voter in self.job.servers.iter().filter(is_active) {
             let process = self.hosts[voter.host].processes.get(&voter.member);
-            require(STABLE_VOTERS, present.contains(&voter.host))?;
+            require(STABLE_VOTERS, reachable.contains(&voter.host))?;
             require(STABLE_VOTERS, process == Some(&Process::Ready))?;
             require(STABLE_VOTERS, self.voters.contains(&voter.host))?;
         }
-        let has_left = |it: &Server| !self.voters.contains(&it.host);
+        let is_non_voter = |it: &Server| !self.voters.contains(&it.host);
         require(STABLE_VOTERS, self.job.servers.len() == 3)?;
-        require(STABLE_VOTERS, self.job.stores.iter().all(has_left))
+        require(STABLE_VOTERS, self.job.stores.iter().all(is_non_voter))
     }
 
     /// Runs one scenario: injects random faults into a running job, checks that the job recovers,
@@ -423,15 +446,20 @@ impl World {
             } else {
                 TRANSIENT_FAULTS
             });
-            let pause = RESOLUTION * self.below(20) as u32;
+            let pause = RESOLUTION * self.random_below(20) as u32;
             self.run_for(pause)?;
         }
         self.run_for(30 * FAILURE_TIMEOUT)?;
         self.check_convergence()?;
+        self.check_shutdown()
+    }
 
+    /// Shuts the simulated job down while its processes crash or hang. Checks that all hosts exit
+    /// in time, and that no final backup is missing without a report.
+    fn check_shutdown(&mut self) -> Verdict {
         // Let a voter fail just before the shutdown, so that it may miss its final backup.
         let Server { host, member, .. } = self.job.servers[0];
-        let exit = Process::Exiting(match self.below(3) {
+        let exit = Process::Exiting(match self.random_below(3) {
             0 => ExitCause::Killed,
             1 => ExitCause::OutOfMemory(String::new()),
             _ => ExitCause::Code(EXIT_FATAL.into()),
@@ -512,7 +540,9 @@ fn a_page_server_that_keeps_failing_slowly_is_given_up() {
             // Any event makes the supervisor start the server, because its restart delay has
             // passed.
             assert!(matches!(handle(Event::Committed)[0], Command::Start(_)));
-            is_ready.then(|| handle(Event::Ready(member)));
+            if is_ready {
+                handle(Event::Ready(member));
+            }
             handle(Event::Exited(member, cause.clone(), String::new()));
         }
         assert_eq!(host.phase, Phase::Failed);

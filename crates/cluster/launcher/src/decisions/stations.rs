@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use plurix::Status;
 
-use super::restarts::{Process, Slots, StopReason};
+use super::restarts::{MemberTable, Process, StopReason};
 use super::{Command, Context, Mutant, STATION_GRACE, Task};
 use crate::cluster::{is_connected, is_listed};
 use crate::config::Recovery;
@@ -47,7 +47,7 @@ struct Session {
 pub(super) struct Stations {
     session: Option<Session>,
     /// Number of stations in the last status, unless a station was missing or had to move.
-    settled: Option<usize>,
+    settled_count: Option<usize>,
     /// The interval of the latest [`Command::PollStatus`].
     period: Option<Duration>,
     is_retired: bool,
@@ -60,8 +60,8 @@ pub(super) struct Stations {
 
 impl Stations {
     /// Requests a new status, because the last one is outdated.
-    pub(super) fn unsettle(&mut self) {
-        self.settled = None;
+    pub(super) fn request_new_status(&mut self) {
+        self.settled_count = None;
         self.period = None;
     }
 
@@ -74,7 +74,7 @@ impl Stations {
     }
 
     pub(super) fn on_exit(&mut self, reason: Option<StopReason>, now: Duration) {
-        self.unsettle();
+        self.request_new_status();
         if reason == Some(StopReason::Handover) {
             self.moved_at = Some(now);
         }
@@ -97,41 +97,56 @@ impl Stations {
     }
 
     /// Kills this host's stations, and starts no others.
-    pub(super) fn retire(&mut self, slots: &mut Slots, cx: &mut Context) {
+    pub(super) fn retire(&mut self, members: &mut MemberTable, cx: &mut Context) {
         self.is_retired = true;
         self.moved_at = None;
-        for member in slots.stations() {
-            slots.stop(member, StopReason::Shutdown, Duration::ZERO, cx);
-            slots.remove(member);
+        for member in members.stations() {
+            members.stop(member, StopReason::Shutdown, Duration::ZERO, cx);
+            members.stop_supervising(member);
         }
     }
 
-    /// Sends the launchers the list of this host's stations if it has changed. Also chooses how
-    /// often the agent polls the leader's status: often while a station is missing or moving, and
-    /// rarely otherwise.
-    pub(super) fn publish(&mut self, slots: &Slots, cx: &mut Context) {
+    /// Sends the launchers the list of this host's stations, unless they already have that list.
+    pub(super) fn report_if_changed(&mut self, members: &MemberTable, cx: &mut Context) {
         let list = StationList {
             revision: cx.job.revision,
-            numbers: slots.stations().into_iter().map(MemberId::number).collect(),
+            numbers: members
+                .stations()
+                .into_iter()
+                .map(MemberId::number)
+                .collect(),
             is_handing_over: self.moved_at.is_some() || self.is_rebalancing,
         };
         if self.reported.as_ref() != Some(&list) {
-            cx.reply(Reply::Stations(self.reported.insert(list).clone()));
+            self.reported = Some(list.clone());
+            cx.reply(Reply::Stations(list));
         }
+    }
 
-        // `settled` is the number of stations in the last status, if none was missing or moving.
-        let period = match (self.settled, self.session) {
-            // The page servers are still starting, so there is no leader to poll.
-            _ if cx.job.is_local && !cx.job.is_committed => return,
+    /// Chooses how often the agent polls the leader's status: rarely if the last status was settled
+    /// (no station was missing or moving) and is still current, and often otherwise.
+    pub(super) fn update_poll_period(&mut self, cx: &mut Context) {
+        // While a local job's page servers are still starting, there is no leader to poll.
+        if cx.job.is_local && !cx.job.is_committed {
+            return;
+        }
+        let is_settled = self.settled_count.is_some();
+        // The agent's own session with the cluster sees each change in the number of stations.
+        let live_count = self.session.map(|it| it.stations);
+
+        let period = if self.is_retired {
             // This host no longer runs stations.
-            _ if self.is_retired => IDLE_PERIOD,
-            // A local agent has no session that reports changes, so it must keep polling.
-            (Some(_), _) if cx.job.is_local => LOCAL_PERIOD,
-            // The agent's own session sees the same number, so the status is still current.
-            (Some(listed), Some(session)) if listed == session.stations => IDLE_PERIOD,
-            _ => BUSY_PERIOD,
+            IDLE_PERIOD
+        } else if is_settled && cx.job.is_local {
+            // A local agent has no session, so it must keep polling.
+            LOCAL_PERIOD
+        } else if is_settled && self.settled_count == live_count {
+            IDLE_PERIOD
+        } else {
+            BUSY_PERIOD
         };
-        if self.period.replace(period) != Some(period) {
+        if self.period != Some(period) {
+            self.period = Some(period);
             cx.commands.push(Command::PollStatus(period));
         }
     }
@@ -143,19 +158,14 @@ impl Stations {
         &mut self,
         requested_at: Duration,
         status: &Status,
-        slots: &mut Slots,
+        members: &mut MemberTable,
         cx: &mut Context,
     ) {
-        let has_dropped = slots.kill_dropped(requested_at, status, cx);
+        let has_dropped = members.kill_dropped_stations(requested_at, status, cx);
         // The job is settled if no station is missing or has to move.
         let mut is_settled = !has_dropped;
         if !cx.job.is_local && !self.is_retired {
-            let placed = self.place(requested_at, status, cx);
-            let is_moving = self.hand_over(&placed, status, slots, cx);
-            start_missing(&placed, requested_at, status, slots, cx);
-            let is_complete = cx.job.stations().all(|it| is_connected(status, it))
-                && slots.stations().into_iter().all(|it| slots.is_ready(it));
-            is_settled = !has_dropped && !is_moving && is_complete;
+            is_settled &= self.follow_placement(requested_at, status, members, cx);
         }
 
         // A job that shrinks on failure normally does not restart failed stations. But a team
@@ -163,68 +173,89 @@ impl Stations {
         // them.
         if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
             for number in cx.job.stations() {
-                slots.start_if_due(MemberId::Station(number), cx);
+                members.start_if_due(MemberId::Station(number), cx);
             }
         }
 
         // While stations were moving, the others may have taken over their workers. Spread the
         // workers evenly again, once a status from after the move shows all stations.
-        let has_rejoined = |at: &mut Duration| is_settled && requested_at > *at;
-        if !self.is_rebalancing && self.moved_at.take_if(has_rejoined).is_some() {
+        let is_move_complete = is_settled && self.moved_at.is_some_and(|at| requested_at > at);
+        if is_move_complete && !self.is_rebalancing {
+            self.moved_at = None;
             self.is_rebalancing = true;
             cx.commands.push(Command::Run(Task::Rebalance));
         }
         let count = status.stations.iter().filter(|it| !it.observer).count();
-        self.settled = (is_settled && self.moved_at.is_none()).then_some(count);
+        self.settled_count = (is_settled && self.moved_at.is_none()).then_some(count);
+    }
+
+    /// In a job on several hosts, hands over this host's stations that belong elsewhere, and starts
+    /// the missing ones that belong here. `status` is the leader's, as of `requested_at`. Returns
+    /// whether all stations have joined the cluster, and none has to leave this host.
+    fn follow_placement(
+        &mut self,
+        requested_at: Duration,
+        status: &Status,
+        members: &mut MemberTable,
+        cx: &mut Context,
+    ) -> bool {
+        let intended_hosts = self.intended_hosts(requested_at, status, cx);
+        let is_moving = self.hand_over(&intended_hosts, status, members, cx);
+        start_missing(&intended_hosts, requested_at, status, members, cx);
+
+        let are_all_connected = cx.job.stations().all(|it| is_connected(status, it));
+        let are_own_ready = members
+            .stations()
+            .into_iter()
+            .all(|it| members.is_ready(it));
+        !is_moving && are_all_connected && are_own_ready
     }
 
     /// Returns, for each station, the index of the host on which it should run now: its home host,
     /// or a substitute if that host is being drained or its agent has left the cluster.
-    fn place(&self, requested_at: Duration, status: &Status, cx: &Context) -> Vec<usize> {
+    fn intended_hosts(&self, requested_at: Duration, status: &Status, cx: &Context) -> Vec<usize> {
         // After a restart of the whole cluster, the other agents need a failure timeout to rejoin.
         // So assume that all hosts are alive until this agent has been a member for that long.
         let timeout = cx.job.settings.failure_timeout;
         let has_waited = self
             .session
             .is_some_and(|it| requested_at > it.joined_at + timeout);
-        // A mutant is a deliberate bug that only the simulation test enables.
-        let may_take_over = cx.job.is_committed && has_waited && !cx.has(Mutant::NoTakeover);
+        let may_take_over =
+            cx.job.is_committed && has_waited && !cx.simulates_bug(Mutant::NoTakeover);
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
         place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
     }
 
     /// Advances the handover of this host's stations that must move: first requests a checkpoint,
     /// so that no work is lost, and stops the stations in a later call, after it has committed.
-    /// Their new hosts then find them missing and start them. `placed` is the intended host of each
+    /// Their new hosts then find them missing and start them. `intended_hosts` has one entry per
     /// station. Returns whether any station still has to move.
     fn hand_over(
         &mut self,
-        placed: &[usize],
+        intended_hosts: &[usize],
         status: &Status,
-        slots: &mut Slots,
+        members: &mut MemberTable,
         cx: &mut Context,
     ) -> bool {
         let recovery = cx.job.settings.recovery;
-        let mut due = stations_to_move(placed, status, slots, cx);
-        let is_moving = !due.is_empty();
+        let mut to_move = stations_to_move(intended_hosts, status, members, cx);
+        let is_moving = !to_move.is_empty();
         // Skip the stations that are already stopping.
-        due.retain(|(member, _)| slots.processes[member].stop.is_none());
+        to_move.retain(|(member, _)| members.processes[member].stop_reason.is_none());
 
-        // A job that commits all its work to the heap needs no checkpoint. (A mutant is a
-        // deliberate bug that only the simulation test enables.)
-        if self.checkpoint == Checkpoint::Committed
-            || recovery == Recovery::Heap
-            || cx.has(Mutant::MoveWithoutCheckpoint)
-        {
+        // A job that commits all its work to the heap needs no checkpoint.
+        let is_work_saved = self.checkpoint == Checkpoint::Committed || recovery == Recovery::Heap;
+        if is_work_saved || cx.simulates_bug(Mutant::MoveWithoutCheckpoint) {
+            // The next handover needs a new checkpoint.
             self.checkpoint = Checkpoint::None;
-            for (member, host) in due {
+            for (member, host) in to_move {
                 if host != cx.host {
                     let text = format!("moving {member} to host {}", cx.job.hosts[host]);
                     cx.reply(Reply::Notice(text));
                 }
-                slots.stop(member, StopReason::Handover, STATION_GRACE, cx);
+                members.stop(member, StopReason::Handover, STATION_GRACE, cx);
             }
-        } else if self.checkpoint == Checkpoint::None && !due.is_empty() {
+        } else if self.checkpoint == Checkpoint::None && !to_move.is_empty() {
             self.checkpoint = Checkpoint::Requested;
             cx.commands.push(Command::Run(Task::Checkpoint));
         }
@@ -233,31 +264,31 @@ impl Stations {
 }
 
 /// Returns the ready stations on this host that must be stopped and started again, each with its
-/// next host. A station moves if `placed` (the intended host of each station) names another host
+/// next host. A station moves if `intended_hosts` (one per station) names another host
 /// whose agent is connected. It also restarts if it knows too few of the current page servers.
 fn stations_to_move(
-    placed: &[usize],
+    intended_hosts: &[usize],
     status: &Status,
-    slots: &Slots,
+    members: &MemberTable,
     cx: &Context,
 ) -> Vec<(MemberId, usize)> {
     let has_agent = |host| is_connected(status, agent_number(host));
     // A job without checkpoints would lose all its work in a move. And while this agent is not
-    // connected, `placed` may wrongly treat this host as failed, so it cannot be trusted.
+    // connected, `intended_hosts` may wrongly treat this host as failed, so it cannot be trusted.
     if cx.job.settings.recovery == Recovery::Restart || !has_agent(cx.host) {
         return Vec::new();
     }
-    let mut due = Vec::new();
-    for (member, &host) in (1..).map(MemberId::Station).zip(placed) {
+    let mut to_move = Vec::new();
+    for (member, &host) in (1..).map(MemberId::Station).zip(intended_hosts) {
         let is_misplaced = host != cx.host && has_agent(host);
-        if let Some(process) = slots.processes.get(&member)
+        if let Some(process) = members.processes.get(&member)
             && process.ready_at.is_some()
             && (is_misplaced || knows_too_few_voters(process, &cx.job))
         {
-            due.push((member, host));
+            to_move.push((member, host));
         }
     }
-    due
+    to_move
 }
 
 /// Whether a station reports that its team is waiting for further stations.
@@ -268,20 +299,19 @@ fn is_team_incomplete(status: &Status) -> bool {
 }
 
 /// Starts the stations that are not connected to the cluster, if they have failed on this host, or
-/// if `placed` (the intended host of each station) assigns them to this host.
+/// if `intended_hosts` (one per station) assigns them to this host.
 fn start_missing(
-    placed: &[usize],
+    intended_hosts: &[usize],
     requested_at: Duration,
     status: &Status,
-    slots: &mut Slots,
+    members: &mut MemberTable,
     cx: &mut Context,
 ) {
-    let own = slots.stations();
-    for (number, host) in (1..).zip(placed) {
+    let supervised_here = members.stations();
+    for (number, host) in (1..).zip(intended_hosts) {
         let member = MemberId::Station(number);
-        let home = cx.job.homes[number as usize - 1];
         // Skip a station that already runs here, or whose restart delay had not yet passed.
-        if !slots.is_due(member, requested_at) {
+        if !members.is_due(member, requested_at) {
             continue;
         }
         // A station that is disconnected but still a member may reconnect, so do not start a second
@@ -289,16 +319,19 @@ fn start_missing(
         let may_return = cx.job.is_committed && is_listed(status, number);
         if is_connected(status, number) {
             // Another host runs the station, so this host is no longer responsible for it.
-            slots.remove(member);
-        } else if own.contains(&member) {
-            slots.start_if_due(member, cx);
+            members.stop_supervising(member);
+        } else if supervised_here.contains(&member) {
+            // The station has failed on this host.
+            members.start_if_due(member, cx);
         } else if *host == cx.host && !may_return {
-            // The station leaves an active home host only if that host has failed, so report that.
+            // A station leaves its home (preferred) host only if that host is drained or has
+            // failed. Report a failure.
+            let home = cx.job.homes[number as usize - 1];
             if home != cx.host && cx.job.states[home] == HostState::Active {
                 let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
                 cx.reply(Reply::Member(member, Report::Failed(cause)));
             }
-            slots.start_if_due(member, cx);
+            members.start_if_due(member, cx);
         }
     }
 }

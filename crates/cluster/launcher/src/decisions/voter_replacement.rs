@@ -45,23 +45,24 @@ impl VoterRepair {
     /// and no step is running. A step that has failed is repeated, because the next status calls
     /// for it again.
     pub(super) fn on_status(&mut self, status: &Status, cx: &mut Context) {
-        let action = next_action(&cx.job, cx.host, status);
-        // `due` records since when the same action has been needed, so reset it if the action
-        // changes.
-        self.due.take_if(|(due, _)| Some(*due) != action);
-        let Some(action) = action else {
+        let Some(action) = next_action(&cx.job, cx.host, status) else {
+            self.due = None;
             return;
         };
-        let (_, since) = *self.due.get_or_insert((action, cx.now));
-        let absence = cx.now - since;
-        // Postpone a replacement while the lost host may still return. Also postpone it while
-        // shards are being copied, because it restarts this host's store, which may have the last
-        // copy of one. (A mutant is a deliberate bug that only the simulation test enables.)
-        let is_early = matches!(action, Action::Replace(_))
-            && (absence < REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout
-                || status.shards.copying > 0)
-            && !cx.has(Mutant::ReplaceVoterEarly);
-        if !is_early && !self.is_busy {
+        let needed_since = match self.due {
+            Some((earlier_action, since)) if earlier_action == action => since,
+            _ => cx.now,
+        };
+        self.due = Some((action, needed_since));
+
+        let wait = REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout;
+        let may_host_return = cx.now - needed_since < wait;
+        // A replacement restarts this host's shard store, which may have the last copy of a shard.
+        let are_shards_being_copied = status.shards.copying > 0;
+        let is_postponed = matches!(action, Action::Replace(_))
+            && (may_host_return || are_shards_being_copied)
+            && !cx.simulates_bug(Mutant::ReplaceVoterEarly);
+        if !is_postponed && !self.is_busy {
             self.is_busy = true;
             cx.commands.push(Command::Run(Task::Voters(action)));
         }
@@ -86,22 +87,27 @@ pub(crate) fn next_action(job: &Job, host: usize, status: &Status) -> Option<Act
     if !is_replicated || job.states[host] != HostState::Active {
         return None;
     }
-    if let Some(own) = job.servers.iter().find(|it| it.host == host) {
-        if !own.is_member(status) {
+    if let Some(own_voter) = job.servers.iter().find(|it| it.host == host) {
+        if !own_voter.is_member(status) {
             return Some(Action::Invite(host));
         }
         // A store-only server that is still in the Raft membership is a replaced voter.
         let demoted = job.stores.iter().find(|it| it.is_member(status))?;
         return Some(Action::Remove(demoted.host));
     }
+    replacement_by(job, host, status)
+}
 
+/// Returns the action that makes the store-only page server on `host` a Raft voter, if a voter's
+/// host is lost and `host` is the first live spare. All agents choose the same spare, so only one
+/// of them acts.
+fn replacement_by(job: &Job, host: usize, status: &Status) -> Option<Action> {
     let is_active = |server: &&Server| job.states[server.host] == HostState::Active;
     let has_agent = |server: &&Server| is_listed(status, agent_number(server.host));
     // Judge by the host's agent and shard store. The server's Raft role would not show a silent
     // failure, because the leader's connection to it stays open for a while.
     let is_lost = |server: &&Server| !has_agent(server) && !server.stores_shards(status);
     let lost = job.servers.iter().filter(is_active).find(is_lost)?;
-    // All agents choose the same spare, so only one of them acts.
     let spare = job.stores.iter().filter(is_active).find(has_agent)?;
     (spare.host == host).then_some(Action::Replace(lost.host))
 }

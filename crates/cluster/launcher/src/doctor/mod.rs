@@ -84,11 +84,11 @@ fn wait(
     is_pending: impl Fn(&Host) -> bool,
 ) -> Result<Vec<Option<SystemTime>>> {
     let start = remote.clock.now();
-    let mut times = vec![None; remote.hosts.len()];
-    while times.contains(&None) {
+    let mut ended_at = vec![None; remote.hosts.len()];
+    while ended_at.contains(&None) {
         remote.poll(Duration::MAX)?;
         let is_late = remote.clock.now() - start > timeout;
-        for (host, time) in remote.hosts.iter_mut().zip(&mut times) {
+        for (host, time) in remote.hosts.iter_mut().zip(&mut ended_at) {
             if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
                 time.get_or_insert_with(SystemTime::now);
             } else if is_late {
@@ -96,7 +96,7 @@ fn wait(
             }
         }
     }
-    Ok(times)
+    Ok(ended_at)
 }
 
 /// Sends `request` to all reachable hosts, and waits for their answers.
@@ -125,8 +125,8 @@ pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
     let (dir, failure_timeout) = (None, Duration::ZERO);
     let mut remote = Connections::new(hosts, dir, failure_timeout)?;
     remote.connect()?;
-    // As the owner, this process stops the agents in `shut_down`, instead of only detaching.
-    remote.is_owner = true;
+    // Have `shut_down` stop the agents, instead of only disconnecting from them.
+    remote.may_stop_job = true;
     let reports = ask_hosts(&mut remote);
     remote.shut_down(FinalBackup::None, |_, _| {});
     reports
@@ -156,26 +156,26 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
 
     // A job starts its program on the CPU from which it can move to the most other hosts.
     let cpus = Vec::from_iter(all_findings.iter().flatten().map(|it| &it.cpu));
-    let start_cpu = most_portable(&cpus);
-    let resumed = resume_between_kinds(remote, &all_findings)?;
+    let start_cpu_index = most_portable(&cpus);
+    let resume_checks = resume_between_kinds(remote, &all_findings)?;
 
     let report = |(index, host): (usize, &Host)| {
-        let (Some(findings), Some(time)) = (&all_findings[index], answered_at[index]) else {
+        let (Some(findings), Some(received_at)) = (&all_findings[index], answered_at[index]) else {
             return unreachable_host(host);
         };
         let mut checks = vec![Check::new("remote shell", Status::Ok, &findings.platform)];
         checks.extend(findings.checks.clone());
-        checks.extend(resumed[index].clone());
+        checks.extend(resume_checks[index].clone());
         checks.extend([
-            check_cpu(&findings.cpu, cpus[start_cpu], &cpus),
-            check_clock(findings.times, [asked_at, time]),
+            check_cpu(&findings.cpu, cpus[start_cpu_index], &cpus),
+            check_clock(findings.times, [asked_at, received_at]),
         ]);
         // Instead of a host's connection to itself, show the one from this machine.
-        for (index, peer) in peers.iter().enumerate() {
+        for (peer_index, peer) in peers.iter().enumerate() {
             checks.push(if *peer == host.name {
-                check_connection("TCP from this machine", own_round_trips[index])
+                check_connection("TCP from this machine", own_round_trips[peer_index])
             } else {
-                check_connection(&format!("TCP to {peer}"), findings.round_trips[index])
+                check_connection(&format!("TCP to {peer}"), findings.round_trips[peer_index])
             });
         }
         let host = host.name.clone();
@@ -278,12 +278,15 @@ fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
     Check::new("CPU", Status::Warning, text)
 }
 
-/// Checks a host's clock against this machine's. `local` holds the times at which a request was
-/// sent and answered, and `remote` the times at which the host began and finished it. With equal
-/// clocks, `remote` lies within `local` whatever the latency, so any excess is a clock offset.
-fn check_clock(remote: [SystemTime; 2], local: [SystemTime; 2]) -> Check {
-    let behind = local[0].duration_since(remote[0]).unwrap_or_default();
-    let offset = behind.max(remote[1].duration_since(local[1]).unwrap_or_default());
+/// Checks a host's clock against this machine's, from the times of one request on both. With equal
+/// clocks, the host starts the request after it was sent, and finishes before its answer is
+/// received, whatever the latency. So any violation of that order is a clock offset.
+fn check_clock(on_host: [SystemTime; 2], here: [SystemTime; 2]) -> Check {
+    let [started_at, finished_at] = on_host;
+    let [sent_at, received_at] = here;
+    let behind = sent_at.duration_since(started_at).unwrap_or_default();
+    let ahead = finished_at.duration_since(received_at).unwrap_or_default();
+    let offset = behind.max(ahead);
     if offset <= CLOCK_OFFSET_MAX {
         return Check::new("clock", Status::Ok, "");
     }

@@ -101,9 +101,13 @@ fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
         Ipv4Addr::UNSPECIFIED.into()
     };
     let attempt = || TcpListener::bind((any, PORTS.start + (random() % PORTS.len() as u64) as u16));
-    let bound = (1..BIND_ATTEMPTS_MAX).find_map(|_| attempt().ok());
+    for _ in 1..BIND_ATTEMPTS_MAX {
+        if let Ok(listener) = attempt() {
+            return Ok(listener);
+        }
+    }
     // Make one last attempt, whose error is returned.
-    bound.map_or_else(attempt, Ok)
+    attempt()
 }
 
 /// Returns this host's IP addresses in order of preference. The address that SSH connected to is
@@ -218,7 +222,11 @@ fn read_token(address: SocketAddr) -> io::Result<u64> {
 
 /// Returns the number of `hosts` that do not reach endpoint number `index` at `address`. Each
 /// element of `hosts` is a result of [`reach`].
-pub(crate) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -> usize {
+pub(crate) fn count_failed_tests(
+    hosts: &[&[Vec<IpAddr>]],
+    index: usize,
+    address: &IpAddr,
+) -> usize {
     let hosts = hosts.iter();
     hosts.filter(|it| !it[index].contains(address)).count()
 }
@@ -228,21 +236,22 @@ pub(crate) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -
 /// hosts fail to reach it. Earlier endpoints and addresses win ties.
 ///
 /// `launcher` and each element of `hosts` list, per endpoint, the addresses that machine reaches.
-pub(crate) fn choose(
+pub(crate) fn choose_addresses(
     endpoints: &[Endpoint],
     launcher: &[Vec<IpAddr>],
     hosts: &[&[Vec<IpAddr>]],
     count: usize,
 ) -> Vec<(usize, IpAddr)> {
-    // The number of hosts that cannot reach the endpoint at this address.
-    let misses = |index: usize, address: &IpAddr| misses(hosts, index, address);
-    let best = |(index, endpoint): (usize, &Endpoint)| {
-        let usable = endpoint.addresses.iter();
-        let usable = usable.filter(|address| launcher[index].contains(address));
-        Some((index, *usable.min_by_key(|it| misses(index, it))?))
-    };
-    let mut chosen: Vec<_> = endpoints.iter().enumerate().filter_map(best).collect();
-    chosen.sort_by_key(|(index, address)| misses(*index, address));
+    let mut chosen = Vec::new();
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        let addresses = endpoint.addresses.iter();
+        let usable = addresses.filter(|address| launcher[index].contains(address));
+        let best = usable.min_by_key(|address| count_failed_tests(hosts, index, address));
+        if let Some(address) = best {
+            chosen.push((index, *address));
+        }
+    }
+    chosen.sort_by_key(|(index, address)| count_failed_tests(hosts, *index, address));
     chosen.truncate(count);
     chosen
 }
@@ -272,7 +281,7 @@ mod tests {
         let endpoints = [endpoint(&[1]), endpoint(&[99, 2]), endpoint(&[3])];
         let near = [vec![ip(1)], vec![ip(99), ip(2)], vec![ip(3)]];
         let far = [vec![], vec![ip(2)], vec![ip(3)]];
-        let chosen = choose(&endpoints, &near, &[&near, &far], 2);
+        let chosen = choose_addresses(&endpoints, &near, &[&near, &far], 2);
         assert_eq!(chosen, [(1, ip(2)), (2, ip(3))]);
     }
 }

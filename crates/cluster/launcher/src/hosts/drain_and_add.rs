@@ -16,7 +16,7 @@ use std::time::Duration;
 use plurix::Status;
 
 use super::Hosts;
-use super::addresses::{Search, choose, reach};
+use super::addresses::{Search, choose_addresses, reach};
 use super::connections::{Connections, FinalBackup, Host, State};
 use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
@@ -29,7 +29,7 @@ use crate::protocol::{Reply, Request, StationList};
 /// Deadline for an agent's answer, and for any sign of life while it starts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Index, among the connections, of the host that is drained or added.
-const SUBJECT: usize = 0;
+const TARGET_CONNECTION: usize = 0;
 
 /// How a job is reached, and how a change to it is awaited.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ fn with_job<T>(
     let mut remote = Connections::new(hosts, Some(dir), ANSWER_TIMEOUT / 2)?;
     remote.connect()?;
     let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
-    // This process is not the job's owner, so this only disconnects.
+    // This process may not stop the job, so this only disconnects.
     remote.shut_down(FinalBackup::None, |_, _| {});
     result
 }
@@ -105,45 +105,59 @@ impl Resize<'_> {
         };
         let status = self.admin.status()?;
         check_drain(&self.job, host, &status)?;
-        // `SUBJECT` is the connection to the drained host, whose agent reports its stations.
-        let moved = await_reply(self.remote, SUBJECT, |it| it.stations.clone())?.numbers;
+        let moved_stations =
+            await_host(self.remote, TARGET_CONNECTION, |it| it.stations.clone())?.numbers;
         let server = self.job.server_on(host).map(Server::endpoint);
 
-        // Keep new shards away from the host.
         if let Some(server) = &server {
-            self.admin.close_store(&server.to_string())?;
+            self.admin.begin_draining(&server.to_string())?;
         }
-
-        // If the host has a voter, promote another host's store-only server to replace it. That
-        // restarts the server, so it must be complete before the stations move and the team
-        // recovers.
-        self.job.update(&mut self.admin.station, |job| {
-            let is_spare = |other| other != host && is_connected(&status, agent_number(other));
-            job.promote_store(Some(host), is_spare);
-            Ok(())
-        })?;
-        self.await_servers(Some(host))?;
-
-        // The state `Draining` makes the host's agent hand its stations over.
-        let status = self.admin.status()?;
-        self.job.update(&mut self.admin.station, |job| {
-            check_drain(job, host, &status)?;
-            job.states[host] = HostState::Draining;
-            Ok(())
-        })?;
-        self.await_stations(&[])?;
+        // This restarts a page server, so it must be complete before the stations move and recover.
+        self.promote_replacement_voter(host, &status)?;
+        self.move_stations_off(host)?;
 
         if let Some(server) = server {
             // A checkpoint in progress may still write shards to the host, so wait for a new one.
             // Moving a station has already done that.
-            if moved.is_empty() {
+            if moved_stations.is_empty() {
                 self.admin.await_checkpoint()?;
             }
             self.admin.await_shards(&server.to_string())?;
             self.admin.remove_voter(&server)?;
         }
 
-        // The state `Drained` makes the agent exit.
+        self.stop_drained_agent(host, name)?;
+        self.admin.report(name, Some(moved_stations))
+    }
+
+    /// If the host `leaving` runs a Raft voter, promotes a store-only page server to replace it, on
+    /// another host whose agent `status` shows as connected. Waits until the new voter votes.
+    fn promote_replacement_voter(&mut self, leaving: usize, status: &Status) -> Result<()> {
+        self.job.update(&mut self.admin.station, |job| {
+            let is_spare = |other| other != leaving && is_connected(status, agent_number(other));
+            job.promote_store(Some(leaving), is_spare);
+            Ok(())
+        })?;
+        self.await_servers(Some(leaving))
+    }
+
+    /// Marks `host` as draining in the heap, which makes its agent hand its stations over to other
+    /// hosts, and waits until they have moved.
+    fn move_stations_off(&mut self, host: usize) -> Result<()> {
+        let status = self.admin.status()?;
+        self.job.update(&mut self.admin.station, |job| {
+            // Check again, because another command may have changed the job meanwhile.
+            check_drain(job, host, &status)?;
+            job.states[host] = HostState::Draining;
+            Ok(())
+        })?;
+        let expected_on_host = [];
+        self.await_stations(&expected_on_host)
+    }
+
+    /// Marks host number `host`, called `name`, as drained in the heap, which makes its agent exit.
+    /// Waits until the agent has stopped its processes.
+    fn stop_drained_agent(&mut self, host: usize, name: &str) -> Result<()> {
         self.job.update(&mut self.admin.station, |job| {
             ensure!(
                 job.states[host] != HostState::Active,
@@ -152,22 +166,28 @@ impl Resize<'_> {
             job.states[host] = HostState::Drained;
             Ok(())
         })?;
-        let has_left = |it: &mut Host| it.has_left.then_some(());
-        await_reply(self.remote, SUBJECT, has_left)?;
-        self.admin.report(name, Some(moved))
+        let has_stopped = |it: &mut Host| it.has_stopped.then_some(());
+        await_host(self.remote, TARGET_CONNECTION, has_stopped)
     }
 
     /// Adds the host `name` to the running job: gives it a page server, starts its agent, and moves
     /// its share of the stations to it. For a host that is being drained, this cancels the drain.
     fn add(&mut self, name: &str) -> Result<Report> {
         check_movable(&self.job)?;
-        // `SUBJECT` is the connection to the added host.
-        let running = &self.remote.hosts[SUBJECT].running_job;
+        let running = &self.remote.hosts[TARGET_CONNECTION].running_job;
         ensure!(
             running.as_ref().is_none_or(|it| it.id == self.job.id),
             Refused: "host {name} runs another job with this --dir; stop that job first"
         );
 
+        let host = self.activate_host(name)?;
+        self.start_agent(host, name)?;
+        let moved_stations = self.move_stations_to(host)?;
+        self.admin.report(name, Some(moved_stations))
+    }
+
+    /// Records the host `name` as an active host of the job in the heap, and returns its index.
+    fn activate_host(&mut self, name: &str) -> Result<usize> {
         // Only a host that is not in the job now needs an address for a new page server.
         let is_new = |job: &Job| {
             let host = job.host_index(name);
@@ -178,47 +198,57 @@ impl Resize<'_> {
         } else {
             None
         };
-        let host = self.job.update(&mut self.admin.station, |job| {
+        self.job.update(&mut self.admin.station, |job| {
             ensure!(
                 is_new(job) == address.is_some(),
                 Refused: "another command has added or drained host {name} meanwhile; try again"
             );
             Ok(job.activate(name, address))
-        })?;
+        })
+    }
 
+    /// Sends the job to the agent on the added host `name`, which is the job's host number `host`,
+    /// and waits until that agent has joined the cluster.
+    fn start_agent(&mut self, host: usize, name: &str) -> Result<()> {
         let job = Box::new(self.job.clone());
-        self.remote.hosts[SUBJECT].send(Request::Start { job, host });
+        self.remote.hosts[TARGET_CONNECTION].send(Request::Start { job, host });
         let remote = &mut *self.remote;
         self.admin.wait(|_, status| {
-            poll(remote)?;
+            check_connections(remote)?;
             let is_pending = !is_connected(status, agent_number(host));
             Ok(is_pending.then(|| format!("the agent on host {name} to join the cluster")))
-        })?;
+        })
+    }
 
-        // Assign stations to the host in the job's layout, which makes their current agents hand
-        // them over.
+    /// Assigns the added `host` its share of the stations in the heap, which makes their current
+    /// agents hand them over. Waits until they have moved, and returns their numbers.
+    fn move_stations_to(&mut self, host: usize) -> Result<Vec<u32>> {
         let status = self.admin.status()?;
-        let placed = self.job.update(&mut self.admin.station, |job| {
+        let station_hosts = self.job.update(&mut self.admin.station, |job| {
             let mut usable = job.usable_hosts(|it| is_connected(&status, agent_number(it)));
             usable[host] = true;
             rehome(&mut job.homes, &usable, host);
             Ok(place(&job.homes, &usable))
         })?;
         self.await_servers(None)?;
-        let moved = (1..).zip(placed).filter(|(_, it)| *it == host);
-        let moved: Vec<_> = moved.map(|(number, _)| number).collect();
-        self.await_stations(&moved)?;
-        self.admin.report(name, Some(moved))
+
+        let numbered = (1..).zip(station_hosts);
+        let on_host = numbered.filter(|(_, station_host)| *station_host == host);
+        let numbers: Vec<u32> = on_host.map(|(number, _)| number).collect();
+        self.await_stations(&numbers)?;
+        Ok(numbers)
     }
 
     /// Chooses the address of the page server on the new host `name`. Has that host reserve a port,
     /// and picks one of its IP addresses that both this machine and the `--via` host, which already
     /// runs the job, can connect to.
     fn choose_address(&mut self, name: &str) -> Result<SocketAddr> {
-        let Reply::Prepared(info) = self.ask(SUBJECT, Request::Prepare { dir: None })? else {
+        let Reply::Prepared(info) = self.ask(TARGET_CONNECTION, Request::Prepare { dir: None })?
+        else {
             bail!(Hosts: "the agent on host {name} sent an unexpected reply");
         };
 
+        // The `--via` host is the last of the connections.
         let via = self.remote.hosts.len() - 1;
         let port = info.endpoint.port;
         let endpoints = [info.endpoint];
@@ -231,8 +261,9 @@ impl Resize<'_> {
         };
         let reached_from_here = reach(&endpoints, Search::Quick)?;
 
-        // `choose` guarantees only that this machine reaches the address, so also check `via`.
-        match choose(&endpoints, &reached_from_here, &[&reached], 1)[..] {
+        // `choose_addresses` guarantees only that this machine reaches the address, so also check
+        // `via`.
+        match choose_addresses(&endpoints, &reached_from_here, &[&reached], 1)[..] {
             [(_, address)] if reached[0].contains(&address) => Ok(SocketAddr::new(address, port)),
             _ => bail!(
                 Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \
@@ -246,7 +277,7 @@ impl Resize<'_> {
     fn ask(&mut self, index: usize, request: Request) -> Result<Reply> {
         self.remote.hosts[index].answer = None;
         self.remote.hosts[index].send(request);
-        await_reply(self.remote, index, |it| it.answer.take())
+        await_host(self.remote, index, |it| it.answer.take())
     }
 
     /// Waits until the page servers of the job's live hosts have taken up their roles: each voter
@@ -257,7 +288,7 @@ impl Resize<'_> {
         let job = &self.job;
         // The closure returns what is still awaited, or `None` when the wait is over.
         self.admin.wait(|admin, status| {
-            poll(remote)?;
+            check_connections(remote)?;
             let is_awaited = |server: &&Server| {
                 Some(server.host) != leaving
                     && job.states[server.host] == HostState::Active
@@ -287,24 +318,24 @@ impl Resize<'_> {
     fn await_stations(&mut self, expected: &[u32]) -> Result<()> {
         let remote = &mut *self.remote;
         let job = &self.job;
-        let stage = match job.settings.recovery {
+        let awaited = match job.settings.recovery {
             Recovery::Checkpoint => "the next checkpoint, after which the stations move",
             _ => "the stations to move",
         };
         self.admin.wait(|_, status| {
-            poll(remote)?;
-            let host = &remote.hosts[SUBJECT];
+            check_connections(remote)?;
+            let host = &remote.hosts[TARGET_CONNECTION];
             let state = job.host_index(&host.name).map(|it| job.states[it]);
-            let is_active = state == Some(HostState::Active);
+            let is_being_added = state == Some(HostState::Active);
             let is_final = |reported: &StationList| {
                 let has_all = expected.iter().all(|it| reported.numbers.contains(it));
                 let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
                 let has_latest_layout = reported.revision >= job.revision;
-                has_latest_layout && has_all && (is_active || has_none)
+                has_latest_layout && has_all && (is_being_added || has_none)
             };
             let is_done = host.stations.as_ref().is_some_and(is_final)
                 && job.stations().all(|it| is_connected(status, it));
-            Ok((!is_done).then(|| stage.to_owned()))
+            Ok((!is_done).then(|| awaited.to_owned()))
         })
     }
 }
@@ -313,7 +344,7 @@ impl Resize<'_> {
 /// host runs. Callers list the host that is known to be in the job last.
 fn find_job(remote: &mut Connections) -> Result<Job> {
     for index in 0..remote.hosts.len() {
-        await_reply(remote, index, |it| (it.state == State::Up).then_some(()))?;
+        await_host(remote, index, |it| (it.state == State::Up).then_some(()))?;
     }
     let dir = remote.dir.as_deref().unwrap_or(Path::new("")).display();
     let host = &remote.hosts[remote.hosts.len() - 1];
@@ -329,7 +360,7 @@ fn find_job(remote: &mut Connections) -> Result<Job> {
 
 /// Polls the connections until `take` can extract a value from the state of host number `index`,
 /// and returns that value. Fails if a connection is lost, or if the host does not answer in time.
-fn await_reply<T>(
+fn await_host<T>(
     remote: &mut Connections,
     index: usize,
     mut take: impl FnMut(&mut Host) -> Option<T>,
@@ -337,7 +368,7 @@ fn await_reply<T>(
     let mut deadline = remote.clock.now() + ANSWER_TIMEOUT;
     loop {
         // Report an error only after `take`, because an agent may answer and then exit.
-        let polled = poll(remote);
+        let polled = check_connections(remote);
         let host = &mut remote.hosts[index];
         if let Some(taken) = take(host) {
             return Ok(taken);
@@ -359,7 +390,7 @@ fn await_reply<T>(
 }
 
 /// Handles the agents' messages, and fails if a connection is lost.
-fn poll(remote: &mut Connections) -> Result<()> {
+fn check_connections(remote: &mut Connections) -> Result<()> {
     remote.poll(Duration::ZERO)?;
     remote.pending.clear();
     let mut hosts = remote.hosts.iter();

@@ -46,27 +46,27 @@ impl Job {
         self.assign_shard_dirs(candidates);
     }
 
-    /// Assigns each directory in which an earlier run has left checkpoint shards to one page server
-    /// (its heir), which takes the shards over when it starts. If several hosts can access the same
+    /// Assigns each directory in which an earlier run has left checkpoint shards to one page
+    /// server, which takes the shards over when it starts. If several hosts can access the same
     /// directories, on a shared file system, the directories are spread evenly over them.
     fn assign_shard_dirs(&mut self, candidates: &[Candidate<'_>]) {
         let mut servers: Vec<_> = self.servers.iter_mut().chain(&mut self.stores).collect();
         // For each directory, the indices of the servers that can access it.
-        let mut heirs = BTreeMap::<_, Vec<_>>::new();
+        let mut servers_by_dir = BTreeMap::<_, Vec<_>>::new();
         for (index, server) in servers.iter().enumerate() {
             for dir in shard_dirs(server, candidates) {
-                heirs.entry(dir).or_default().push(index);
+                servers_by_dir.entry(dir).or_default().push(index);
             }
         }
-        // The seed, from whose replica the job resumes, keeps its own directory, which therefore
-        // needs no heir but counts towards the seed's load.
-        heirs.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
-        for (dir, heirs) in heirs {
+        // The seed, from whose replica the job resumes, keeps its own directory. So that
+        // directory is not assigned, but counts towards the seed's load.
+        servers_by_dir.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
+        for (dir, eligible) in servers_by_dir {
             let load = |index: &usize| {
                 servers[*index].inherited.len() + usize::from(servers[*index].is_seed)
             };
-            if let Some(heir) = heirs.into_iter().min_by_key(load) {
-                servers[heir].inherited.push(dir.clone());
+            if let Some(least_loaded) = eligible.into_iter().min_by_key(load) {
+                servers[least_loaded].inherited.push(dir.clone());
             }
         }
     }
@@ -75,19 +75,22 @@ impl Job {
     /// index. With an `address`, the host gets a new page server there instead of any former one.
     /// That server votes if the job lacks a voter, and otherwise only stores shards.
     pub(crate) fn activate(&mut self, name: &str, address: Option<SocketAddr>) -> usize {
-        let host = self.host_index(name).unwrap_or(self.hosts.len());
-        if host == self.hosts.len() {
-            self.hosts.push(name.to_owned());
-        }
+        let host = match self.host_index(name) {
+            Some(host) => host,
+            None => {
+                self.hosts.push(name.to_owned());
+                self.hosts.len() - 1
+            }
+        };
         self.states.resize(self.hosts.len(), HostState::Active);
         self.states[host] = HostState::Active;
         if let Some(address) = address {
             self.stores.retain(|it| it.host != host);
             self.add_store(host, address);
             self.promote_store(None, |other| other == host);
-            // If the host had a voter before it was drained, remove that entry, but keep the new
-            // one.
-            (self.servers).retain(|it| it.host != host || it.address == address.to_string());
+            // Remove the voter that the host may have had before it was drained.
+            let is_former = |it: &Server| it.host == host && it.address != address.to_string();
+            self.servers.retain(|it| !is_former(it));
         }
         host
     }
@@ -104,12 +107,12 @@ impl Job {
         // A voter's entry is outdated if its host has since been given a new store-only server.
         let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
         let stays = |it: &&Server| is_active(it) && !is_replaced(it) && Some(it.host) != leaving;
-        let is_needed = self.servers.iter().filter(stays).count() < self.voter_count;
-        if !is_needed {
+        let remaining_voters = self.servers.iter().filter(stays).count();
+        if remaining_voters >= self.voter_count {
             return;
         }
-        let Some(spare) = (self.stores.iter()).position(|it| is_active(it) && is_spare(it.host))
-        else {
+        let can_be_promoted = |it: &Server| is_active(it) && is_spare(it.host);
+        let Some(spare) = self.stores.iter().position(can_be_promoted) else {
             return;
         };
 

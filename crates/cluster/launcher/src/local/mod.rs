@@ -73,8 +73,8 @@ impl Local {
             executable: std::env::current_exe().context("cannot locate the plurix executable")?,
             dir: self.dir.heap.clone(),
             cluster: Cluster::new(address, config.credentials.clone()),
-            security: Vec::new(),
-            emulated: Vec::new(),
+            credential_arguments: Vec::new(),
+            namespace_wrappers: Vec::new(),
             _runtime: None,
         };
         if let Some(lan) = &self.lan {
@@ -108,12 +108,13 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
     private::create(&file)?.write_all(text.as_bytes())?;
     let secret = Secret::from_file(&file).context("cannot load the job's secret")?;
     site.cluster.credentials.secret = Some(secret);
-    site.security = vec![
+    site.credential_arguments = vec![
         "--insecure-plain".into(),
         "--secret-file".into(),
         file.into(),
     ];
-    site.emulated = Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
+    site.namespace_wrappers =
+        Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
     site._runtime = Some((runtime, Vec::new()));
     Ok(())
 }

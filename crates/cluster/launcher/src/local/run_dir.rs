@@ -26,7 +26,7 @@ pub(super) struct RunDir {
     pub(super) heap: PathBuf,
     /// Listen address of a standalone page server.
     listen: Address,
-    servers: u32,
+    server_count: u32,
     /// Whether the heap outlives the run.
     is_persistent: bool,
     _lease: Option<Lease>,
@@ -48,7 +48,7 @@ impl RunDir {
         Ok(Self {
             listen: (config.listen.clone()).unwrap_or_else(|| Address::in_directory(&heap)),
             heap,
-            servers: config.page_servers,
+            server_count: config.page_servers,
             is_persistent: lease.is_some(),
             _lease: lease,
             _temporary: temporary,
@@ -67,37 +67,48 @@ impl RunDir {
     /// miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> Result<()> {
         // The file `cluster` marks a directory that has a page server's data.
-        let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
+        let has_data = |server: &u32| self.dir(*server).join("cluster").exists();
         let peers = self.recorded_peers()?;
-        // On several hosts, the directories are named `server-N-ID` and `store-N-ID`.
-        let is_from_hosts = crate::file_names(&self.heap).any(|name| {
-            let parts = Vec::from_iter(name.split('-'));
-            matches!(parts[..], ["server" | "store", _, _])
-        });
         // Number 0 is a standalone page server, and replicas count from 1.
-        let last_server = (0..=SERVERS_MAX).rfind(is_heap);
-        let remedy = match last_server {
-            _ if is_from_hosts => "--hosts".to_owned(),
-            None => return Ok(()),
-            Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
-            // The recorded number of replicas matches, but some may have lost their directories.
-            Some(1..) if peers.len() == self.servers as usize => {
-                let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.servers).partition(is_heap);
-                return self.check_lost_servers(&intact, &lost, &peers);
-            }
-            Some(1..) if !peers.is_empty() => format!("--page-servers {}", peers.len()),
-            // No number was recorded, so infer it from the directories. A replicated run has at
-            // least two.
-            Some(last @ 1..) if last > self.servers || self.servers == 1 => {
-                format!("--page-servers {}", last.max(2))
-            }
-            _ => return Ok(()),
+        let last_server = (0..=SERVERS_MAX).rfind(has_data);
+
+        let remedy = if self.holds_run_on_hosts() {
+            "--hosts".to_owned()
+        } else {
+            let earlier_count = match last_server {
+                None => return Ok(()),
+                Some(0) if self.server_count > 1 => 1,
+                Some(0) => return Ok(()),
+                // The recorded number of replicas matches, but some may have lost their data.
+                Some(_) if peers.len() == self.server_count as usize => {
+                    let (intact, lost): (Vec<_>, Vec<_>) =
+                        (1..=self.server_count).partition(has_data);
+                    return self.check_lost_servers(&intact, &lost, &peers);
+                }
+                Some(_) if !peers.is_empty() => peers.len(),
+                // No number was recorded, so infer it from the directories. A replicated run has at
+                // least two.
+                Some(last) if last > self.server_count || self.server_count == 1 => {
+                    last.max(2) as usize
+                }
+                Some(_) => return Ok(()),
+            };
+            format!("--page-servers {earlier_count}")
         };
         let dir = self.heap.display();
         bail!(
             Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new \
              --dir"
         )
+    }
+
+    /// Whether the data directory is from a run on several hosts, whose page server directories are
+    /// named `server-N-ID` and `store-N-ID`.
+    fn holds_run_on_hosts(&self) -> bool {
+        crate::file_names(&self.heap).any(|name| {
+            let parts = Vec::from_iter(name.split('-'));
+            matches!(parts[..], ["server" | "store", _, _])
+        })
     }
 
     /// Returns the addresses of the replicated page servers that the previous run has recorded in
@@ -132,7 +143,7 @@ impl RunDir {
              --force-new-cluster --dir {survivor}' and resume with --page-servers 1 --dir \
              {survivor}",
             intact.len(),
-            self.servers
+            self.server_count
         );
         // The others accept an empty server only at the address of the one that it replaces.
         let previous = &peers[*lost_server as usize - 1];
@@ -173,7 +184,7 @@ impl RunDir {
 
     /// Returns the addresses of all page servers, or `None` if there is only one.
     pub(super) fn addresses(&self) -> Option<Address> {
-        let all = (1..=self.servers).map(|number| self.address(number));
-        (self.servers > 1).then(|| Address::Any(all.collect()))
+        let all = (1..=self.server_count).map(|number| self.address(number));
+        (self.server_count > 1).then(|| Address::Any(all.collect()))
     }
 }

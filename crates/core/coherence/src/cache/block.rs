@@ -12,7 +12,7 @@
 use super::Frames;
 use super::update_push::History;
 use crate::barrier::FAN_OUT;
-use crate::{Access, ByAccess, Contents, MEMORY, NodeId, Pages, Phase};
+use crate::{Access, ByAccess, Contents, MEMORY, NodeId, Pages, Phase, Supply};
 
 /// Another cache that has copies from this one.
 #[derive(Debug, Clone, Copy)]
@@ -91,21 +91,21 @@ pub(super) struct Block {
     /// Orders the blocks by their latest supply.
     pub(super) supplied_at: u64,
     /// The pages that have ever been requested.
-    pub(super) seen: u64,
+    pub(super) ever_requested: u64,
     /// The pages that have ever been writable.
-    pub(super) written: u64,
+    pub(super) ever_writable: u64,
     /// The pages that have ever been lost.
     pub(super) ever_lost: u64,
     /// The pages that were lost since the latest [barrier](super::Cache::on_barrier).
-    pub(super) lost: Recent,
+    pub(super) lost_since_barrier: Recent,
     /// The pages that a fault has requested in this phase.
-    pub(super) faulted: Recent,
+    pub(super) faulted_in_phase: Recent,
     /// The pages that another node has predicted to need in this phase. They are not prefetched.
-    pub(super) pushed: Recent,
+    pub(super) pushed_away: Recent,
     /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
     pub(super) contended: u64,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
-    pub(super) lazy: u64,
+    pub(super) invalidate_lazily: u64,
     /// Whether a fault has requested pages of the block, for reading and for writing.
     pub(super) has_faulted: ByAccess<bool>,
     pub(super) latest_fault: ByAccess<LatestFault>,
@@ -142,6 +142,20 @@ impl Block {
         }
     }
 
+    /// Returns the pages that will arrive without a further request: those that a fault has
+    /// requested, and those that were requested in advance for `phase` or an earlier one.
+    pub(super) fn on_their_way(&self, phase: Phase) -> u64 {
+        self.requested | self.history.expected(phase)
+    }
+
+    /// Returns the pages that faults have fetched in `phase`, and that probably need `access`.
+    pub(super) fn working_set(&self, phase: Phase, access: Access) -> u64 {
+        match access {
+            Access::Read => self.faulted_in_phase.get(phase),
+            Access::Write => self.faulted_in_phase.get(phase) & self.ever_writable,
+        }
+    }
+
     /// Returns the pages of which a node that passes `filter` has a copy.
     pub(super) fn copies(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
         let holders = self.holders.iter().filter(|it| filter(it.node));
@@ -151,33 +165,34 @@ impl Block {
     /// Returns the mask of the pages of which at least `FAN_OUT` other nodes have a copy from this
     /// cache. Further readers of such a page are redirected to a relay, so that this node does not
     /// become a bottleneck.
-    pub(super) fn crowded(&self) -> u64 {
-        // This counts for all 64 pages in parallel: element `n` is the mask of the pages with more
-        // than `n` holders so far. The inner loop descends, so that each holder counts only once.
-        let mut counts = [0; FAN_OUT];
+    pub(super) fn widely_copied(&self) -> u64 {
+        // `held_by_more_than[n]` is the mask of the pages with more than `n` holders so far.
+        let mut held_by_more_than = [0; FAN_OUT];
         for holder in &self.holders {
+            // Move each of this holder's pages up by one count. Descending keeps a page from moving
+            // twice.
             for n in (1..FAN_OUT).rev() {
-                counts[n] |= counts[n - 1] & holder.copies;
+                held_by_more_than[n] |= held_by_more_than[n - 1] & holder.copies;
             }
-            counts[0] |= holder.copies;
+            held_by_more_than[0] |= holder.copies;
         }
-        counts[FAN_OUT - 1]
+        held_by_more_than[FAN_OUT - 1]
     }
 
     /// Returns the pages for which a cache that passes `filter` lists this one as a holder.
-    pub(super) fn sourced(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
+    pub(super) fn copies_received_from(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
         let sources = self.sources.iter().filter(|it| filter(it.node));
         sources.fold(0, |all, it| all | it.mask)
     }
 
     /// Records that `node` lists this cache as a holder of the pages in `mask`.
     pub(super) fn add_source(&mut self, node: NodeId, mask: u64) {
-        self.replace_source(node, self.sourced(|it| it == node) | mask);
+        self.replace_source(node, self.copies_received_from(|it| it == node) | mask);
     }
 
     /// Records that `node` no longer lists this cache as a holder of the pages in `mask`.
     pub(super) fn remove_source(&mut self, node: NodeId, mask: u64) {
-        self.replace_source(node, self.sourced(|it| it == node) & !mask);
+        self.replace_source(node, self.copies_received_from(|it| it == node) & !mask);
     }
 
     fn replace_source(&mut self, node: NodeId, mask: u64) {
@@ -248,10 +263,34 @@ impl Block {
     }
 
     /// Keeps the `contents` of the pages in `mask` until they are [mapped](Self::map).
-    pub(super) fn stage(&mut self, mask: u64, contents: &Contents) {
+    fn stage(&mut self, mask: u64, contents: &Contents) {
         if mask != 0 {
             let contents = contents.clone();
             self.staged.push(Staged { mask, contents });
+        }
+    }
+
+    /// Records the pages of this block that the cache `sender` has sent in `supply`, as read-only
+    /// copies or with their ownership. Their contents are only buffered (*staged*), until `map`
+    /// copies them into the threads' memory.
+    pub(super) fn accept(&mut self, sender: NodeId, supply: &Supply) {
+        let mask = supply.pages.mask;
+        self.stage(supply.contents.pages.mask & !self.valid, &supply.contents);
+        self.valid |= mask;
+        self.ever_requested |= mask;
+
+        // A *source* is a cache that has given this one a copy, and will invalidate that copy.
+        if let Some(modified_since_checkpoint) = supply.ownership {
+            self.remove_source(sender, mask);
+            self.owned |= mask;
+            self.modified |= modified_since_checkpoint;
+        } else {
+            self.add_source(sender, mask);
+
+            // A relay only passes on copies of its own, and is not the owner.
+            if !supply.is_relayed {
+                self.set_owner(sender, mask);
+            }
         }
     }
 
@@ -264,11 +303,10 @@ impl Block {
         self.valid &= !mask;
     }
 
-    /// Lets the threads perform `access` on `pages` without a fault. The protocol must already
-    /// [permit](Self::permitted) that access.
+    /// Makes `pages` of this block accessible in the threads' memory (`frames`), so that `access`
+    /// no longer faults. The protocol must already [permit](Self::permitted) that access.
     ///
-    /// *Staged* pages have arrived, but are not yet in the threads' memory (`frames`). They are
-    /// installed now.
+    /// Pages that have arrived but were so far only buffered (*staged*) are copied there now.
     pub(super) fn map<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -280,9 +318,9 @@ impl Block {
             let read_only = pages.mask & self.mapped(Access::Read) & !self.writable;
             frames.protect(pages.with(read_only), access)?;
 
-            // The writes themselves will cause no fault, so the pages count as written from now on.
+            // Later writes cause no fault and so go unnoticed. Assume that they happen.
             self.writable |= pages.mask;
-            self.written |= pages.mask;
+            self.ever_writable |= pages.mask;
             self.modified |= pages.mask;
         }
 

@@ -13,90 +13,84 @@ use crate::{Access, Pages};
 /// Number of faults in one phase that are observed individually.
 const EXACT_FAULTS: u64 = 256;
 
+/// How the faults of the current phase move through a block.
+#[derive(Debug, Clone, Copy)]
+enum Sweep {
+    Ascending,
+    Descending,
+    /// This is the block's first fault, and the block below has had one.
+    EnteringFromBelow,
+}
+
 impl Cache {
     /// Returns whether this phase has had too many faults to observe each page.
     pub(super) fn is_bulk(&self) -> bool {
-        self.arrived.is_some() && self.phase_faults > EXACT_FAULTS
+        self.arrived_phase.is_some() && self.phase_faults > EXACT_FAULTS
     }
 
     /// Returns whether another node has faulted on `block` in this phase. The two nodes' parts of
     /// it may then be interleaved.
-    fn is_disputed(&self, block: u64) -> bool {
-        let taken = |it: &Block| it.lost.get(self.barriers) & !it.pushed.get(self.phase);
+    fn is_shared_in_phase(&self, block: u64) -> bool {
+        let taken =
+            |it: &Block| it.lost_since_barrier.get(self.barriers) & !it.pushed_away.get(self.phase);
         self.blocks.get(&block).is_some_and(|it| taken(it) != 0)
     }
 
-    /// Records `fault`, and returns its *group*: the pages of its 64-page block, within the address
-    /// range `mapping`, that are treated as if they had faulted too.
+    /// Records `fault`, and returns the pages to fetch for it, which are in its 64-page block and
+    /// in the address range `mapping`.
     ///
-    /// Normally, that is only the faulting page. In a *bulk phase* (an interval between barriers
-    /// with very many faults), one fault per page is too slow. A fault that continues a sweep then
-    /// also covers the pages ahead of it that have the same history.
+    /// Normally, that is only the faulting page. After very many faults since the last barrier
+    /// (`is_bulk`), a fault in a sweep over memory also covers the similar pages ahead of it.
     pub(super) fn record_and_group(&mut self, fault: Fault, mapping: &Range<u64>) -> Pages {
         let page = Pages::at(fault.address);
-        let access = fault.access;
-        let phase = self.phase;
         self.phase_faults += 1;
+        let Some(sweep) = self.track_sweep(page, fault.access) else {
+            return page;
+        };
 
-        // A block on which another node has faulted in this phase is disputed. It is not grouped,
-        // because the two nodes' pages may be interleaved.
-        let is_bulk = self.is_bulk() && !self.is_disputed(page.block);
-        let lower_block = self.blocks.get(&page.block.wrapping_sub(1));
-        let follows_lower_block =
-            lower_block.is_some_and(|it| it.latest_fault[access].phase == phase);
+        // If another node works in the same block, a group could include that node's pages.
+        if !self.is_bulk() || self.is_shared_in_phase(page.block) {
+            return page;
+        }
+        let block = &self.blocks[&page.block];
+        let in_mapping = Pages::within(page.block, mapping).mask;
+        let companions = companions_in_sweep(block, page.mask, fault.access, sweep);
+        page.with(page.mask | (companions & in_mapping))
+    }
 
-        let block = self.block(page);
-        let previous = block.latest_fault[access];
-        block.latest_fault[access] = LatestFault {
+    /// Stores `page` as the latest one in its 64-page block that has faulted for `access`. Returns
+    /// the direction in which the threads seem to sweep over memory, or `None` if neither this
+    /// block nor the one below has had such a fault in this phase (since the last barrier).
+    fn track_sweep(&mut self, page: Pages, access: Access) -> Option<Sweep> {
+        let phase = self.phase;
+        let block_below = self.blocks.get(&page.block.wrapping_sub(1));
+        let has_faulted_below =
+            block_below.is_some_and(|block| block.latest_fault[access].phase == phase);
+
+        let latest = &mut self.block(page).latest_fault[access];
+        let previous = *latest;
+        *latest = LatestFault {
             phase,
             page: page.mask,
         };
 
-        // A page that is being checked tests whether a learned prediction still holds. That test
-        // must find out exactly which pages are used, so such a page is never grouped.
-        if !is_bulk || block.history.checked & page.mask != 0 {
-            return page;
+        if previous.phase != phase {
+            return has_faulted_below.then_some(Sweep::EnteringFromBelow);
         }
 
-        let lost_together = block.history.lost_with(page.mask, access);
-        let lower_pages = page.mask - 1;
-
-        // The direction of the sweep follows from the previous fault in this block. A sweep that
-        // enters from the block below has the whole block ahead of it. Otherwise, there is no
-        // sweep.
-        let ahead = if previous.phase == phase {
-            let is_descending = previous.page > page.mask;
-            if is_descending {
-                lower_pages
-            } else {
-                !lower_pages
-            }
-        } else if follows_lower_block && lost_together.is_some() {
-            ALL_PAGES
+        // Each mask has one bit, so a larger mask is a higher page.
+        if previous.page > page.mask {
+            Some(Sweep::Descending)
         } else {
-            0
-        };
-
-        // Pages are similar if another node took them in the same phase, or, for a first write, if
-        // they have never been written either.
-        let is_first_write = access == Access::Write && block.written & page.mask == 0;
-        let similar = match lost_together {
-            Some(lost) => lost,
-            None if is_first_write => !block.written,
-            None => 0,
-        };
-
-        // Contended pages bounce between nodes, so they are fetched only on demand.
-        let allowed =
-            Pages::within(page.block, mapping).mask & !block.contended & !block.history.checked;
-        page.with(page.mask | (ahead & similar & allowed))
+            Some(Sweep::Ascending)
+        }
     }
 
-    /// Prefetches the next 64-page block if a sweep is about to enter it, which is assumed if
-    /// `group`, the pages that are fetched for `fault`, reaches the end of its own block.
+    /// Prefetches pages of the next 64-page block if a sweep over memory is about to enter it. That
+    /// is assumed if `group`, the pages fetched for `fault`, reaches the end of its own block.
     ///
-    /// Only those pages within the address range `mapping` are requested that this node has lost in
-    /// the same phase as the next block's first page, and has not used since.
+    /// The sweep probably needs the pages that other nodes took together with the next block's
+    /// first page. Only those in the address range `mapping` are requested.
     pub(super) fn read_ahead(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>) {
         // The mask of the first page of a block.
         const FIRST_PAGE: u64 = 1;
@@ -104,17 +98,52 @@ impl Cache {
 
         // The highest bits of a mask are the last pages. The last page alone is not a sweep.
         let reaches_end_of_block = group.mask.leading_ones() > 1;
+        if !reaches_end_of_block {
+            return;
+        }
 
-        // A block is disputed if another node has faulted on it in this phase. Prefetching it could
-        // take pages that this other node is using.
-        if reaches_end_of_block
-            && !self.is_disputed(next.block)
-            && let Some(block) = self.blocks.get(&next.block)
-            && let Some(lost) = block.history.lost_with(FIRST_PAGE, fault.access)
+        // Leave the block alone if another node has faulted on it since the last barrier.
+        if self.is_shared_in_phase(next.block) {
+            return;
+        }
+        if let Some(block) = self.blocks.get(&next.block)
+            && let Some(lost_together) = block.history.lost_together_with(FIRST_PAGE, fault.access)
         {
-            // The same applies to the pages that were pushed to another node for this phase.
-            let mask = next.mask & lost & !block.pushed.get(self.phase);
-            self.prefetch(next.with(mask), fault.access.into());
+            let needed_by_others = block.pushed_away.get(self.phase);
+            let wanted = next.mask & lost_together & !needed_by_others;
+            self.prefetch(next.with(wanted), fault.access.into());
         }
     }
+}
+
+/// Returns the mask of the pages of `block` that a `sweep` over memory will probably need after its
+/// fault on `page` (a mask with one bit): those ahead of `page` that have the same past.
+fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -> u64 {
+    // These pages must fault one by one, to show whether an earlier prediction for them holds.
+    let under_test = block.history.checked;
+    if under_test & page != 0 {
+        return 0;
+    }
+
+    // The pages that other nodes took between the same two barriers as `page`, if they took it.
+    let lost_together = block.history.lost_together_with(page, access);
+
+    let lower_pages = page - 1;
+    let ahead = match sweep {
+        Sweep::Descending => lower_pages,
+        Sweep::Ascending => !lower_pages,
+        Sweep::EnteringFromBelow if lost_together.is_some() => ALL_PAGES,
+        Sweep::EnteringFromBelow => 0,
+    };
+
+    let never_written = !block.ever_writable;
+    let is_first_write = access == Access::Write && never_written & page != 0;
+    let same_past = match lost_together {
+        Some(pages) => pages,
+        None if is_first_write => never_written,
+        None => 0,
+    };
+
+    // Contended pages bounce between nodes, so they are fetched only on demand.
+    ahead & same_past & !block.contended & !under_test
 }

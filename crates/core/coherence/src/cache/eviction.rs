@@ -4,7 +4,7 @@ use super::{ALL_PAGES, Cache};
 use crate::{Claim, MEMORY, Message, NodeId, PAGE_BYTES, Pages, Request};
 
 impl Cache {
-    /// Starts to give up at least `bytes` of cached pages, to free memory on this host. The 64-page
+    /// Starts to evict at least `bytes` of cached pages, to free memory on this host. The 64-page
     /// blocks that were received longest ago go first. Owned pages move to a node that has a copy,
     /// or else to `target`, and stay if there is neither.
     ///
@@ -15,23 +15,23 @@ impl Cache {
             Vec::from_iter(occupied.map(|(number, block)| (block.supplied_at, *number)));
         oldest_first.sort_unstable();
 
-        let time = self.tick();
-        let mut size = 0;
+        let logical_time = self.tick();
+        let mut leaving_bytes = 0;
         for (_, number) in oldest_first {
-            if size >= bytes {
+            if leaving_bytes >= bytes {
                 break;
             }
-            size += self.shed_block(number, target, time);
+            leaving_bytes += self.evict_block(number, target, logical_time);
         }
-        size
+        leaving_bytes
     }
 
-    /// Starts to give up the pages of the 64-page block `number`, to free memory, and returns the
+    /// Starts to evict the pages of the 64-page block `number`, to free memory, and returns the
     /// size in bytes of those that will leave. `time` is the current Lamport time.
     ///
     /// Read-only copies are dropped. Owned pages must not be lost, so they move to a node that has
     /// a copy, or else to `target`. This only queues the messages and requests for that.
-    fn shed_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
+    fn evict_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
         let Some(block) = self.blocks.get_mut(&number) else {
             return 0;
         };
@@ -46,6 +46,7 @@ impl Cache {
 
         // The cache that has supplied a copy (its source) tracks that copy, so the copy is dropped
         // by asking the source to invalidate it.
+        let dropped = block.valid & !block.owned;
         for source in &block.sources {
             let copies = source.mask & !block.owned;
             if copies != 0 {
@@ -54,19 +55,23 @@ impl Cache {
             }
         }
 
-        // Nodes that hold a copy come first, because they need no contents. `target` accepts any
-        // page.
-        let holders = block.holders.iter().filter(|it| it.node != MEMORY);
-        let holders = holders.map(|it| (it.node, it.copies));
-        let mut staying = block.owned;
-        for (node, accepted) in holders.chain(target.map(|node| (node, ALL_PAGES))) {
-            let moved = staying & accepted;
-            if moved != 0 {
-                self.queue.push(eviction(node, pages(moved)));
-                staying &= !moved;
+        // Each candidate is a node, with the mask of the pages that it can take over. Nodes that
+        // have copies come first, because they need no contents.
+        let nodes_with_copies = block
+            .holders
+            .iter()
+            .filter(|holder| holder.node != MEMORY)
+            .map(|holder| (holder.node, holder.copies));
+        let fallback = target.map(|node| (node, ALL_PAGES));
+        let mut moved = 0;
+        for (node, acceptable) in nodes_with_copies.chain(fallback) {
+            let for_node = block.owned & acceptable & !moved;
+            if for_node != 0 {
+                self.queue.push(eviction(node, pages(for_node)));
+                moved |= for_node;
             }
         }
-        pages(block.valid & !block.owned).bytes() + pages(block.owned & !staying).bytes()
+        pages(dropped | moved).bytes()
     }
 
     /// Starts to move the owned ones among `pages` to `node`.

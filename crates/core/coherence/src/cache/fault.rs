@@ -10,7 +10,7 @@ use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, T
 /// In a time slice of this length, a fault takes back all pages of the block that have faulted.
 const LONG_SLICE: Micros = 2000;
 /// A page is contended if the threads need it again after computing for less than this.
-const REFAULT: Micros = 30;
+const CONTENDED_WITHIN: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.
 const LOSSES: usize = 16;
 /// A fault that fetches this many consecutive pages is not examined for a stride.
@@ -72,7 +72,7 @@ impl Cache {
     /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
     pub fn on_spin_loop(&mut self, address: u64) {
         let page = Pages::at(address);
-        self.block(page).lazy &= !page.mask;
+        self.block(page).invalidate_lazily &= !page.mask;
         self.migratory.forget(page);
         self.on_barrier();
     }
@@ -97,37 +97,33 @@ impl Cache {
         }
         let mapping = frames.mapping(fault.address);
 
-        // `used` has the faulting page and, during a sweep, the pages ahead of it. `followers` are
-        // the faults that came soon after this one last time.
-        let used = self.record_and_group(fault, &mapping);
-        let mut followers = self.train_predictors(fault, used, now);
+        // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
+        let group = self.record_and_group(fault, &mapping);
+        let predicted_faults = self.train_predictors(fault, group, now);
 
         let page = Pages::at(fault.address);
         let block = self.block(page);
-        if fault.access == Access::Read && block.valid & page.mask != 0 {
-            // The page is here, and was left unmapped only so that this fault reveals its use.
-            block.map(frames, used.with(used.mask & block.valid), Access::Read)?;
-            self.prefetch(used, Claim::Read);
+        let is_cached = block.valid & page.mask != 0;
+        if fault.access == Access::Read && is_cached {
+            // The page was left unmapped only so that this fault reveals its use.
+            let cached = group.with(group.mask & block.valid);
+            block.map(frames, cached, Access::Read)?;
+            self.prefetch(group, Claim::Read);
         } else {
-            self.wait_for_page(fault, used, &mapping, now);
+            self.wait_for_page(fault, group, &mapping, now);
         }
 
-        // Writes come first (`false` sorts before `true`), because one request for writing also
-        // serves a read of the page.
-        followers.sort_by_key(|(_, access)| *access == Access::Read);
-        for (page, access) in followers {
-            self.prefetch(page, access.into());
-        }
-        self.read_ahead(fault, used, &mapping);
+        self.prefetch_writes_first(predicted_faults);
+        self.read_ahead(fault, group, &mapping);
         Ok(())
     }
 
     /// Marks the thread of `fault` as waiting, and requests its page unless that is already on its
     /// way.
     ///
-    /// `used` has the faulting page and the neighbors that are fetched with it. `mapping` is the
+    /// `group` has the faulting page and the neighbors that are fetched with it. `mapping` is the
     /// address range of the program's mapping around the fault, which limits prefetching.
-    fn wait_for_page(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
+    fn wait_for_page(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         self.waiting.insert(fault.thread, fault);
 
         // The thread has moved on, so the page of its previous fault need not be retained for it.
@@ -136,21 +132,22 @@ impl Cache {
         let phase = self.phase;
         let block = self.block(page);
         let permitted = block.permitted(fault.access);
+        let is_only_write_protected = permitted & page.mask != 0;
+        let is_on_its_way = block.on_their_way(phase) & page.mask != 0;
 
-        // The pages that were already requested, on demand or by a prediction for this phase.
-        let coming = block.requested | block.history.expected(phase);
-
-        if permitted & page.mask != 0 {
-            // The node owns the page, and has only write-protected it, for example to detect
-            // changes after a snapshot. The node's request to itself lifts the protection. To save
-            // faults, the request covers the block's other protected pages, except those whose next
-            // use the predictor wants to observe.
-            let unobserved = permitted & !block.history.unused(fault.access) & !block.writable;
-            let mask = used.mask | (unobserved & Pages::within(page.block, mapping).mask);
-            self.request(page.with(mask), Claim::Write, NO_OPTIONAL_PAGES);
-        } else if coming & page.mask == 0 {
-            self.detect_contention(fault, now);
-            self.fetch(fault, used, mapping, now);
+        if is_only_write_protected {
+            // The node owns the page, and has protected it to notice the write. A request to itself
+            // lifts that protection. To save faults, it includes the block's other protected pages,
+            // except those whose faults the predictor needs for learning.
+            let protected = permitted & !block.writable;
+            let must_fault = block.history.lost_and_unused(fault.access);
+            let in_mapping = Pages::within(page.block, mapping).mask;
+            let unprotected = group.mask | (protected & !must_fault & in_mapping);
+            self.request(page.with(unprotected), Claim::Write, NO_OPTIONAL_PAGES);
+        } else if !is_on_its_way {
+            self.update_contention(fault, now);
+            self.update_thrashing(page);
+            self.fetch(fault, group, mapping, now);
         }
     }
 
@@ -163,92 +160,115 @@ impl Cache {
         self.request(pages.with(pages.mask & missing), claim, NO_OPTIONAL_PAGES);
     }
 
-    /// Trains two predictors with `fault`, if it is the first use of a page since another node took
-    /// that page. `used` has the faulting page and the neighbors that are fetched with it.
+    /// Prefetches the pages of `faults`. Writes go first, because a request for writing also serves
+    /// a read of the same page.
+    fn prefetch_writes_first(&mut self, mut faults: Vec<(Pages, Access)>) {
+        faults.sort_by_key(|(_, access)| std::cmp::Reverse(*access));
+        for (page, access) in faults {
+            self.prefetch(page, access.into());
+        }
+    }
+
+    /// Learns from `fault` if it is the first use of a page since another node took that page.
+    /// `group` has the faulting page and the neighbors that are fetched with it.
     ///
-    /// The page history learns after how many barriers the pages are needed again, so that they can
-    /// be pushed in time. The Markov prefetcher learns the order of faults. Returns the faults that
-    /// followed this one last time, for prefetching.
-    fn train_predictors(&mut self, fault: Fault, used: Pages, now: Micros) -> Vec<(Pages, Access)> {
+    /// Returns the faults that followed this one last time, so that their pages can be prefetched.
+    fn train_predictors(
+        &mut self,
+        fault: Fault,
+        group: Pages,
+        now: Micros,
+    ) -> Vec<(Pages, Access)> {
         let page = Pages::at(fault.address);
         let access = fault.access;
         let phase = self.phase;
 
-        // The time for which the threads have computed since a wait for a page last began or ended.
-        let computed = now.saturating_sub(self.stalled_at);
-
-        // If no other thread waits, this fault begins a new wait.
-        if self.waiting.is_empty() {
-            self.stalled_at = now;
+        // The threads have computed since a wait for a page last began or ended.
+        let computing_time = now.saturating_sub(self.last_wait_change);
+        let begins_wait = self.waiting.is_empty();
+        if begins_wait {
+            self.last_wait_change = now;
         }
-        let was_lost = self.block(page).history.unused(access) & page.mask != 0;
 
-        // Both predictors are keyed by the position in the program, which the call sites of recent
-        // barriers identify. Nothing can be learned without one.
-        let Some(position) = self.arrivals.position(phase) else {
-            return Vec::new();
-        };
+        let was_lost = self.block(page).history.lost_and_unused(access) & page.mask != 0;
         if !was_lost {
             return Vec::new();
         }
 
-        let followers = self.markov.on_fault(position, page, access, computed);
+        // Predictions apply when the program is at the same position again, which the call sites of
+        // its recent barriers identify. Nothing can be learned without barriers.
+        let Some(position) = self.arrivals.position(phase) else {
+            return Vec::new();
+        };
 
-        // If a write comes long after the page was read, other nodes may read the page in between.
-        // The write must then not be predicted together with that read.
-        let is_late_write =
-            access == Access::Write && !self.is_bulk() && !self.markov.has_just_read(page);
-        let timing = if is_late_write {
+        // Learn the order of the faults.
+        let next_faults = self.markov.on_fault(position, page, access, computing_time);
+
+        // Learn how many barriers after their loss the pages are needed again.
+        let timing = self.timing_of(page, access);
+        let history = &mut self.block(page).history;
+        for address in group.addresses() {
+            history.on_fault(Pages::at(address).mask, access, phase, timing);
+        }
+        next_faults
+    }
+
+    /// Classifies the latest fault. A write is *late* unless its page has just been read. Other
+    /// nodes may read the page in between, so the write must not be predicted along with a read.
+    fn timing_of(&self, page: Pages, access: Access) -> Timing {
+        if access == Access::Write && !self.is_bulk() && !self.markov.has_just_read(page) {
             Timing::LateWrite
         } else {
             Timing::Prompt
-        };
-        let history = &mut self.block(page).history;
-        for address in used.addresses() {
-            history.on_fault(Pages::at(address).mask, access, phase, timing);
         }
-        followers
     }
 
-    /// Updates two detectors of pages that bounce between nodes, for a `fault` that needs a
-    /// transfer.
-    ///
-    /// A page is *contended*, and is no longer prefetched, if the threads need it almost
-    /// immediately after losing it. The node is *thrashing* if it wastes much time on fetching the
-    /// same pages again. It then begins a *time slice*, in which it defers other nodes' requests.
-    fn detect_contention(&mut self, fault: Fault, now: Micros) {
-        // Like a message, a fault takes time from the threads, which counts as wasted.
+    /// Marks the page of `fault` as *contended* if the threads need it again almost immediately
+    /// after another node took it, and otherwise clears that mark. Such a page bounces between
+    /// nodes, so it is not prefetched.
+    fn update_contention(&mut self, fault: Fault, now: Micros) {
+        // Bring the node's clock up to date. It counts a fault as wasted time, like a message.
         self.thrashing.on_message(now);
         let page = Pages::at(fault.address);
 
-        // Losses are timed on a clock that excludes the waits for pages.
-        let recently = self.thrashing.useful().saturating_sub(REFAULT);
+        // Losses are timed in useful time, which excludes the waits for pages.
+        let cutoff = self.thrashing.useful().saturating_sub(CONTENDED_WITHIN);
         let was_just_lost = self
             .losses
             .iter()
-            .any(|(lost, time)| lost.overlap(page) != 0 && *time >= recently);
+            .any(|(lost, lost_at)| lost.overlap(page) != 0 && *lost_at >= cutoff);
 
-        let barriers = self.barriers;
-        let phase = self.phase;
         let block = self.block(page);
         if was_just_lost {
             block.contended |= page.mask;
             if fault.access == Access::Read {
                 // When the page is next invalidated, the threads may keep reading it briefly.
-                block.lazy |= page.mask;
+                block.invalidate_lazily |= page.mask;
             }
         } else {
             block.contended &= !page.mask;
         }
+    }
 
-        // A refault is on a page that a fault has already fetched in this phase, and that the node
-        // has lost again since the latest barrier.
-        let is_refault = block.lost.get(barriers) & block.faulted.get(phase) & page.mask != 0;
-        block.faulted.insert(phase, page.mask);
+    /// Reports a fault on `page` to the detector of thrashing. If the node wastes much time on
+    /// fetching the same pages again (*refaults*), the detector begins a *time slice*, in which the
+    /// node keeps its pages and defers other nodes' requests.
+    fn update_thrashing(&mut self, page: Pages) {
+        let barriers = self.barriers;
+        let phase = self.phase;
+        let block = self.block(page);
+        let fetched_and_lost_again =
+            block.faulted_in_phase.get(phase) & block.lost_since_barrier.get(barriers);
+        block.faulted_in_phase.insert(phase, page.mask);
+
+        let is_refault = fetched_and_lost_again & page.mask != 0;
         if !is_refault {
             self.thrashing.on_first_fault();
-        } else if self.thrashing.on_refault() {
-            // A time slice has begun. It defers the requests that are younger than this timestamp.
+            return;
+        }
+        let has_slice_begun = self.thrashing.on_refault();
+        if has_slice_begun {
+            // The slice defers the requests that are made after this logical time.
             self.slice_age = self.new_age();
         }
     }
@@ -263,19 +283,18 @@ impl Cache {
     pub(super) fn note_loss(&mut self, pages: Pages) {
         let barriers = self.barriers;
         let block = self.block(pages);
-        block.lost.insert(barriers, pages.mask);
+        block.lost_since_barrier.insert(barriers, pages.mask);
         block.ever_lost |= pages.mask;
         self.losses.push_front((pages, self.thrashing.useful()));
         self.losses.truncate(LOSSES);
     }
 
-    /// Requests the page of `fault`, its neighbors in `used`, and the pages that the prefetchers
-    /// predict within the address range `mapping`.
+    /// Requests the page of `fault`, its neighbors in `group`, and the further pages in the address
+    /// range `mapping` that the threads will probably need.
     ///
-    /// A *contended* page, which bounces between nodes, is requested alone, because prefetching
-    /// would take more pages from the competing node. That does not apply in a long *time slice*,
-    /// in which this node defers the requests of the others and so keeps what it fetches.
-    fn fetch(&mut self, fault: Fault, used: Pages, mapping: &Range<u64>, now: Micros) {
+    /// During a long *time slice*, this node defers the requests of the others, and so keeps what
+    /// it fetches. It then prefetches more.
+    fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         let page = Pages::at(fault.address);
         let phase = self.phase;
         let is_long_slice = self.is_long_slice();
@@ -287,33 +306,41 @@ impl Cache {
             .history
             .on_fault(page.mask, access, phase, Timing::Prompt);
         let has_faulted_before = std::mem::replace(&mut block.has_faulted[access], true);
+
+        // A contended page bounces between nodes. It is requested alone, because prefetching would
+        // take more pages from the competing node.
         if !is_long_slice && block.contended & page.mask != 0 {
-            return self.request(page, access.into(), NO_OPTIONAL_PAGES);
+            self.request(page, access.into(), NO_OPTIONAL_PAGES);
+            return;
         }
 
         // From the second fault in a 64-page block on, also ask for the block's pages that this
         // node has never had. They are optional: their owner sends them only if that is cheap.
-        let mut optional = if has_faulted_before { !block.seen } else { 0 };
-        // In a long slice, one fault takes back the block's whole working set.
-        let working_set = match access {
-            _ if !is_long_slice => 0,
-            Access::Read => block.faulted.get(phase),
-            Access::Write => block.faulted.get(phase) & block.written,
+        let optional = if has_faulted_before {
+            !block.ever_requested
+        } else {
+            0
         };
 
-        // Each entry has the wanted pages of one block, starting with the block of the fault.
-        let mut wanted = vec![used.with(used.mask | working_set)];
-        self.add_predictions(&mut wanted, fault.address, used, access);
+        let mut wanted_in_block = group;
+        if is_long_slice {
+            wanted_in_block.mask |= block.working_set(phase, access);
+        }
+        let mut wanted = vec![wanted_in_block];
+        self.add_predictions(&mut wanted, fault.address, group, access);
 
-        for pages in wanted {
-            let allowed = Pages::within(pages.block, mapping).mask
-                & !self.excluded_from_prefetch(pages, used, access);
-
-            // The faulting page itself is always requested.
-            let required = pages.with((pages.mask & allowed) | pages.overlap(page));
-            self.request(required, access.into(), optional & allowed & !required.mask);
-            // Only the first request is for the block of the fault.
-            optional = 0;
+        // Send one request per entry. Only the first, which has the fault, gets the optional pages.
+        for (index, pages) in wanted.into_iter().enumerate() {
+            let in_mapping = Pages::within(pages.block, mapping).mask;
+            let prefetchable = in_mapping & !self.excluded_from_prefetch(pages, group, access);
+            let faulting_page = pages.overlap(page);
+            let required = faulting_page | (pages.mask & prefetchable);
+            let extra = if index == 0 {
+                optional & prefetchable & !required
+            } else {
+                NO_OPTIONAL_PAGES
+            };
+            self.request(pages.with(required), access.into(), extra);
         }
     }
 
@@ -336,9 +363,9 @@ impl Cache {
         };
         let predicted = self.migratory.on_fault(page, kind, now);
 
-        // In a long time slice, other nodes' requests are deferred anyway, so a page that this node
-        // has written before is taken for writing immediately.
-        if self.is_long_slice() && block.written & page.mask != 0 {
+        // During a long time slice, this node defers other nodes' requests for its pages anyway. It
+        // therefore takes a page that it has written before for writing, to save a later fault.
+        if self.is_long_slice() && block.ever_writable & page.mask != 0 {
             Access::Write
         } else {
             predicted
@@ -346,15 +373,16 @@ impl Cache {
     }
 
     /// Trains the sequential and the stride prefetcher with a fault at `address`, and appends the
-    /// pages that they predict to `wanted`, whose entries each cover one 64-page block. `used` has
+    /// pages that they predict to `wanted`, whose entries each cover one 64-page block. `group` has
     /// the faulting page and the neighbors that are already fetched with it.
     fn add_predictions(
         &mut self,
         wanted: &mut Vec<Pages>,
         address: u64,
-        used: Pages,
+        group: Pages,
         access: Access,
     ) {
+        // Adds a page to the last entry if that covers its block, and otherwise as a new entry.
         let mut add = |address: u64| {
             let page = Pages::at(address);
             match wanted.last_mut() {
@@ -365,31 +393,33 @@ impl Cache {
 
         // A sweep passes cached pages without a fault, so the prefetcher needs to know how many of
         // them precede this address.
-        let gap = self.cached_pages_below(Pages::at(address), access);
-        let sweep = self.sequential.on_fault(address, access, gap);
+        let cached_below = self.cached_pages_below(Pages::at(address), access);
+        let sweep = self.sequential.on_fault(address, access, cached_below);
         for page_number in sweep.positions().flat_map(u64::try_from) {
             add(page_number * PAGE_BYTES);
         }
 
         // The faults of a long sequential sweep are equally spaced too. They are hidden from the
         // stride prefetcher, which would mistake them for a stride.
-        if sweep.window.max(used.mask.count_ones()) < SWEEP_MIN {
+        let sweep_pages = sweep.window.max(group.mask.count_ones());
+        if sweep_pages < SWEEP_MIN {
             self.strides.on_fault(address, access).for_each(add);
         }
     }
 
     /// Returns the mask of the pages in the 64-page block of `pages` that must not be prefetched
-    /// for `access`. `used` has the pages that the current fault needs.
-    fn excluded_from_prefetch(&self, pages: Pages, used: Pages, access: Access) -> u64 {
+    /// for `access`. `group` has the pages that the current fault needs.
+    fn excluded_from_prefetch(&self, pages: Pages, group: Pages, access: Access) -> u64 {
         // Nothing is excluded in a block that this cache has never touched.
         let Some(block) = self.blocks.get(&pages.block) else {
             return 0;
         };
-        let coming = block.requested | block.history.expected(self.phase);
+        let coming = block.on_their_way(self.phase);
 
         // Another node has predicted that it needs these pages in this phase, so they are taken
         // back only if the fault needs them.
-        let pushed_away = block.pushed.get(self.phase) & !pages.overlap(used);
+        let needed_here = pages.overlap(group);
+        let needed_by_others = block.pushed_away.get(self.phase) & !needed_here;
 
         // Contended pages bounce between nodes. Prefetching them pays only in a long time slice, in
         // which this node defers the requests of the others.
@@ -399,7 +429,7 @@ impl Cache {
             block.contended
         };
         let present = block.permitted(access);
-        present | coming | pushed_away | contended
+        present | coming | needed_by_others | contended
     }
 
     /// Returns the number of consecutive pages directly below `page` that already permit `access`,
@@ -430,18 +460,10 @@ impl Cache {
         }
         let block = self.block(pages);
         block.requested |= pages.mask;
-        block.seen |= pages.mask | optional;
+        block.ever_requested |= pages.mask | optional;
 
-        // The age is a Lamport timestamp. A thrashing node that is in a time slice defers the
-        // requests that are younger than its slice. All requests of a slice have the slice's age,
-        // so that the older of two slices wins. Those of `MEMORY`, the original process that
-        // executes the system calls, are never deferred.
-        let age = match self.thrashing.slice() {
-            _ if self.id == MEMORY => Request::OLDEST_AGE,
-            Some(_) => self.slice_age,
-            None => self.new_age(),
-        };
-        self.submit(Request {
+        let age = self.age_of_new_request();
+        self.route_request(Request {
             requester: self.id,
             pages,
             optional,
@@ -451,38 +473,48 @@ impl Cache {
         });
     }
 
+    /// Returns the Lamport timestamp (`age`) for a new request. It decides conflicts: a node in a
+    /// *time slice*, which keeps its pages to counter thrashing, defers the requests that are
+    /// younger than that slice.
+    fn age_of_new_request(&mut self) -> u64 {
+        if self.id == MEMORY {
+            // The original process needs pages for system calls, which must never be deferred.
+            Request::OLDEST_AGE
+        } else if self.thrashing.slice().is_some() {
+            // If two nodes in slices need each other's pages, the older slice wins.
+            self.slice_age
+        } else {
+            self.new_age()
+        }
+    }
+
     /// Completes a request of this cache: maps `pages`, for which the protocol now permits
     /// `access`, and ends the waits of the threads that have faulted on them.
-    ///
-    /// Pages whose use the predictor wants to observe stay unmapped, so that their first access
-    /// faults, unless a thread already waits for them.
-    pub(super) fn on_permitted<F: Frames>(
+    pub(super) fn map_and_wake<F: Frames>(
         &mut self,
         frames: &mut F,
         pages: Pages,
         access: Access,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let is_served =
+        let waits_for_these_pages =
             |_: &ThreadId, fault: &mut Fault| Pages::at(fault.address).overlap(pages) != 0;
-        let served = Vec::from_iter(
-            self.waiting
-                .extract_if(.., is_served)
-                .map(|(_, fault)| fault),
-        );
-        let awaited = served
-            .iter()
-            .fold(0, |mask, fault| mask | Pages::at(fault.address).mask);
+        let ended_waits = Vec::from_iter(self.waiting.extract_if(.., waits_for_these_pages));
+        let mut awaited = 0;
+        for (_, fault) in &ended_waits {
+            awaited |= Pages::at(fault.address).mask;
+        }
 
-        // Marking the awaited pages as used ends their observation, so that they are mapped.
+        // The history withholds the pages that it has not seen used since they were last lost, so
+        // that a fault reveals their use. An awaited page has faulted already.
         let block = self.block(pages);
         block.requested &= !pages.mask;
         block.history.set_used(awaited, access);
         let mappable = block.history.on_supply(pages.mask, access);
         block.map(frames, pages.with(mappable), access)?;
 
-        for fault in served {
-            self.stalled_at = now;
+        for (_, fault) in ended_waits {
+            self.last_wait_change = now;
             let page = Pages::at(fault.address);
             if fault.access <= access {
                 // The access suffices (`Read < Write`). Retain the page briefly, so that the thread

@@ -10,8 +10,8 @@ use crate::{Access, Contents, Micros, PAGE_BYTES, Pages};
 const UPGRADE_DELAY: Micros = 500;
 /// Each pair of consecutive upgrades lets this many further read faults ask for write access,
 /// up to a maximum.
-const CREDIT_PER_PAIR: u64 = 4;
-const CREDIT_MAX: u64 = 16;
+const GUESSES_PER_PAIR: u64 = 4;
+const GUESSES_MAX: u64 = 16;
 
 /// What a fault lacks.
 #[derive(Debug, Clone, Copy)]
@@ -25,31 +25,29 @@ pub(super) enum FaultKind {
 #[derive(Debug, Default)]
 pub(super) struct Migratory {
     /// By block, the pages that are migratory.
-    blocks: BTreeMap<u64, u64>,
+    migratory_by_block: BTreeMap<u64, u64>,
     /// The page and the time of the latest read fault.
     last_read: Option<(Pages, Micros)>,
     /// Number of consecutive read faults that were followed by a write, and of further ones for
     /// which this is assumed, whatever their page.
-    streak: u64,
-    credit: u64,
+    upgrade_streak: u64,
+    guesses_left: u64,
     /// The pages that are writable due to a prediction, by address, with their initial checksums.
-    predicted: BTreeMap<u64, Option<u64>>,
+    predicted_writes: BTreeMap<u64, Option<u64>>,
 }
 
 impl Migratory {
     /// Learns from a fault on `page`, and returns the access to request for it.
     ///
     /// A page is *migratory* if its read fault is soon followed by a write fault (an *upgrade*).
-    /// Later read faults on it request write access immediately, which saves a round trip. A streak
-    /// of such upgrades also earns *credit*: a number of read faults on any other pages that are
-    /// treated in the same way.
+    /// Later read faults on it request write access immediately, which saves a round trip.
     pub(super) fn on_fault(&mut self, page: Pages, kind: FaultKind, now: Micros) -> Access {
         let last_read = self.last_read.take();
         match kind {
             FaultKind::ReadMiss => {
                 // No write has followed the previous read, which ends the streak.
                 if last_read.is_some() {
-                    self.streak = 0;
+                    self.upgrade_streak = 0;
                 }
                 return self.predict(page, now);
             }
@@ -57,11 +55,13 @@ impl Migratory {
                 let follows_read = last_read
                     .is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY);
                 if follows_read {
-                    *self.blocks.entry(page.block).or_default() |= page.mask;
-                    self.streak += 1;
+                    *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
+                    self.upgrade_streak += 1;
 
-                    // Credit is earned per pair of upgrades, so that a single one earns none.
-                    self.credit = (self.streak / 2 * CREDIT_PER_PAIR).min(CREDIT_MAX);
+                    // After several upgrades in a row, guess that the next few pages that are read
+                    // are migratory too.
+                    let pairs = self.upgrade_streak / 2;
+                    self.guesses_left = (pairs * GUESSES_PER_PAIR).min(GUESSES_MAX);
                 }
             }
             FaultKind::WriteMiss => {}
@@ -72,34 +72,34 @@ impl Migratory {
     /// Returns the access to request for a read fault on `page`. It is a write if a write will
     /// probably follow, which saves a second round trip.
     ///
-    /// That is assumed for a *migratory* page, whose read was followed by a write before. It is
-    /// also assumed for any other page while there is *credit*, which a recent streak of such
-    /// read-then-write pairs has earned.
+    /// That is assumed for a *migratory* page, whose read was followed by a write before. After a
+    /// streak of such pages, it is also guessed for a few others (`guesses_left`).
     fn predict(&mut self, page: Pages, now: Micros) -> Access {
         let is_migratory = self
-            .blocks
+            .migratory_by_block
             .get(&page.block)
             .is_some_and(|mask| mask & page.mask != 0);
         if !is_migratory {
-            if self.credit == 0 {
+            if self.guesses_left == 0 {
                 // Remember the read, so that a write fault soon after it marks the page as
                 // migratory.
                 self.last_read = Some((page, now));
                 return Access::Read;
             }
-            self.credit -= 1;
+            self.guesses_left -= 1;
         }
 
         // The page's checksum is filled in when it arrives. It later shows whether the page was
         // really written.
-        self.predicted.insert(page.start(), None);
+        let initial_checksum = None;
+        self.predicted_writes.insert(page.start(), initial_checksum);
         Access::Write
     }
 
     /// Stores the checksums of the arriving pages for which a write was predicted.
-    pub(super) fn on_install(&mut self, contents: &Contents) {
+    pub(super) fn record_checksums(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
-            for (address, checksum) in self.predicted.range_mut(range.clone()) {
+            for (address, checksum) in self.predicted_writes.range_mut(range.clone()) {
                 *checksum = Some(checksum_at(bytes, address - range.start));
             }
         }
@@ -110,10 +110,11 @@ impl Migratory {
     ///
     /// A predicted page was made writable after a mere read fault. If its checksum is still that
     /// from its arrival, the threads have not written it, so the prediction is withdrawn.
-    pub(super) fn on_release(&mut self, contents: &Contents) {
+    pub(super) fn verify_predictions(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
-            let released = Vec::from_iter(self.predicted.extract_if(range.clone(), |_, _| true));
-            for (address, initial_checksum) in released {
+            let leaving =
+                Vec::from_iter(self.predicted_writes.extract_if(range.clone(), |_, _| true));
+            for (address, initial_checksum) in leaving {
                 if initial_checksum == Some(checksum_at(bytes, address - range.start)) {
                     self.forget(Pages::at(address));
                 }
@@ -121,11 +122,11 @@ impl Migratory {
         }
     }
 
-    /// Stops treating `page` as migratory, and cancels the credit.
+    /// Stops treating `page` as migratory, and cancels the guesses for other pages.
     pub(super) fn forget(&mut self, page: Pages) {
-        self.streak = 0;
-        self.credit = 0;
-        *self.blocks.entry(page.block).or_default() &= !page.mask;
+        self.upgrade_streak = 0;
+        self.guesses_left = 0;
+        *self.migratory_by_block.entry(page.block).or_default() &= !page.mask;
     }
 }
 

@@ -148,13 +148,13 @@ pub struct Cache {
     queue: Vec<Request>,
     /// The requests for phases that the node has not arrived at. Those with the same phase, block,
     /// requester and claim are merged, or a transfer would stay as fragmented as it was learned.
-    early: BTreeMap<EarlyKey, Request>,
+    early_requests: BTreeMap<EarlyKey, Request>,
     /// The invalidations that have not been performed, each with its sender.
     invalidations: Vec<(NodeId, Request)>,
     relay: Relay,
     /// The fault of each thread that waits, and when such a wait has last begun or ended.
     waiting: BTreeMap<ThreadId, Fault>,
-    stalled_at: Micros,
+    last_wait_change: Micros,
     hold_windows: HoldWindows,
     pins: Pins,
     /// The pages whose invalidation is delayed, oldest first.
@@ -166,7 +166,7 @@ pub struct Cache {
     /// The current phase, and the one at which the node's threads have arrived. The latter is
     /// `None` if they do not take part in the [`Barrier`](crate::Barrier).
     phase: Phase,
-    arrived: Option<Phase>,
+    arrived_phase: Option<Phase>,
     arrivals: Arrivals,
     /// Number of faults in the current phase.
     phase_faults: u64,
@@ -250,9 +250,9 @@ impl Cache {
     /// Like [`on_arrival`](Self::on_arrival), for a node whose threads have just been started.
     /// `None` means that they do not take part in the barrier.
     pub fn set_arrived(&mut self, phase: Option<Phase>) {
-        self.arrived = phase;
+        self.arrived_phase = phase;
         // The requests that have waited for this phase can now be served.
-        while let Some(first) = self.early.first_entry()
+        while let Some(first) = self.early_requests.first_entry()
             && phase.is_none_or(|it| it >= first.key().phase)
         {
             self.queue.push(first.remove());
@@ -289,12 +289,12 @@ impl Cache {
         self.thrashing.on_message(now);
         match message {
             Message::Request(request) => {
-                self.observe_age(request);
-                self.submit(request);
+                self.sync_lamport_clock(request);
+                self.route_request(request);
             }
             Message::Relay(request) => self.on_relay_request(request),
             Message::Invalidate(request) => {
-                self.observe_age(request);
+                self.sync_lamport_clock(request);
                 self.invalidations.push((sender, request));
             }
             Message::Supply(supply) => {
@@ -307,7 +307,8 @@ impl Cache {
                 self.on_supply(frames, sender, &supply, now)?;
             }
             Message::Invalidated(pages) => {
-                // The confirmation may let the threads write, so outdated pages must go here too.
+                // `sender` has dropped its copies, which may let the threads write. As for a
+                // supply, the pages whose invalidation was delayed must be evicted first.
                 self.synchronize(frames)?;
                 self.block(pages).remove_copies(sender, pages.mask);
                 self.relay_confirmations();
@@ -318,7 +319,7 @@ impl Cache {
     }
 
     /// Advances the Lamport clock to the time of another node's `request`.
-    fn observe_age(&mut self, request: Request) {
+    fn sync_lamport_clock(&mut self, request: Request) {
         self.clock = self.clock.max(request.age >> NodeId::BITS);
     }
 
@@ -331,52 +332,31 @@ impl Cache {
         supply: &Supply,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let pages = supply.pages;
-        let time = self.tick();
-
-        // First update the state for relaying copies to other nodes, and the counters.
-        self.observe_supply(supply);
+        self.update_relay_state(supply);
         self.count_supply(supply);
 
+        let pages = supply.pages;
+        let logical_time = self.tick();
         let block = self.block(pages);
+        block.accept(sender, supply);
+        block.supplied_at = logical_time;
 
-        // Buffer the contents of the new pages. They are installed when the pages are mapped.
-        block.stage(supply.contents.pages.mask & !block.valid, &supply.contents);
-        block.valid |= pages.mask;
-        block.seen |= pages.mask;
-        block.supplied_at = time;
-        if let Some(modified) = supply.ownership {
-            // This cache is now the owner, so `sender` no longer tracks a copy here.
-            block.remove_source(sender, pages.mask);
-            block.owned |= pages.mask;
-            block.modified |= modified;
-        } else {
-            // `sender` tracks these copies, and will invalidate them. Unless it has only relayed
-            // them, it is also their owner.
-            block.add_source(sender, pages.mask);
-            if !supply.is_relayed {
-                block.set_owner(sender, pages.mask);
-            }
-        }
-
-        // A new owner cannot write the pages of which it has earlier relayed copies to other nodes.
+        // A new owner cannot write pages of which it has earlier passed copies on to other nodes.
         // Its write request to itself invalidates those copies.
-        let permitted = pages.mask & block.permitted(supply.access);
-        self.request(
-            pages.with(pages.mask & !permitted),
-            Claim::Write,
-            NO_OPTIONAL_PAGES,
-        );
-        self.on_permitted(frames, pages.with(permitted), supply.access, now)
+        let usable = pages.mask & block.permitted(supply.access);
+        let still_shared = pages.with(pages.mask & !usable);
+        self.request(still_shared, Claim::Write, NO_OPTIONAL_PAGES);
+        self.map_and_wake(frames, pages.with(usable), supply.access, now)
     }
 
     /// Updates the counters for the pages that arrive in `supply`, and lets the write predictor
     /// record their checksums. Call this before the pages are marked valid, or none would count as
     /// gained.
     fn count_supply(&mut self, supply: &Supply) {
-        self.migratory.on_install(&supply.contents);
+        self.migratory.record_checksums(&supply.contents);
         if supply.ownership.is_some() {
-            // The sender has incremented its own count. A checkpoint waits until the sum is zero.
+            // The sender has counted this transfer as +1. A checkpoint waits until the counts of
+            // all caches add up to zero, so that no page is in transit.
             self.snapshot.in_transit -= 1;
         }
         let block = self.block(supply.pages);
@@ -388,8 +368,9 @@ impl Cache {
         self.pushed_pages += u64::from(pushed.count_ones());
     }
 
-    /// Does the cache's pending work: acquires pages for pins, serves requests and invalidations,
-    /// and ends expired delays. `credit` is about how many bytes of pages may be sent.
+    /// Does the cache's pending work: requests the pages that callers want to pin here, serves
+    /// requests and invalidations, and ends expired delays. Sends about `send_budget` bytes of
+    /// pages.
     ///
     /// Returns when to call this again, or `None` if no timer is running. Also call it whenever the
     /// `node_state` changes, or the connections get room for more pages.
@@ -398,22 +379,24 @@ impl Cache {
         frames: &mut F,
         now: Micros,
         node_state: NodeState,
-        credit: usize,
+        send_budget: usize,
     ) -> Result<Option<Micros>, F::Error> {
+        // End the periods in which this node keeps pages for its own threads, if they are over.
         self.thrashing.observe(node_state, now);
         self.thrashing.try_to_end_slice();
         self.hold_windows.expire(node_state, now);
 
         self.advance_pins();
 
-        // Without credit, an immediate further call would achieve nothing.
-        let can_serve_more = self.serve(frames, now, credit)? && credit > 0;
+        // With a budget of zero, an immediate further call would achieve nothing.
+        let can_serve_more = self.serve(frames, now, send_budget)? && send_budget > 0;
 
         // Pins acquire their pages one after another. Serving may have completed one, so that the
-        // next one queues requests, which need a further call.
-        let queued = self.queue.len();
+        // next one can begin.
+        let queued_before = self.queue.len();
         self.advance_pins();
-        let has_more = can_serve_more || self.queue.len() > queued;
+        let has_new_requests = self.queue.len() > queued_before;
+        let next_serving = (can_serve_more || has_new_requests).then_some(now);
 
         // Outdated pages are invalid, but stay readable for a short time. Evict them when that time
         // is over, or when the threads are idle and so may be waiting for new data.
@@ -422,7 +405,7 @@ impl Cache {
             self.synchronize(frames)?;
         }
         let deadlines = [
-            has_more.then_some(now),
+            next_serving,
             self.thrashing.deadline(),
             self.outdated.first().map(|it| it.until),
             self.retention_deadline(now),
@@ -430,29 +413,29 @@ impl Cache {
         Ok(deadlines.into_iter().flatten().min())
     }
 
-    /// Returns when to retry the requests and invalidations that wait because this node retains
-    /// their pages, or `None` if no timer applies.
-    ///
-    /// The node retains a page during the *hold window* just after its arrival, and all pages
-    /// during a *time slice*, which counters thrashing. A slice is suspended once the node itself
-    /// has waited `SLICE_STALL_MAX` for a page, so that two nodes cannot block each other.
+    /// Returns when to retry the requests and invalidations that wait because this node keeps their
+    /// pages for its own threads, or `None` if no timer applies.
     fn retention_deadline(&mut self, now: Micros) -> Option<Micros> {
         if self.queue.is_empty() && self.invalidations.is_empty() {
             return None;
         }
+
+        // A page that has just arrived is kept until its hold window ends.
         let window_end = self.hold_windows.deadline(now);
+
+        // All pages are kept during a time slice, which counters thrashing. The slice is suspended
+        // once this node itself has waited long for a page, so that two nodes cannot deadlock.
         let is_stalled_in_slice = self.is_in_slice(now) && !self.waiting.is_empty();
-        let suspension = self.stalled_at + SLICE_STALL_MAX;
-        if is_stalled_in_slice && suspension > now {
-            return Some(window_end.map_or(suspension, |end| end.min(suspension)));
-        }
-        window_end
+        let suspended_at = self.last_wait_change + SLICE_STALL_MAX;
+        let suspension = (is_stalled_in_slice && suspended_at > now).then_some(suspended_at);
+
+        [window_end, suspension].into_iter().flatten().min()
     }
 
     /// Returns whether a time slice defers younger requests now. It does not once the node itself
     /// has waited long for a page.
     fn is_in_slice(&self, now: Micros) -> bool {
-        let is_stalled = !self.waiting.is_empty() && now >= self.stalled_at + SLICE_STALL_MAX;
+        let is_stalled = !self.waiting.is_empty() && now >= self.last_wait_change + SLICE_STALL_MAX;
         self.thrashing.slice().is_some()
             && (!is_stalled || mutant::triggers(Mutant::DeferWhileStalled))
     }

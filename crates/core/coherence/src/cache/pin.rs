@@ -12,7 +12,7 @@ use super::{Cache, NO_OPTIONAL_PAGES};
 use crate::{Access, BLOCK_BYTES, ByAccess, Claim, Pages};
 
 /// Maximum number of blocks that are in transit for one pin.
-const WINDOW: usize = 16;
+const IN_TRANSIT_MAX: usize = 16;
 
 /// Identifies a set of pinned pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,10 +32,8 @@ pub(super) struct Pins(BTreeMap<PinId, Pin>);
 
 impl Pins {
     /// Returns the mask of those `pages` of `block` for which another cache cannot get `access`
-    /// now, because a pin retains them here. Only the pins that pass `filter` count.
-    ///
-    /// A pin for writing denies any access, and a pin for reading denies only writes. A pin retains
-    /// only the pages that it has already acquired.
+    /// now, because a *pin*, such as that for a system call's buffers, keeps them in this cache.
+    /// Only the pins that pass `filter` count.
     pub(super) fn denied(
         &self,
         block: &Block,
@@ -48,10 +46,13 @@ impl Pins {
             if let Some(masks) = pin.masks.get(&pages.block)
                 && filter(*id)
             {
-                denied |= masks.write & block.permitted(Access::Write);
-                if access == Access::Write {
-                    denied |= masks.read & !masks.write & block.valid;
-                }
+                // A pin keeps only the pages that it has already acquired.
+                let held_for_writing = masks.write & block.permitted(Access::Write);
+                let held_for_reading = masks.read & !masks.write & block.valid;
+                denied |= match access {
+                    Access::Read => held_for_writing,
+                    Access::Write => held_for_writing | held_for_reading,
+                };
             }
 
             // Pins acquire their pages one after another, oldest first, so that they cannot
@@ -86,7 +87,8 @@ impl Cache {
         let id = PinId(self.tick());
         let mut pin = Pin::default();
         for (pages, claim) in pages {
-            pin.masks.entry(pages.block).or_default()[claim.into()] |= pages.mask;
+            let masks_of_block = pin.masks.entry(pages.block).or_default();
+            masks_of_block[Access::from(claim)] |= pages.mask;
             pin.missing.push_back((pages, claim));
         }
         self.pins.0.insert(id, pin);
@@ -158,12 +160,12 @@ impl Cache {
     /// Requests the pages that a pin still needs. Each entry of `missing` has pages of one block,
     /// and the kind of access that is needed.
     ///
-    /// Satisfied entries are removed as they are encountered. At most [`WINDOW`] others are in
-    /// transit at a time, and a later call continues with the rest.
+    /// Satisfied entries are removed as they are encountered. At most [`IN_TRANSIT_MAX`] others are
+    /// in transit at a time, and a later call continues with the rest.
     fn request_missing(&mut self, missing: &mut VecDeque<(Pages, Claim)>) {
         // The entries in transit stay at the front, so their number is also the next index.
         let mut in_transit = 0;
-        while in_transit < WINDOW
+        while in_transit < IN_TRANSIT_MAX
             && let Some(&(pages, claim)) = missing.get(in_transit)
         {
             let block = self.block(pages);

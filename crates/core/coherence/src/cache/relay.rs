@@ -35,18 +35,18 @@ pub(super) struct Relay {
 struct ChildRequest {
     request: Request,
     /// The mask of the pages that are on their way to the relay.
-    ordered: u64,
+    requested_for_child: u64,
 }
 
 impl Relay {
     /// Returns the mask of the pages of `request` that will arrive in time for other children.
-    fn ordered_for_siblings(&self, request: Request) -> u64 {
+    fn requested_for_siblings(&self, request: Request) -> u64 {
         let in_time = self
             .requests
             .iter()
             .filter(|it| it.request.phase <= request.phase);
         in_time.fold(0, |mask, sibling| {
-            mask | (sibling.request.pages.overlap(request.pages) & sibling.ordered)
+            mask | (sibling.request.pages.overlap(request.pages) & sibling.requested_for_child)
         })
     }
 
@@ -83,23 +83,24 @@ impl Cache {
             return request;
         }
 
-        let is_own = requester == self.id;
+        let is_at_requester = requester == self.id;
 
-        // Popularity is forgotten after each period of this many barriers.
+        // An owned page becomes popular once enough nodes have copies of it. That mark lasts until
+        // the end of the current period of `POPULAR_BARRIERS` barriers.
         let period = self.barriers / POPULAR_BARRIERS;
         let block = self.block(request.pages);
+        block
+            .popular
+            .insert(period, block.owned & block.widely_copied());
+        let popular = request.pages.mask & block.popular.get(period);
 
-        // An owned page becomes popular once enough nodes have copies of it.
-        block.popular.insert(period, block.owned & block.crowded());
-
-        // The requester redirects the pages that it does not own. The owner redirects those of
-        // which the requester has no copy from it yet.
-        let eligible = if is_own {
-            !block.owned
+        let redirected = if is_at_requester {
+            popular & !block.owned
         } else {
-            block.owned & !block.copies(|it| it == requester)
+            // The owner redirects the pages of which it has not given the requester a copy yet.
+            let already_copied = block.copies(|node| node == requester);
+            popular & block.owned & !already_copied
         };
-        let redirected = request.pages.mask & eligible & block.popular.get(period);
         if redirected != 0 {
             self.messages
                 .push_back((relay, Message::Relay(request.with(redirected))));
@@ -111,18 +112,19 @@ impl Cache {
     pub(super) fn on_relay_request(&mut self, request: Request) {
         self.relay.requests.push(ChildRequest {
             request,
-            ordered: 0,
+            requested_for_child: 0,
         });
     }
 
     /// Updates this node's state as a *relay*, which passes copies of widely read ("popular") pages
     /// on to its children in the tree of nodes, for the pages that arrive in `supply`.
-    pub(super) fn observe_supply(&mut self, supply: &Supply) {
+    pub(super) fn update_relay_state(&mut self, supply: &Supply) {
         let pages = supply.pages;
 
-        // The pages that were ordered on behalf of children are no longer on their way.
+        // The pages that were requested on behalf of children are no longer on their way.
         for child in &mut self.relay.requests {
-            child.ordered &= !child.request.pages.overlap(pages);
+            let arrived = child.request.pages.overlap(pages);
+            child.requested_for_child &= !arrived;
         }
 
         // A relayed page is popular, so this node asks its parent directly next time. That ends
@@ -137,60 +139,79 @@ impl Cache {
     }
 
     /// Serves the read requests of this node's children in the tree of nodes, for which it relays
-    /// copies of widely read pages. Pages that this node lacks are requested first, and the child's
-    /// request stays queued until they arrive.
+    /// copies of widely read pages. The unserved part of each request stays queued.
     ///
-    /// `credit` is the number of bytes that may still be sent, and is reduced accordingly. Returns
-    /// whether available pages were held back for lack of credit.
+    /// `send_budget` is the number of bytes that may still be sent, and is reduced accordingly.
+    /// Returns whether pages were held back because it was used up.
     pub(super) fn relay_copies<F: Frames>(
         &mut self,
         frames: &mut F,
-        credit: &mut usize,
+        send_budget: &mut usize,
     ) -> Result<bool, F::Error> {
-        let mut has_more = false;
-        for ChildRequest { request, ordered } in std::mem::take(&mut self.relay.requests) {
+        let mut is_holding_back = false;
+        for ChildRequest {
+            request,
+            requested_for_child,
+        } in std::mem::take(&mut self.relay.requests)
+        {
             // The pages that this node owns are served like those of any other request.
             let owned = request.pages.mask & self.block(request.pages).owned;
-            self.submit(request.with(owned));
-
-            let block = self.block(request.pages);
-            let valid = block.valid;
+            self.route_request(request.with(owned));
+            let mut unserved = request.pages.mask & !owned;
 
             // A copy that is being invalidated must not spread further.
-            let available = valid & !block.owned & !block.invalidating();
-            let requested = block.requested | block.history.expected(request.phase);
-            let mut unserved = request.pages.mask & !owned;
-            if unserved & available != 0 && *credit > 0 {
-                let mask = (unserved | request.optional) & available;
-                *credit = credit.saturating_sub(self.copy_to(frames, request.with(mask))?);
-                unserved &= !available;
+            let block = self.block(request.pages);
+            let relayable = block.valid & !block.owned & !block.invalidating();
+            if unserved & relayable != 0 {
+                if *send_budget == 0 {
+                    is_holding_back = true;
+                } else {
+                    let to_send = (unserved | request.optional) & relayable;
+                    let sent_bytes = self.relay_to_child(frames, request.with(to_send))?;
+                    *send_budget = send_budget.saturating_sub(sent_bytes);
+                    unserved &= !relayable;
+                }
             }
-            has_more |= unserved & available != 0;
-
-            // The relay needs its own copies of the other pages first. It requests those that are
-            // not already on their way, for itself, for this child (`ordered`) or for another
-            // child.
-            let missing = unserved & !valid;
-            let coming = requested | ordered | self.relay.ordered_for_siblings(request);
-            self.submit(Request {
-                requester: self.id,
-                optional: request.optional & !valid,
-                ..request.with(missing & !coming)
-            });
-            if unserved != 0 {
-                self.relay.requests.push(ChildRequest {
-                    request: request.with(unserved),
-                    ordered: ordered | missing,
-                });
-            }
+            self.fetch_for_child(request.with(unserved), requested_for_child);
         }
-        Ok(has_more)
+        Ok(is_holding_back)
+    }
+
+    /// Requests this node's own copies of the pages in a child's `request`, so that it can pass
+    /// them on, and queues that request until they arrive. The child is a node below this one in
+    /// the tree of nodes. The mask `requested_for_child` has the pages that were already requested
+    /// for it.
+    fn fetch_for_child(&mut self, request: Request, requested_for_child: u64) {
+        let block = self.block(request.pages);
+        let missing = request.pages.mask & !block.valid;
+        let optional = request.optional & !block.valid;
+
+        // Skip the pages that are on their way for this node, for this child, or for another one.
+        let coming_for_self = block.on_their_way(request.phase);
+        let coming =
+            coming_for_self | requested_for_child | self.relay.requested_for_siblings(request);
+        self.route_request(Request {
+            requester: self.id,
+            optional,
+            ..request.with(missing & !coming)
+        });
+
+        if request.pages.mask != 0 {
+            self.relay.requests.push(ChildRequest {
+                request,
+                requested_for_child: requested_for_child | missing,
+            });
+        }
     }
 
     /// Relays this node's own read-only copies of the pages of `request` to the requester, which is
     /// its child in the tree of nodes. Pages that the child already has are skipped. Returns the
     /// size of the sent pages in bytes.
-    fn copy_to<F: Frames>(&mut self, frames: &mut F, request: Request) -> Result<usize, F::Error> {
+    fn relay_to_child<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        request: Request,
+    ) -> Result<usize, F::Error> {
         let child = request.requester;
         let block = self.block(request.pages);
         let pages = request
@@ -213,22 +234,24 @@ impl Cache {
     }
 
     /// Passes the invalidation `request`, which came from the cache `source`, on to the children to
-    /// which this node has relayed copies. `lost` is the mask of the pages that this node gives up.
+    /// which this node has relayed copies. `dropped` is the mask of the pages that this node gives
+    /// up.
     ///
     /// Pages of which no child has a copy are confirmed to `source` immediately. The others are
     /// confirmed later by `relay_confirmations`, once the children have confirmed them.
-    pub(super) fn relay_invalidation(&mut self, source: NodeId, request: Request, lost: u64) {
-        self.invalidate_copies(request.with(lost), |_| true);
+    pub(super) fn relay_invalidation(&mut self, source: NodeId, request: Request, dropped: u64) {
+        self.invalidate_copies(request.with(dropped), |_| true);
         let pages = request.pages;
-        let mut waiting = lost & self.block(pages).invalidating();
+        let mut awaiting_children = dropped & self.block(pages).invalidating();
 
         // A deliberate bug that only mutation tests enable: confirm without waiting for the
         // children.
-        if waiting != 0 && mutant::triggers(Mutant::ConfirmForChildren) {
-            waiting = 0;
+        if awaiting_children != 0 && mutant::triggers(Mutant::ConfirmForChildren) {
+            awaiting_children = 0;
         }
-        self.relay.await_children(source, pages.with(waiting));
-        self.confirm(source, pages.with(pages.mask & !waiting));
+        self.relay
+            .await_children(source, pages.with(awaiting_children));
+        self.confirm(source, pages.with(pages.mask & !awaiting_children));
     }
 
     /// Confirms the invalidations that all children have confirmed.

@@ -16,7 +16,7 @@ impl Cache {
     ///
     /// A request for a future phase (an interval between barriers) is a prediction. It is set aside
     /// until this node's threads have arrived at that phase.
-    pub(super) fn submit(&mut self, mut request: Request) {
+    pub(super) fn route_request(&mut self, mut request: Request) {
         if request.requester == self.id {
             // Widely read pages are requested from this node's parent instead of their owner.
             request = self.redirect(request);
@@ -25,7 +25,10 @@ impl Cache {
         if request.pages.mask == 0 {
             return;
         }
-        if self.arrived.is_some_and(|arrived| request.phase > arrived) {
+        let is_for_future_phase = self
+            .arrived_phase
+            .is_some_and(|arrived| request.phase > arrived);
+        if is_for_future_phase {
             let key = EarlyKey {
                 phase: request.phase,
                 block: request.pages.block,
@@ -34,7 +37,8 @@ impl Cache {
             };
 
             // Merge it with similar requests, so that their pages are sent in one message.
-            self.early.entry(key).or_insert(request).pages.mask |= request.pages.mask;
+            let merged = self.early_requests.entry(key).or_insert(request);
+            merged.pages.mask |= request.pages.mask;
         } else {
             self.queue.push(request);
         }
@@ -59,43 +63,45 @@ impl Cache {
         request.with(request.pages.mask & owned)
     }
 
-    /// Returns the mask of the pages of `request` that this node does not give up for it yet.
-    ///
-    /// During a *time slice*, which counters thrashing, the node retains all pages against requests
-    /// that are younger than the slice. Otherwise, it retains those that have just arrived for a
-    /// thread (their *hold window*). Pinned pages are retained in either case.
+    /// Returns the mask of the pages of another cache's `request` that must stay here for now,
+    /// because this node's threads are using them or they are pinned.
     pub(super) fn retained(&self, request: Request, now: Micros) -> u64 {
         let pages = request.pages;
         let access = Access::from(request.claim);
 
-        // An age is a timestamp, so a higher one is younger.
+        // During a time slice, which counters thrashing, all pages count as in use for requests
+        // that were made after the slice began (`age` is a timestamp). Otherwise, only the pages
+        // that have just arrived for a thread do.
         let is_deferred = self.is_in_slice(now) && request.age > self.slice_age;
         let in_use = if is_deferred {
             pages.mask
         } else {
             self.hold_windows.held(pages)
         };
+
+        // Another reader takes only write access from the threads.
         let block = &self.blocks[&pages.block];
-        // Another reader disturbs the threads only if they can write the page.
-        let disturbed = match access {
+        let needed_by_threads = match access {
             Access::Read => in_use & block.writable,
             Access::Write => in_use,
         };
-        disturbed | self.pins.denied(block, pages, access, |_| true)
+        let pinned = self.pins.denied(block, pages, access, |_| true);
+        needed_by_threads | pinned
     }
 
     /// Handles the queued work for other caches and for this one, in three steps: relays copies to
     /// this node's children in the tree of nodes, performs the received invalidations, and serves
     /// the requests for owned pages.
     ///
-    /// Sends about `credit` bytes of pages at most. Returns whether a further call could do more.
+    /// Sends about `send_budget` bytes of pages at most. Returns whether a further call could do
+    /// more.
     pub(super) fn serve<F: Frames>(
         &mut self,
         frames: &mut F,
         now: Micros,
-        mut credit: usize,
+        mut send_budget: usize,
     ) -> Result<bool, F::Error> {
-        let mut can_relay_more = self.relay_copies(frames, &mut credit)?;
+        let mut can_relay_more = self.relay_copies(frames, &mut send_budget)?;
         let invalidations = std::mem::take(&mut self.invalidations);
         if !invalidations.is_empty() {
             for (source, request) in invalidations {
@@ -104,13 +110,13 @@ impl Cache {
 
             // A child may still wait for pages that were just invalidated here. This second pass
             // requests those pages again.
-            can_relay_more = self.relay_copies(frames, &mut credit)?;
+            can_relay_more = self.relay_copies(frames, &mut send_budget)?;
         }
-        let can_serve_more = self.serve_queue(frames, now, credit)?;
+        let can_serve_more = self.serve_queue(frames, now, send_budget)?;
         Ok(can_relay_more || can_serve_more)
     }
 
-    /// Gives up this node's copies of the pages of `request`, as demanded by `source`, the cache
+    /// Drops this node's copies of the pages of `request`, as demanded by `source`, the cache
     /// that has supplied them. `source` gets its confirmation once any copies that this node has
     /// relayed to others are gone too.
     ///
@@ -126,123 +132,146 @@ impl Cache {
         // A page stays valid if this node has meanwhile become its owner, or has also received a
         // copy from another cache. Its invalidation is then only confirmed.
         let block = self.block(request.pages);
-        let affected = request.pages.mask & !block.owned & !block.sourced(|it| it != source);
+        let staying_valid = block.owned | block.copies_received_from(|node| node != source);
+        let affected = request.pages.mask & !staying_valid;
+
         let retained = self.retained(request.with(affected), now);
         if retained != 0 {
             self.invalidations.push((source, request.with(retained)));
         }
 
-        let performed = request.with(request.pages.mask & !retained);
-        let lost = affected & !retained;
+        let to_confirm = request.with(request.pages.mask & !retained);
+        let dropped = affected & !retained;
         self.block(request.pages)
-            .remove_source(source, performed.pages.mask);
-        self.relay_invalidation(source, performed, lost);
-        self.give_up(frames, request.with(lost), now)
+            .remove_source(source, to_confirm.pages.mask);
+        self.relay_invalidation(source, to_confirm, dropped);
+        self.drop_copies(frames, request.with(dropped), now)
     }
 
     /// Serves the queued requests for owned pages, oldest first. The parts that cannot be served
     /// yet stay in the queue.
     ///
-    /// Requests of other caches wait once `credit` bytes have been sent, and while the cache is
-    /// frozen for a checkpoint. Returns whether a further call could serve more.
+    /// Requests of other caches wait once `send_budget` bytes have been sent, and while the cache
+    /// is frozen for a checkpoint. Returns whether a further call could serve more.
     fn serve_queue<F: Frames>(
         &mut self,
         frames: &mut F,
         now: Micros,
-        mut credit: usize,
+        mut send_budget: usize,
     ) -> Result<bool, F::Error> {
         let is_frozen = self.snapshot.is_frozen && !mutant::triggers(Mutant::ServeWhileFrozen);
-        let mut lacks_credit = false;
-        // By block, the pages that an earlier request waits for, which later ones must not take.
-        let mut reserved = BTreeMap::new();
+        let mut lacks_budget = false;
+        let mut reserved_by_block = BTreeMap::new();
         let mut unserved = Vec::new();
         for request in std::mem::take(&mut self.queue) {
             let is_own = request.requester == self.id;
-            if !is_own && (credit == 0 || is_frozen) {
-                // More credit lets a further call proceed, whereas a frozen cache must first thaw.
-                lacks_credit |= !is_frozen;
+            if !is_own && is_frozen {
+                unserved.push(request);
+                continue;
+            }
+            if !is_own && send_budget == 0 {
+                lacks_budget = true;
                 unserved.push(request);
                 continue;
             }
 
-            // Some of the pages may have changed their owner since the request was queued.
+            // Pages may have left since the request was queued. Forward that part to their owners.
             let request = self.forward(request);
-            let reserved = reserved.entry(request.pages.block).or_insert(0);
 
-            // This node never retains pages against its own requests.
-            let blocked = if is_own {
-                0
-            } else {
-                *reserved | self.retained(request, now)
-            };
-
-            // Start to invalidate conflicting copies. `ready` is the part that need not wait for
-            // that.
-            let ready = self.prepare(
-                frames,
-                request.with(request.pages.mask & !blocked),
-                reserved,
-            )?;
-            if ready.pages.mask != 0 {
-                if is_own {
-                    self.on_permitted(frames, ready.pages, ready.claim.into(), now)?;
-                } else {
-                    credit = credit.saturating_sub(self.supply(frames, ready, now)?);
-                }
-            }
-            let waiting = request.pages.mask & !ready.pages.mask;
-            if waiting != 0 {
-                unserved.push(request.with(waiting));
+            // The pages that an earlier request waits for, which later ones must not take.
+            let reserved = reserved_by_block.entry(request.pages.block).or_insert(0);
+            let served = self.serve_request(frames, request, reserved, &mut send_budget, now)?;
+            let rest = request.pages.mask & !served;
+            if rest != 0 {
+                unserved.push(request.with(rest));
             }
         }
-        // Serving may have queued new requests, which come after the old ones.
+
+        // Serving may have queued new requests. The older ones are put in front of those.
         let has_new_requests = !self.queue.is_empty();
         self.queue.splice(..0, unserved);
-        Ok(lacks_credit || has_new_requests)
+        Ok(lacks_budget || has_new_requests)
     }
 
-    /// Makes the owned pages of `request` ready to be sent, and returns the part of the request
-    /// that can be served now.
+    /// Serves as much of a `request` for owned pages as is possible now, and returns the mask of
+    /// the served pages. The size of the sent contents is deducted from `send_budget`.
     ///
-    /// A write needs the only copy, so this starts to invalidate the copies of all other nodes. The
-    /// pages that wait for that are added to the mask `reserved`, so that later requests do not
-    /// overtake this one.
-    fn prepare<F: Frames>(
+    /// The mask `reserved` has the pages that earlier requests wait for. Those that this request
+    /// must wait for are added.
+    fn serve_request<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        request: Request,
+        reserved: &mut u64,
+        send_budget: &mut usize,
+        now: Micros,
+    ) -> Result<u64, F::Error> {
+        // Another cache gets neither reserved pages, nor those that this node still needs.
+        let is_own = request.requester == self.id;
+        let mut allowed = request;
+        if !is_own {
+            allowed.pages.mask &= !(*reserved | self.retained(request, now));
+        }
+
+        let ready = if request.claim == Claim::Read {
+            // No new copies are made of a page while its existing ones are being invalidated.
+            let invalidating = self.block(allowed.pages).invalidating();
+            allowed.with(allowed.pages.mask & !invalidating)
+        } else {
+            self.make_exclusive(frames, allowed, reserved)?
+        };
+        if ready.pages.mask == 0 {
+            return Ok(0);
+        }
+
+        if is_own {
+            self.map_and_wake(frames, ready.pages, ready.claim.into(), now)?;
+        } else {
+            let sent_bytes = self.supply(frames, ready, now)?;
+            *send_budget = send_budget.saturating_sub(sent_bytes);
+        }
+        Ok(ready.pages.mask)
+    }
+
+    /// Starts to invalidate other nodes' copies of the owned pages of a write `request`, because a
+    /// writer needs the only copy. Returns the part of the request that can be served already.
+    ///
+    /// The pages that wait for an invalidation are added to the mask `reserved`, so that later
+    /// requests do not overtake this one.
+    fn make_exclusive<F: Frames>(
         &mut self,
         frames: &mut F,
         mut request: Request,
         reserved: &mut u64,
     ) -> Result<Request, F::Error> {
-        // The request is for the next phase, but the barrier before that phase is not complete.
-        // Other nodes may still be using their copies, so those are not invalidated yet.
-        let is_early = request.phase > self.phase && self.arrived == Some(request.phase);
+        // The request is for the time after a barrier that only some nodes have reached.
+        let is_ahead_of_barrier =
+            request.phase > self.phase && self.arrived_phase == Some(request.phase);
         let requester = request.requester;
         let block = self.block(request.pages);
         let invalidating = block.invalidating();
-        if request.claim == Claim::Read {
-            // No new copies are made of a page while its existing ones are being invalidated.
-            return Ok(request.with(request.pages.mask & !invalidating));
-        }
+        let mut other_copies = block.copies(|node| node != requester);
 
-        let mut copies = block.copies(|it| it != requester);
-        if is_early {
-            request.pages.mask &= !copies;
+        if is_ahead_of_barrier {
+            // The slower nodes may still be using their copies, so leave those pages for later.
+            request.pages.mask &= !other_copies;
         } else if mutant::triggers(Mutant::SkipInvalidation) {
             // A deliberate bug that only mutation tests enable: forget the copies instead of
             // invalidating them.
             block
                 .holders
-                .retain(|it| it.node == requester || it.invalidating != 0);
-            copies = block.copies(|it| it != requester);
+                .retain(|holder| holder.node == requester || holder.invalidating != 0);
+            other_copies = block.copies(|node| node != requester);
         }
-        self.invalidate_copies(request, |it| it != requester);
-        *reserved |= request.pages.mask & (copies | invalidating);
+        self.invalidate_copies(request, |node| node != requester);
+        let still_shared = request.pages.mask & (other_copies | invalidating);
+        *reserved |= still_shared;
 
         // A checkpoint's snapshot must copy its pages before they change. If its buffer is full,
         // those pages (`unsaved`) must wait.
-        let ready = request.with(request.pages.mask & !copies & !invalidating);
-        let unsaved = self.save(frames, ready.pages)?;
-        Ok(ready.with(ready.pages.mask & !unsaved))
+        let exclusive = request.with(request.pages.mask & !still_shared);
+        let unsaved = self.save_before_change(frames, exclusive.pages)?;
+        Ok(exclusive.with(exclusive.pages.mask & !unsaved))
     }
 
     /// Sends an invalidation for the pages of `request` to each node that holds a copy from this

@@ -21,10 +21,10 @@ pub(super) struct Snapshot {
     /// See [`Ownership::in_transit`].
     pub(super) in_transit: i64,
     /// The blocks that have unsaved pages.
-    blocks: BTreeSet<u64>,
+    unsaved_blocks: BTreeSet<u64>,
     buffer: VecDeque<Contents>,
     /// The size of the pages in the buffer, and its limit, in bytes.
-    buffered: usize,
+    buffered_bytes: usize,
     capacity: usize,
 }
 
@@ -99,7 +99,7 @@ impl Cache {
             let block = self.block(pages);
             block.unsaved |= pages.mask & block.owned;
             if block.unsaved != 0 {
-                self.snapshot.blocks.insert(pages.block);
+                self.snapshot.unsaved_blocks.insert(pages.block);
             }
         }
         self.snapshot.capacity = capacity;
@@ -110,27 +110,27 @@ impl Cache {
     /// contents as of the snapshot's beginning. Returns `None` once all pages have been returned.
     pub fn next_saved<F: Frames>(&mut self, frames: &mut F) -> Result<Option<Contents>, F::Error> {
         // Pages that were saved ahead of a write go first. If there are none, save another block.
-        if let Some(&block) = self.snapshot.blocks.first()
+        if let Some(&block) = self.snapshot.unsaved_blocks.first()
             && self.snapshot.buffer.is_empty()
         {
             let whole_block = Pages {
                 block,
                 mask: ALL_PAGES,
             };
-            self.save(frames, whole_block)?;
+            self.save_before_change(frames, whole_block)?;
         }
         let next = self.snapshot.buffer.pop_front();
-        self.snapshot.buffered -= next.as_ref().map_or(0, |it| it.pages.bytes());
+        self.snapshot.buffered_bytes -= next.as_ref().map_or(0, |it| it.pages.bytes());
         Ok(next)
     }
 
     /// Discards the rest of the snapshot.
     pub fn end_snapshot(&mut self) {
-        for number in std::mem::take(&mut self.snapshot.blocks) {
+        for number in std::mem::take(&mut self.snapshot.unsaved_blocks) {
             self.blocks.entry(number).and_modify(|it| it.unsaved = 0);
         }
         self.snapshot.buffer = VecDeque::new();
-        self.snapshot.buffered = 0;
+        self.snapshot.buffered_bytes = 0;
     }
 
     /// Returns the number of owned pages that may have changed since the last snapshot.
@@ -146,25 +146,27 @@ impl Cache {
     ///
     /// Returns the mask of the block's pages that remain unsaved, and so must not change. It
     /// includes some of `pages` only if the buffer is full.
-    pub(super) fn save<F: Frames>(
+    pub(super) fn save_before_change<F: Frames>(
         &mut self,
         frames: &mut F,
         pages: Pages,
     ) -> Result<u64, F::Error> {
-        let is_full = self.snapshot.buffered > self.snapshot.capacity;
+        let is_full = self.snapshot.buffered_bytes > self.snapshot.capacity;
         let block = self.block(pages);
-        if block.unsaved & pages.mask == 0 || is_full {
+        let needs_copy = block.unsaved & pages.mask != 0;
+        if !needs_copy || is_full {
             return Ok(block.unsaved);
         }
 
         // A deliberate bug that only mutation tests enable: let a write proceed without the copy.
+        // `next_saved` passes the whole block, and is not affected.
         if pages.mask != ALL_PAGES && mutant::triggers(Mutant::WriteBeforeSave) {
             return Ok(0);
         }
         let unsaved = pages.with(std::mem::take(&mut block.unsaved));
         let contents = block.read(frames, unsaved)?;
-        self.snapshot.blocks.remove(&pages.block);
-        self.snapshot.buffered += unsaved.bytes();
+        self.snapshot.unsaved_blocks.remove(&pages.block);
+        self.snapshot.buffered_bytes += unsaved.bytes();
         self.snapshot.buffer.push_back(contents);
         Ok(0)
     }

@@ -4,7 +4,7 @@ use plurix_wire::mutant::{self, Mutant};
 
 use super::block::Block;
 use super::{Cache, Frames, Invalidation, Outdated};
-use crate::{Access, Claim, Contents, MEMORY, Message, Micros, Pages, Request, Supply};
+use crate::{Access, Claim, Contents, MEMORY, Message, Micros, Pages, Phase, Request, Supply};
 
 /// Maximum time for which a node reads a page that it has given up.
 const INVALIDATION_DELAY: Micros = 1000;
@@ -61,18 +61,20 @@ impl Cache {
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
         let block = &self.blocks[&request.pages.block];
 
-        // The requester's optional pages are offered only if they are free to go: not being
-        // invalidated, not retained for this node, and not bouncing between nodes.
-        let optional = request.optional & block.owned & !block.invalidating();
-        let optional = optional & !self.retained(request.with(optional), now) & !block.contended;
+        // The requester's optional pages are added only if that disturbs nothing: they are not
+        // being invalidated, not in use here, and not bouncing between nodes (contended).
+        let candidates = request.optional & block.owned & !block.invalidating();
+        let in_use = self.retained(request.with(candidates), now);
+        let optional = candidates & !in_use & !block.contended;
         let offered = request.pages.with(request.pages.mask | optional);
 
         // Pages that this cache has no use for, such as the anonymous memory of the original
         // process, move even to a reader, unless they are pinned or another cache has a copy.
         let pinned = self.pins.denied(block, offered, Access::Write, |_| true);
-        let unneeded = frames.unneeded(offered) & block.permitted(Access::Write) & !pinned;
-        let lacking = !block.copies(|it| it == request.requester);
+        let without_copies = block.permitted(Access::Write);
+        let unneeded = frames.unneeded(offered) & without_copies & !pinned;
 
+        let lacking = !block.copies(|node| node == request.requester);
         match request.claim {
             Claim::Read => Answer {
                 copied: offered.mask & !unneeded & lacking,
@@ -106,15 +108,16 @@ impl Cache {
         let block = self.block(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
         block.add_copies(request.requester, pages.mask);
-        // Some pages were left unmapped, so that a fault would reveal their use to the predictor.
-        // `protect_and_read` has mapped them, so no such fault will come, and they count as used.
-        block
-            .history
-            .set_used(pages.mask & !protected.was_mapped, Access::Read);
+
+        // Reading the pages has mapped those that were unmapped. The predictor must stop waiting
+        // for the faults with which those would have revealed their use.
+        let newly_mapped = pages.mask & !protected.was_mapped;
+        block.history.set_used(newly_mapped, Access::Read);
 
         let ownership = None;
         let size = self.send_supply(request, ownership, protected.contents);
-        // The threads have lost write access, which they may be predicted to need again.
+
+        // The threads have lost write access. Predict when they need it again.
         self.on_loss(request.with(protected.was_writable), Access::Write);
         Ok(size)
     }
@@ -147,14 +150,18 @@ impl Cache {
         block.owned &= !pages.mask;
         block.modified &= !pages.mask;
 
-        // A page stays valid here as a read-only copy if another cache still lists this one as a
-        // holder. The new owner may do so, because it has relayed a copy to this node meanwhile.
-        let lost = pages.mask & !block.sourced(|_| true);
+        // A page of which this node has also received a read-only copy stays valid as that copy,
+        // until the copy's sender invalidates it.
+        let kept_as_copies = block.copies_received_from(|_| true);
+        let lost = pages.mask & !kept_as_copies;
 
-        // The receiver decrements its own count. A checkpoint waits until the sum is zero.
+        // The receiver counts this transfer as -1. A checkpoint waits until the counts of all
+        // caches add up to zero, so that no page is in transit.
         self.snapshot.in_transit += 1;
         let size = self.send_supply(request, Some(modified), protected.contents);
-        self.evict(frames, pages.with(lost), now)?;
+        self.invalidate_locally(frames, pages.with(lost), now)?;
+
+        // Predict when the threads need those pages again that they had access to.
         self.on_loss(request.with(lost & protected.was_mapped), Access::Read);
         Ok(size)
     }
@@ -171,7 +178,7 @@ impl Cache {
         contents: Contents,
     ) -> usize {
         // The outgoing contents show whether the pages with a predicted write were really written.
-        self.migratory.on_release(&contents);
+        self.migratory.verify_predictions(&contents);
         let size = contents.pages.bytes();
 
         // The receiver has not asked for evicted pages. They are supplied for reading, because it
@@ -193,15 +200,15 @@ impl Cache {
         size
     }
 
-    /// Gives up the copies that `request` invalidates.
-    pub(super) fn give_up<F: Frames>(
+    /// Drops the copies that `request` invalidates.
+    pub(super) fn drop_copies<F: Frames>(
         &mut self,
         frames: &mut F,
         request: Request,
         now: Micros,
     ) -> Result<(), F::Error> {
         let used = request.pages.mask & self.block(request.pages).mapped(Access::Read);
-        self.evict(frames, request.pages, now)?;
+        self.invalidate_locally(frames, request.pages, now)?;
         self.on_loss(request.with(used), Access::Read);
         Ok(())
     }
@@ -212,7 +219,7 @@ impl Cache {
     /// Depending on the invalidation policy, some stay readable for up to `INVALIDATION_DELAY`, and
     /// `synchronize` removes them later. That is still sequentially consistent, because they are
     /// removed before the node receives any newer data.
-    fn evict<F: Frames>(
+    fn invalidate_locally<F: Frames>(
         &mut self,
         frames: &mut F,
         pages: Pages,
@@ -223,8 +230,8 @@ impl Cache {
         let block = self.block(pages);
         let mapped = pages.mask & block.mapped(Access::Read);
         let delayed = match invalidation {
-            // The lazy pages are those that the threads have read again right after losing them.
-            Invalidation::Adaptive => mapped & block.lazy,
+            // Delay for the pages that the threads have read again right after losing them.
+            Invalidation::Adaptive => mapped & block.invalidate_lazily,
             Invalidation::Immediate => 0,
             Invalidation::Delayed => mapped,
         };
@@ -238,46 +245,48 @@ impl Cache {
         frames.evict(pages.with(mapped & !delayed))
     }
 
-    /// Records that the threads have lost `access` to pages that they have used, because of another
-    /// cache's request `cause`.
-    ///
-    /// If the pages' history predicts in which later phase (interval between barriers) they are
-    /// needed again, requests them for that phase now. Their owner then *pushes* them at the
-    /// barrier, which saves the faults.
+    /// Records that the threads have lost `access` to the pages of another cache's request `cause`,
+    /// and requests them in advance for the time at which they will probably be needed again.
     fn on_loss(&mut self, cause: Request, access: Access) {
         let pages = cause.pages;
         if pages.mask == 0 {
             return;
         }
         self.note_loss(pages);
+
+        // The loss counts for the request's phase (interval between barriers) if that is later.
         let phase = cause.phase.max(self.phase);
-
-        // Only predicted requests and those of the process's own memory have the oldest age. Pages
-        // that were pushed to another node are noted, so that prefetching does not take them back.
-        let is_push = cause.age == Request::OLDEST_AGE && cause.requester != MEMORY;
-        if is_push {
-            self.block(pages).pushed.insert(phase, pages.mask);
+        if cause.is_prediction() {
+            // The other node expects to need the pages, so prefetching must not take them back.
+            self.block(pages).pushed_away.insert(phase, pages.mask);
         }
 
-        // Pages that the program has unmapped (`Discard`), or that are evicted for lack of memory,
-        // are not requested again. If the threads take part in no barrier (`arrived` is `None`),
-        // there are no phases to request pages for.
-        if cause.claim == Claim::Discard || cause.is_eviction() || self.arrived.is_none() {
-            return;
+        // Pages that the program has unmapped, or that leave for lack of memory, must not return.
+        let is_final = cause.claim == Claim::Discard || cause.is_eviction();
+        let has_barriers = self.arrived_phase.is_some();
+        if has_barriers && !is_final {
+            self.request_in_advance(pages, access, phase);
         }
+    }
 
-        // Predictions are keyed by the position in the program, which recent barriers identify.
+    /// Requests `pages`, to which the threads have lost `access` in `phase` (an interval between
+    /// barriers), for the later phase in which they were needed after earlier such losses. Their
+    /// owner then sends them at the barrier before that phase, which saves the faults.
+    fn request_in_advance(&mut self, pages: Pages, access: Access, phase: Phase) {
+        // Losses are comparable only at the same position in the program, which the call sites of
+        // the recent barriers identify.
         let Some(position) = self.arrivals.position(phase) else {
             return;
         };
         let history = &mut self.block(pages).history;
         for prediction in history.on_loss(pages.mask, access, position, phase) {
-            self.submit(Request {
+            self.route_request(Request {
                 requester: self.id,
                 pages: pages.with(prediction.mask),
                 optional: 0,
                 claim: prediction.access.into(),
                 phase: prediction.phase,
+                // The oldest timestamp keeps a busy owner from deferring the request.
                 age: Request::OLDEST_AGE,
             });
         }

@@ -46,9 +46,9 @@ pub(super) struct Thrashing {
     /// The state since `observed_at`, and for how long it had been the same by then.
     node_state: NodeState,
     observed_at: Micros,
-    duration: Micros,
+    time_in_state: Micros,
     /// The remaining part of [`SWITCH_COST`].
-    overhead: Micros,
+    remaining_switch_cost: Micros,
     /// Whether the latest fault was on a page that the node has lost since the latest barrier.
     is_refault: bool,
     /// Two leaky buckets of the time wasted on refaults. The score leaks quickly and triggers a
@@ -58,8 +58,8 @@ pub(super) struct Thrashing {
     /// The time that a recent slice has wasted, including the pause after it.
     transfer_cost: Micros,
     /// The clock at the latest barrier, and at the beginning of the latest slice.
-    phase_start: Clock,
-    slice_start: Clock,
+    clock_at_barrier: Clock,
+    clock_at_slice_start: Clock,
     /// The length of the current slice.
     slice: Option<Micros>,
 }
@@ -75,9 +75,8 @@ impl Thrashing {
         self.clock.useful += spent.useful;
         self.update_buckets(spent);
 
-        // `duration` is how long the state has been the same.
-        self.duration = if node_state == self.node_state {
-            self.duration + elapsed
+        self.time_in_state = if node_state == self.node_state {
+            self.time_in_state + elapsed
         } else {
             0
         };
@@ -95,15 +94,15 @@ impl Thrashing {
             NodeState::Stalled => spent.wasted = elapsed,
             NodeState::Idle => {
                 // The first `WAIT_MAX` of an idle period may be a wait for a contended lock, and
-                // does not count. `self.duration` is how long the period had lasted before.
-                let short_sleep = WAIT_MAX.saturating_sub(self.duration);
-                spent.useful = elapsed.saturating_sub(short_sleep);
+                // does not count.
+                let uncounted = WAIT_MAX.saturating_sub(self.time_in_state);
+                spent.useful = elapsed.saturating_sub(uncounted);
             }
             NodeState::Running => {
-                // The threads lose some time (`overhead`) after each message that the node handles.
-                spent.wasted = elapsed.min(self.overhead);
+                // Each message that the node has handled costs the threads a little time.
+                spent.wasted = elapsed.min(self.remaining_switch_cost);
                 spent.useful = elapsed - spent.wasted;
-                self.overhead -= spent.wasted;
+                self.remaining_switch_cost -= spent.wasted;
             }
         }
         spent
@@ -116,8 +115,8 @@ impl Thrashing {
     /// `score` drains quickly, and triggers a *time slice*, in which the node keeps its pages.
     /// `pressure` drains slowly, and limits the length of that slice.
     fn update_buckets(&mut self, spent: Clock) {
-        // Within a slice, all transfers count, because they fetch the working set back.
-        let avoidable = if self.is_refault || self.slice.is_some() {
+        // Within a slice, all transfers count as refaults, because they fetch the working set back.
+        let refault_time = if self.is_refault || self.slice.is_some() {
             spent.wasted
         } else {
             0
@@ -125,16 +124,18 @@ impl Thrashing {
 
         // The pressure drains more slowly within a slice, whose useful time is due to the slice
         // itself and so does not show that the contention has ended.
-        let relief = match (self.node_state, self.slice) {
+        let pressure_drain = match (self.node_state, self.slice) {
             (NodeState::Idle, _) => 0,
             (_, Some(_)) => spent.useful / AMORTIZATION,
             (_, None) => spent.useful / 2,
         };
-        self.pressure = (self.pressure + avoidable)
-            .saturating_sub(relief)
+        self.pressure = (self.pressure + refault_time)
+            .saturating_sub(pressure_drain)
             .min(SLICE_MAX);
-        self.score = (self.score + avoidable)
-            .saturating_sub(spent.useful * 3 / 2)
+
+        let score_drain = spent.useful * 3 / 2;
+        self.score = (self.score + refault_time)
+            .saturating_sub(score_drain)
             .min(SCORE_MAX);
     }
 
@@ -146,8 +147,8 @@ impl Thrashing {
     /// Counts the time until the next observation as wasted.
     pub(super) fn on_message(&mut self, now: Micros) {
         self.observe(NodeState::Stalled, now);
-        self.overhead = SWITCH_COST;
-        self.duration = 0;
+        self.remaining_switch_cost = SWITCH_COST;
+        self.time_in_state = 0;
     }
 
     /// Records a fault that is not a refault, so that its wait is no sign of thrashing.
@@ -165,17 +166,15 @@ impl Thrashing {
         }
 
         // Estimate what the transfers of one slice cost. A high estimate decays by half per slice.
-        let wasted_since_last_slice = self.clock.wasted - self.slice_start.wasted;
+        let wasted_since_last_slice = self.clock.wasted - self.clock_at_slice_start.wasted;
         self.transfer_cost = wasted_since_last_slice.max(self.transfer_cost / 2);
-        self.slice_start = self.clock;
+        self.clock_at_slice_start = self.clock;
 
         // The slice should amortize those transfers, but it delays other nodes. It is therefore no
         // longer than the time wasted recently (`pressure`), or the time since the latest barrier.
-        let time_in_phase = self.clock.total() - self.phase_start.total();
-        let length = self
-            .pressure
-            .min(time_in_phase)
-            .min(AMORTIZATION * self.transfer_cost);
+        let ideal_length = AMORTIZATION * self.transfer_cost;
+        let time_since_barrier = self.clock.total() - self.clock_at_barrier.total();
+        let length = ideal_length.min(self.pressure).min(time_since_barrier);
         self.slice = Some(length.max(SLICE_MIN));
         true
     }
@@ -184,7 +183,7 @@ impl Thrashing {
     pub(super) fn on_barrier(&mut self) {
         self.score = 0;
         self.is_refault = false;
-        self.phase_start = self.clock;
+        self.clock_at_barrier = self.clock;
         self.slice = None;
     }
 
@@ -196,12 +195,12 @@ impl Thrashing {
     /// Ends the current *time slice*, in which this node defers other nodes' requests to counter
     /// thrashing, if its time is used up or the threads are idle and so gain nothing from it.
     pub(super) fn try_to_end_slice(&mut self) {
-        let is_over = self
-            .remaining()
-            .is_some_and(|remaining| remaining == 0 || self.node_state == NodeState::Idle);
-        if is_over {
-            // A slice begins when the score reaches `THRESHOLD`. Keep the score at least halfway
-            // there, so that the next slice begins soon if the thrashing continues.
+        let Some(remaining) = self.remaining() else {
+            return;
+        };
+        if remaining == 0 || self.node_state == NodeState::Idle {
+            // A slice begins when the recently wasted time (`score`) reaches `THRESHOLD`. Stay at
+            // least halfway there, so that the next slice begins soon if the thrashing continues.
             self.score = self.score.max(THRESHOLD / 2);
             self.slice = None;
         }
@@ -209,7 +208,7 @@ impl Thrashing {
 
     /// Returns how much of the current slice is left, on the node's own clock.
     fn remaining(&self) -> Option<Micros> {
-        Some((self.slice_start.total() + self.slice?).saturating_sub(self.clock.total()))
+        Some((self.clock_at_slice_start.total() + self.slice?).saturating_sub(self.clock.total()))
     }
 
     /// Returns when the slice ends. A node that waits for a page observes its arrival anyway.

@@ -26,6 +26,8 @@ const RULES_MAX: usize = 64;
 /// The early uses of a rule that check it, and the interval between later checks.
 const CHECKS: [u64; 2] = [4, 32];
 const CHECK_INTERVAL: u64 = 256;
+/// The distance that has no rule, because pages are pushed only at barriers.
+const UNPREDICTED: Phase = 0;
 
 /// The barriers at which the node's threads have recently arrived, oldest first.
 #[derive(Debug, Default)]
@@ -56,7 +58,7 @@ struct Loss {
     /// The pages that have not been read since, and those that have not been written.
     unused: ByAccess<u64>,
     /// The pages that have become unreadable.
-    invalidated: u64,
+    unreadable: u64,
 }
 
 /// The pages in `mask` need `access` again `distance` phases after they are lost at `position`.
@@ -77,36 +79,46 @@ struct Rule {
 }
 
 impl Rule {
-    /// Applies this rule to the pages in the mask `lost`, which another node has taken in `phase`:
-    /// predicts that they are needed again `self.distance` phases (barriers) later.
-    ///
-    /// A correctly predicted page causes no fault, so an obsolete rule would go unnoticed. Some
-    /// pages are therefore *checked* now and then: they leave the rule, stay unmapped when they
-    /// return, and rejoin the rule only if a thread faults on them.
+    /// Applies this prediction rule to the pages in the mask `lost`, which another node has taken
+    /// in `phase`: predicts that they are needed again `self.distance` phases (barriers) later.
     fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
-        // This is the rule's first use in this phase. The *probes*, which are the pages that were
-        // checked in its previous use, have failed if they have not rejoined the rule.
-        if self.used_in != phase {
-            self.used_in = phase;
-            self.uses += 1;
-            self.failed_probes = self.probes & !self.mask;
-            self.probes = 0;
-        }
-        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
-
-        // A check probes only the two ends of each range of consecutive pages, to save faults.
-        // After a failed probe, all pages are checked.
-        let inner_pages = (lost << 1) & (lost >> 1);
-        let ends = if is_check_due { lost & !inner_pages } else { 0 };
-        let checked = if self.failed_probes == 0 { ends } else { lost };
-        self.mask &= !checked;
-        self.probes |= ends;
+        let checked = self.remove_pages_to_check(lost, phase);
         Prediction {
             phase: phase + self.distance,
             access: self.access,
             mask: lost,
             checked,
         }
+    }
+
+    /// Chooses those `predicted` pages with which to test in `phase` whether this prediction rule
+    /// still holds, removes them from the rule's `mask`, and returns them. They will arrive
+    /// unmapped, and rejoin the rule only if a fault shows that a thread uses them.
+    ///
+    /// To save faults, a test begins with a few pages, the *probes*.
+    fn remove_pages_to_check(&mut self, predicted: u64, phase: Phase) -> u64 {
+        let is_new_phase = self.used_in != phase;
+        if is_new_phase {
+            self.used_in = phase;
+            self.uses += 1;
+
+            // The previous probes have failed if they have not rejoined the rule.
+            self.failed_probes = self.probes & !self.mask;
+            self.probes = 0;
+        }
+
+        // Now and then, the two ends of each range of consecutive pages become probes.
+        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
+        let with_both_neighbors = (predicted << 1) & (predicted >> 1);
+        let range_ends = predicted & !with_both_neighbors;
+        let new_probes = if is_check_due { range_ends } else { 0 };
+        self.probes |= new_probes;
+
+        // A failed probe casts doubt on all pages.
+        let has_failed = self.failed_probes != 0;
+        let to_check = if has_failed { predicted } else { new_probes };
+        self.mask &= !to_check;
+        to_check
     }
 }
 
@@ -160,13 +172,12 @@ impl History {
 
         // Forget the earlier losses of these pages, so that their next use is attributed to this
         // one.
-        self.set_used(mask, Access::Write);
+        self.forget_losses(mask);
         self.record_loss(lost, position, phase);
 
-        let mut predictions = Vec::new();
-
-        // `checked` has the pages whose prediction is being verified, by letting them fault.
+        // Each rule decides again which of its pages test it, by faulting when they are used.
         self.checked &= !mask;
+        let mut predictions = Vec::new();
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
             if rule.position == position && lost_of_rule != 0 {
@@ -190,54 +201,68 @@ impl History {
             Some(last) if last.phase == phase => {
                 last.unused.read |= lost.read;
                 last.unused.write |= lost.write;
-
-                // Unlike `unused.read`, this mask of the pages that became unreadable is never
-                // cleared.
-                last.invalidated |= lost.read;
+                last.unreadable |= lost.read;
             }
             _ => self.losses.push(Loss {
                 position,
                 phase,
                 unused: lost,
-                invalidated: lost.read,
+                unreadable: lost.read,
             }),
         }
     }
 
-    /// Learns from a fault in `phase` on the page with the mask `page`, if it is the first such
-    /// `access` since another node took that page.
-    ///
-    /// A *rule* states that pages which are lost at some position in the program are needed a
-    /// certain number of phases (its distance) later, so that they can be pushed in time. The page
-    /// moves to the rule for the observed distance. Distance zero has no rule, because pages are
-    /// pushed only at barriers.
+    /// Learns from a fault in `phase` (an interval between barriers) how many phases after its loss
+    /// to another node a page is needed again, so that it can be requested in advance next time.
+    /// `page` is a mask with one bit. Only the first such `access` after a loss counts.
     pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
             return;
         };
         let position = loss.position;
-        let mut distance = phase.saturating_sub(loss.phase);
-        let pushes_for_reading = |rule: &Rule| {
-            rule.position == position
-                && rule.distance == distance
-                && rule.access == Access::Read
-                && rule.mask & page != 0
+        let distance = phase.saturating_sub(loss.phase);
+
+        // If the page is already predicted for reading, and is written only much later, other nodes
+        // may read it in between. Predicting the write too would take the page from them early.
+        let is_late_after_predicted_read = timing == Timing::LateWrite
+            && loss.unreadable & page != 0
+            && self.predicts_read(page, position, distance);
+        let distance = if is_late_after_predicted_read {
+            UNPREDICTED
+        } else {
+            distance
         };
 
-        // The page is already pushed for reading in this phase, and is written only much later.
-        // Other nodes may read it in between, so it must not be pushed for writing as well.
-        if timing == Timing::LateWrite
-            && loss.invalidated & page != 0
-            && self.rules.iter().any(pushes_for_reading)
-        {
-            distance = 0;
-        }
         self.set_used(page, access);
+        self.move_to_rule(page, access, position, distance, phase);
+    }
 
+    /// Returns whether a rule states that `page` is read `distance` phases after its loss at
+    /// `position`.
+    fn predicts_read(&self, page: u64, position: u64, distance: Phase) -> bool {
+        self.rules.iter().any(|rule| {
+            (rule.position, rule.distance, rule.access) == (position, distance, Access::Read)
+                && rule.mask & page != 0
+        })
+    }
+
+    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases (barriers)
+    /// after another node takes it at `position` in the program. Pages with the same three values
+    /// share a *rule*, which is created in the current `phase` if necessary.
+    fn move_to_rule(
+        &mut self,
+        page: u64,
+        access: Access,
+        position: u64,
+        distance: Phase,
+        phase: Phase,
+    ) {
         // Add the page to the rule with this distance, and remove it from those with another one.
         let mut has_rule = false;
-        let is_alike = |rule: &&mut Rule| rule.position == position && rule.access == access;
-        for rule in self.rules.iter_mut().filter(is_alike) {
+        for rule in &mut self.rules {
+            if rule.position != position || rule.access != access {
+                continue;
+            }
             if rule.distance == distance {
                 rule.mask |= page;
                 has_rule = true;
@@ -245,6 +270,8 @@ impl History {
                 rule.mask &= !page;
             }
         }
+
+        // Predicted pages are sent at a barrier, so a distance of zero gets no rule.
         if !has_rule && distance > 0 {
             // The oldest rule makes room if necessary.
             self.rules.truncate(RULES_MAX - 1);
@@ -283,8 +310,10 @@ impl History {
             prediction.mask &= !mask;
         }
         self.predictions.retain(|it| it.mask != 0);
+
         self.set_used(trusted, access);
-        mask & !self.unused(access)
+        let must_fault = self.lost_and_unused(access);
+        mask & !must_fault
     }
 
     /// Returns the pages that will be supplied without a further request, given that `phase` has
@@ -295,7 +324,7 @@ impl History {
     }
 
     /// Returns the pages whose next `access` is to be observed.
-    pub(super) fn unused(&self, access: Access) -> u64 {
+    pub(super) fn lost_and_unused(&self, access: Access) -> u64 {
         self.losses
             .iter()
             .fold(0, |all, it| all | it.unused[access])
@@ -303,13 +332,13 @@ impl History {
 
     /// Returns the pages that were lost in the same phase as the page in `mask`, if they have not
     /// had an `access` since.
-    pub(super) fn lost_with(&self, mask: u64, access: Access) -> Option<u64> {
+    pub(super) fn lost_together_with(&self, mask: u64, access: Access) -> Option<u64> {
         let mut unused = self.losses.iter().map(|it| it.unused[access]);
         unused.find(|it| it & mask != 0)
     }
 
-    /// Marks the lost pages in `mask` as used again with `access`, so that their next fault is no
-    /// longer awaited for learning. A write also counts as a read.
+    /// Records that the pages in `mask`, which another node had taken, have been used again with
+    /// `access`. The predictor then stops waiting for their faults. A write also counts as a read.
     pub(super) fn set_used(&mut self, mask: u64, access: Access) {
         for loss in &mut self.losses {
             loss.unused.read &= !mask;
@@ -320,7 +349,12 @@ impl History {
 
         // Drop the records of losses whose pages have all been used.
         self.losses
-            .retain(|it| it.unused.read | it.unused.write != 0);
+            .retain(|loss| loss.unused.read != 0 || loss.unused.write != 0);
+    }
+
+    /// Removes the pages in `mask` from the records of all losses.
+    fn forget_losses(&mut self, mask: u64) {
+        self.set_used(mask, Access::Write);
     }
 }
 

@@ -129,11 +129,11 @@ pub enum FutexCommand {
 enum Pending {
     Nothing,
     Unpin(PinId),
-    /// The wake call of `thread` returns. It has `woken` some waiters on its own node, and the
+    /// The wake call of `thread` returns. It has woken some waiters on its own node, and the
     /// manager may wake the `remaining` number.
     Resume {
         thread: ThreadId,
-        woken: usize,
+        woken_locally: usize,
         remaining: usize,
     },
 }
@@ -161,16 +161,16 @@ struct Combining {
 pub struct Futexes {
     id: NodeId,
     nodes: NodeId,
-    local: Queues,
+    local_waiters: Queues,
     managed: Manager,
     deadlines: BTreeMap<ThreadId, TimedWait>,
     /// The unanswered requests to each manager, oldest first.
     pending: BTreeMap<NodeId, VecDeque<Pending>>,
     /// The latest wait of each thread that a request of this node has ended.
-    ended: BTreeMap<(NodeId, ThreadId), (Waiter, Outcome)>,
+    ended_waits: BTreeMap<(NodeId, ThreadId), (Waiter, Outcome)>,
     combining: Option<Combining>,
     /// Number of the node's threads that have passed the latest barrier.
-    participants: usize,
+    local_threads_at_last_barrier: usize,
     /// Numbers of calls so far, for the tickets and for fairness.
     waits: u64,
     wakes: u64,
@@ -211,7 +211,7 @@ impl Futexes {
             address,
             bitset,
         };
-        self.local.push(waiter);
+        self.local_waiters.push(waiter);
         waiter
     }
 
@@ -246,7 +246,7 @@ impl Futexes {
         // starve.
         let prefers_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
         let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
-        let resumed = self.local.take(futex.address, count, is_selected);
+        let resumed = self.local_waiters.take(futex.address, count, is_selected);
         let outcome = Outcome::Woken {
             is_lock: count == 1,
             is_managed: false,
@@ -255,15 +255,15 @@ impl Futexes {
             self.resume(waiter.thread, outcome);
         }
 
-        let woken = resumed.len();
-        let remaining = count - woken;
+        let woken_locally = resumed.len();
+        let remaining = count - woken_locally;
         let pending = if remaining == 0 {
             self.resume(thread, Outcome::Woke(count));
             Pending::Nothing
         } else {
             Pending::Resume {
                 thread,
-                woken,
+                woken_locally,
                 remaining,
             }
         };
@@ -308,9 +308,10 @@ impl Futexes {
         });
         combining.arrivals.push(waiter);
 
-        // The local queue includes the arrivals that were already sent. They count too, so that the
-        // last thread never waits for the deadline.
-        if self.local.at(address).len() >= self.participants.min(count) {
+        // Count all of this node's waiting threads, including those that an earlier message has
+        // reported, so that the last thread never waits for the deadline.
+        let expected = self.local_threads_at_last_barrier.min(count);
+        if self.local_waiters.at(address).len() >= expected {
             self.send_arrivals();
         }
     }
@@ -345,7 +346,7 @@ impl Futexes {
     fn time_out(&mut self, waiter: Waiter) {
         // The waiter may be gone, because handling an earlier timeout can wake all of a futex's
         // waiters.
-        if !self.local.remove(waiter) {
+        if !self.local_waiters.remove(waiter) {
             return;
         }
         self.resume(waiter.thread, Outcome::TimedOut);
@@ -377,8 +378,8 @@ impl Futexes {
     pub fn stop(&mut self) -> (Vec<Waiter>, Vec<(Waiter, Outcome)>) {
         self.deadlines.clear();
         self.combining = None;
-        let waiters = self.local.take_all();
-        let ended = std::mem::take(&mut self.ended).into_values();
+        let waiters = self.local_waiters.take_all();
+        let ended = std::mem::take(&mut self.ended_waits).into_values();
         let is_kept = |_: &_| !mutant::triggers(Mutant::LoseWakeAtStop);
         (waiters, ended.filter(is_kept).collect())
     }
@@ -425,10 +426,10 @@ impl Futexes {
         // These threads have passed a barrier. As many are expected at the next one, whose arrivals
         // the node collects into one message.
         if let [(_, Outcome::Passed { .. }), ..] = ended {
-            self.participants = ended.len();
+            self.local_threads_at_last_barrier = ended.len();
         }
         for (waiter, outcome) in ended {
-            if self.local.remove(*waiter) {
+            if self.local_waiters.remove(*waiter) {
                 self.resume(waiter.thread, *outcome);
             }
         }
@@ -444,12 +445,13 @@ impl Futexes {
             Some(Pending::Unpin(pin)) => self.commands.push_back(FutexCommand::Unpin(pin)),
             Some(Pending::Resume {
                 thread,
-                woken,
+                woken_locally,
                 remaining,
             }) => {
-                // After two wake-ups have crossed, the manager ends more waits than were asked for.
-                // The call's result must not exceed its count.
-                self.resume(thread, Outcome::Woke(woken + ended.len().min(remaining)));
+                // The `FUTEX_WAKE` of `thread` returns. After a race, the manager wakes all
+                // waiters, but the call's result must not exceed its count.
+                let woken_by_manager = ended.len().min(remaining);
+                self.resume(thread, Outcome::Woke(woken_locally + woken_by_manager));
             }
             Some(Pending::Nothing) | None => {}
         }
@@ -457,10 +459,12 @@ impl Futexes {
             // Keep only the latest wait of each thread, which has the highest sequence number
             // (`ticket`). The answers of two managers can arrive in either order.
             let known = self
-                .ended
+                .ended_waits
                 .entry((waiter.node, waiter.thread))
                 .or_insert(wait);
-            *known = std::cmp::max_by_key(*known, wait, |(waiter, _)| waiter.ticket);
+            if waiter.ticket >= known.0.ticket {
+                *known = wait;
+            }
         }
     }
 

@@ -46,14 +46,18 @@ impl Cpus {
 
         // The boot id identifies the machine. Without one, nodes with the same CPU numbers may be
         // on different machines, so each keeps all of its CPUs.
-        let range = if shares <= cpus && !machine.boot_id.is_empty() {
+        let has_enough_cpus = shares <= cpus;
+        let range = if has_enough_cpus && !machine.boot_id.is_empty() {
             rank * cpus / shares..(rank + 1) * cpus / shares
         } else {
             0..cpus
         };
+
+        // The number of CPUs that the node has to itself.
+        let exclusive = if has_enough_cpus { range.len() } else { 0 };
         Self {
             boot_id: machine.boot_id.clone(),
-            exclusive: if shares <= cpus { range.len() } else { 0 },
+            exclusive,
             numbers: machine.numbers[range].to_vec(),
         }
     }

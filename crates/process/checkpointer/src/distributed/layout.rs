@@ -103,25 +103,25 @@ impl Layout {
     pub(super) fn apply(&mut self, region: Region) {
         let Range { start, end } = region.range;
 
-        // `first..last` are the indices of the regions that overlap the range.
+        // The indices of the regions that overlap the range.
         let first = self.regions.partition_point(|it| it.range.end <= start);
         let last = self.regions.partition_point(|it| it.range.start < end);
+        let overlapping = first..last.max(first);
 
         // The regions that contain the range's first and last byte keep their parts outside of it.
         let before = self.find(start).map(|old| Region {
             range: old.range.start..start,
             protection: old.protection,
         });
-        let after = end
-            .checked_sub(1)
-            .and_then(|it| self.find(it))
-            .map(|old| Region {
-                range: end..old.range.end,
-                protection: old.protection,
-            });
+        let at_last_byte = end.checked_sub(1).and_then(|address| self.find(address));
+        let after = at_last_byte.map(|old| Region {
+            range: end..old.range.end,
+            protection: old.protection,
+        });
+
         let parts = [before, Some(region), after].into_iter().flatten();
-        let parts = parts.filter(|it| it.protection.is_some() && !it.range.is_empty());
-        self.regions.splice(first..last.max(first), parts);
+        let mapped_parts = parts.filter(|it| it.protection.is_some() && !it.range.is_empty());
+        self.regions.splice(overlapping, mapped_parts);
     }
 
     /// Returns the address ranges whose protection differs between these mappings and `new`, each

@@ -41,7 +41,8 @@ impl Mesh {
         self.nodes = addresses.iter().map(|_| None).collect();
 
         // Node 0 is skipped, because it is reached through the existing connection to its host.
-        for (node, address) in addresses.iter().enumerate().take(id.into()).skip(1) {
+        let lower_nodes = addresses.iter().enumerate().take(id.into());
+        for (node, address) in lower_nodes.skip(1) {
             let mut connection = connect(Some(address))?;
             connection.send(&Handshake::Hello(id)).map_err(lost)?;
             self.nodes[node] = Some(connection);
@@ -70,7 +71,7 @@ impl Mesh {
     /// If that fails, or the connection is gone, drops it, reports the failure to the *home* (the
     /// coordinating host), and returns `T::default()`. Only the home knows whether the failure
     /// matters: it is harmless while no threads run on the nodes.
-    fn with_node<T: Default>(
+    fn with_connection_to<T: Default>(
         &mut self,
         node: usize,
         operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
@@ -100,7 +101,7 @@ impl Mesh {
         }
         match message {
             ToHome::Peer(envelope) if !matches!(envelope.receiver, HOME_NODE | MEMORY) => self
-                .with_node(envelope.receiver.into(), |it| {
+                .with_connection_to(envelope.receiver.into(), |it| {
                     it.queue(&ToNode::Peer(envelope))
                 }),
             _ => self.home.queue(&message).map_err(lost),
@@ -115,7 +116,7 @@ impl Mesh {
                 .as_ref()
                 .is_some_and(Connection::is_sending)
             {
-                self.with_node(node, Connection::flush)?;
+                self.with_connection_to(node, Connection::flush)?;
             }
         }
 
@@ -135,7 +136,7 @@ impl Mesh {
         }
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_some() && ready.next() == Some(true) {
-                messages.extend(self.with_node(node, receive)?);
+                messages.extend(self.with_connection_to(node, receive)?);
             }
         }
         Ok(messages)

@@ -66,7 +66,7 @@ const HOME_NODE: NodeId = 0;
 const SPIN: Micros = 1000;
 /// Number of bytes of pages that are supplied between two checks of the connections, unless that
 /// many are still queued.
-const CREDIT_BYTES: usize = 256 << 10;
+const SEND_BUDGET_BYTES: usize = 256 << 10;
 /// Bounds of the interval between two reports of a node. Each report interrupts its threads and the
 /// home's, so they are frequent only while the home may have to act on them soon.
 const REPORT_PERIOD_MIN: Micros = 20_000;
@@ -76,9 +76,9 @@ const REPORT_PERIOD_MAX: Micros = 320_000;
 const IMMEDIATELY: Micros = 0;
 
 /// Returns how many bytes of pages may be queued on any of the `connections` now.
-fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
-    if connections.all(|it| it.queued_bytes() < CREDIT_BYTES) {
-        CREDIT_BYTES
+fn send_budget<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
+    if connections.all(|it| it.queued_bytes() < SEND_BUDGET_BYTES) {
+        SEND_BUDGET_BYTES
     } else {
         0
     }

@@ -96,7 +96,7 @@ impl Team {
     }
 
     /// Returns whether process `pid` uses libgomp, and has loaded the library.
-    pub(super) fn is_loaded(pid: Pid) -> bool {
+    pub(super) fn is_openmp_program(pid: Pid) -> bool {
         Tracee::main(pid).read::<u64>(RANGE.start).is_ok()
     }
 
@@ -128,11 +128,11 @@ impl Team {
     /// In the first case, also stores in the team's `SERIAL` word whether the thread is away from
     /// home. The preloaded library then has it moved back before it next synchronizes.
     pub(super) fn place_primary(&mut self, wanted: NodeId) -> NodeId {
-        // The word is zero, or not stored at all, within a parallel region.
-        let Some(serial) = self.0.get_mut(SERIAL).filter(|it| **it != 0) else {
+        let is_in_parallel_region = self.get(SERIAL) == 0;
+        if is_in_parallel_region {
             return HOME_NODE;
-        };
-        *serial = if wanted == HOME_NODE {
+        }
+        self.0[SERIAL] = if wanted == HOME_NODE {
             AT_HOME
         } else {
             ELSEWHERE
@@ -165,6 +165,7 @@ impl Team {
             words[slot(id, IS_REMOTE)] = 0;
         }
 
+        // The team has completed the barriers that its slowest thread has reached.
         let lowest_phase = (0..base.size()).map(|id| words[slot(id, PHASE)]).min();
         words[RELEASED] = lowest_phase.unwrap_or(base.released());
 
@@ -174,7 +175,9 @@ impl Team {
         // On one host, there is no node to which the threads must report their arrival, so every
         // phase counts as reported.
         words[REPORTED] = u64::MAX;
-        words[MAY_SPIN] = (base.size() <= cpus).into();
+        let has_core_per_thread = base.size() <= cpus;
+        words[MAY_SPIN] = has_core_per_thread.into();
+
         let written = Tracee::main(pid).write(RANGE.start, &words[..]);
         written.context("write the state of the OpenMP team")
     }

@@ -11,7 +11,7 @@ use super::handshake::{Handshake, accept_offer, lost};
 use super::mesh::{Connect, Mesh};
 use super::message::{ToHome, ToNode};
 use super::node::{Node, Shadow};
-use super::{IMMEDIATELY, credit, wait};
+use super::{IMMEDIATELY, send_budget, wait};
 use crate::Namespaces;
 use crate::error::Result;
 use crate::tracer::Events;
@@ -117,7 +117,7 @@ impl Remote<'_> {
 
         // The number of bytes of pages that may be sent. It is zero while a connection is
         // congested.
-        let granted = credit(self.mesh.connections());
+        let granted = send_budget(self.mesh.connections());
         let deadline = self.node.advance(granted)?;
         while let Some(message) = self.node.poll() {
             match message {
@@ -135,8 +135,8 @@ impl Remote<'_> {
         self.node.resume_released()?;
 
         // If the flush has ended a congestion, the node can supply more pages immediately.
-        let has_new_credit = credit(self.mesh.connections()) > granted;
-        Ok(if has_new_credit {
+        let has_larger_budget = send_budget(self.mesh.connections()) > granted;
+        Ok(if has_larger_budget {
             Some(IMMEDIATELY)
         } else {
             deadline

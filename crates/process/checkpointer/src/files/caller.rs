@@ -39,7 +39,7 @@ impl Thread<'_> {
     ///
     /// The conversion goes through the file's path within its file system, which is the same in
     /// both namespaces. Returns `None` if `/proc` does not reveal the file's mount.
-    fn translate(&self, file: &File, path: &Path) -> Option<Vec<PathBuf>> {
+    fn paths_in_own_mounts(&self, file: &File, path: &Path) -> Option<Vec<PathBuf>> {
         // Find the thread's mount that contains the file.
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
         let mount_id = procfs::field(&info, "mnt_id", 10)?;
@@ -81,15 +81,17 @@ impl Caller for Thread<'_> {
         let Ok(path) = fs::read_link(procfs::path_of(file)) else {
             return Vec::new();
         };
-        // With the same mounts the path needs no conversion, and that of a deleted file could not
-        // be verified below. A name that is not absolute, such as `pipe:[7]`, is no path.
-        if procfs::strip_deleted(&path).is_some() || self.shares_namespace("mnt") {
+        // Use the path as it is if the thread has our mounts, or if the file is deleted, because no
+        // converted path could then be verified.
+        let is_deleted = procfs::strip_deleted(&path).is_some();
+        if is_deleted || self.shares_namespace("mnt") {
+            // A name such as `pipe:[7]` is no path.
             return Vec::from_iter(path.is_absolute().then_some(path));
         }
 
         // Collect candidate paths, and keep those that really lead to the file.
         let id = Stat::identify(file).ok().map(|it| it.id);
-        let mut paths = self.translate(file, &path).unwrap_or_default();
+        let mut paths = self.paths_in_own_mounts(file, &path).unwrap_or_default();
         // The thread may have inherited the descriptor from outside its container, in which case
         // the unconverted path is the right one.
         paths.push(path);

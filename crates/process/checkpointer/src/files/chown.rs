@@ -62,15 +62,21 @@ pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bo
     // A user without supplementary groups could not make this change without Plurix either, and
     // therefore needs no warning.
     if unmapped_groups > 0 {
-        static WARNING: Once = Once::new();
-        let path = procfs::path_of(file).read_link().unwrap_or_default();
-        WARNING.call_once(|| {
-            recorder.warn(format!(
-                "cannot change the group of {}: the program can only assign your primary group; \
-                 start Plurix under 'sg GROUP' or 'newgrp', or use a setgid directory",
-                path.display()
-            ));
-        });
+        warn_once_of_unmapped_group(recorder, file);
     }
     false
+}
+
+/// Logs why the program cannot change the group of `file`, and how to permit that. Only
+/// the first call has an effect.
+fn warn_once_of_unmapped_group(recorder: &Recorder, file: &File) {
+    static WARNING: Once = Once::new();
+    let path = procfs::path_of(file).read_link().unwrap_or_default();
+    WARNING.call_once(|| {
+        recorder.warn(format!(
+            "cannot change the group of {}: the program can only assign your primary group; \
+             start Plurix under 'sg GROUP' or 'newgrp', or use a setgid directory",
+            path.display()
+        ));
+    });
 }

@@ -128,7 +128,9 @@ impl Request {
             (SYS_ftruncate, [file, size, ..]) if size as i64 >= 0 => {
                 Self::Resize(file as c_int, size)
             }
-            (SYS_fallocate, [file, mode, start, length, ..]) if (start | length) as i64 >= 0 => {
+            (SYS_fallocate, [file, mode, start, length, ..])
+                if start as i64 >= 0 && length as i64 >= 0 =>
+            {
                 Self::Allocate(file as c_int, start..start + length, mode as c_int)
             }
 
@@ -278,7 +280,8 @@ fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
         }
         result => result.is_ok(),
     };
-    Ok((is_permitted && Stat::identify(&file)?.is_file()).then_some(Operation::Resize(file, size)))
+    let has_effect = is_permitted && Stat::identify(&file)?.is_file();
+    Ok(has_effect.then_some(Operation::Resize(file, size)))
 }
 
 /// Returns an `O_PATH` descriptor and the status of the file of the descriptor `number` of
@@ -329,6 +332,7 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
         return Ok(None);
     }
 
+    // Get our own descriptor of the file that the program writes to.
     let file = match tracee.inspect(call.arguments[0] as c_int) {
         Err(error) if error.raw_os_error() == Some(EBADF) => return Ok(None),
         file => file.context("access a file descriptor of the program")?,
@@ -342,7 +346,7 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
         flags: if has_flags { flags as c_int } else { 0 },
         size_limit: sys::file_size_limit(tracee.pid).context("read a limit of the program")?,
         // The bytes come from memory, not from another descriptor as with `splice`.
-        is_transfer: false,
+        copies_from_descriptor: false,
     }))
 }
 
@@ -357,9 +361,10 @@ fn gather(
     for &Buffer { address, length } in buffers {
         let skipped = skip.min(length);
         // `part` is empty for a buffer that is skipped entirely, or once the output is full.
-        let (part, tail) = unfilled.split_at_mut(unfilled.len().min((length - skipped) as usize));
+        let part_bytes = unfilled.len().min((length - skipped) as usize);
+        let (part, tail) = unfilled.split_at_mut(part_bytes);
         // Like the program's own write, this fails for a page without read permission.
-        tracee.read_unprotected(address.wrapping_add(skipped), part)?;
+        tracee.read_if_permitted(address.wrapping_add(skipped), part)?;
         skip -= skipped;
         unfilled = tail;
     }
@@ -372,7 +377,7 @@ fn gather(
 ///
 /// An absolute path is wrong for a thread that has changed its root directory. Such a thread
 /// prevents checkpoints, so use this function only for information that checkpoints need.
-pub(crate) fn translate(tracee: Tracee, directory: c_int, address: u64) -> Option<PathBuf> {
+pub(crate) fn reachable_path(tracee: Tracee, directory: c_int, address: u64) -> Option<PathBuf> {
     let path = tracee.read_path(address).ok()?;
     let task = PathBuf::from(format!("/proc/{}", tracee.tid));
     // These paths refer to the process that looks them up, so redirect them to the tracee.

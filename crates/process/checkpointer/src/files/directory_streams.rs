@@ -79,21 +79,21 @@ struct Listing {
     slot: u64,
     entries: Vec<Entry>,
     /// The entries that have not been read yet.
-    rest: Option<Rest>,
+    unread: Option<UnreadEntries>,
     /// The directory's path, if the ids among its names may need a translation.
     path: Option<PathBuf>,
     used_at: Instant,
 }
 
 #[derive(Debug)]
-struct Rest {
+struct UnreadEntries {
     entries: Dir,
     /// An error persists, so that a retry cannot mistake it for the end of the directory.
     error: Option<Errno>,
     recorder: Arc<Recorder>,
 }
 
-impl Rest {
+impl UnreadEntries {
     /// Reads the next entry of the directory, or `None` at its end. Skips the entries that the
     /// program must not see, such as the backups that Plurix keeps for rolling files back.
     fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
@@ -126,24 +126,25 @@ impl Listing {
         let reopened = File::open(procfs::path_of(directory));
         // If the directory has become unreadable, only the program's descriptor can read it. Its
         // offset is about to be overwritten, so all entries must be read now instead of on demand.
-        let read_ahead = if reopened.is_ok() { 0 } else { usize::MAX };
-        let mut rest = Dir::new(reopened.or_else(|_| directory.try_clone())?)?;
-        rest.rewind();
+        let must_read_all = reopened.is_err();
+        let mut stream = Dir::new(reopened.or_else(|_| directory.try_clone())?)?;
+        stream.rewind();
 
         // The path is needed only to translate process ids in the names of `/proc`.
         let path = translates_ids().then(|| fs::read_link(procfs::path_of(directory)));
         let mut listing = Self {
             slot,
             entries: Vec::new(),
-            rest: Some(Rest {
-                entries: rest,
+            unread: Some(UnreadEntries {
+                entries: stream,
                 error: None,
                 recorder,
             }),
             path: path.and_then(Result::ok),
             used_at: Instant::now(),
         };
-        listing.read_up_to(read_ahead)?;
+        let last_index = if must_read_all { usize::MAX } else { 0 };
+        listing.read_up_to(last_index)?;
         Ok(listing)
     }
 
@@ -152,9 +153,12 @@ impl Listing {
     /// all.
     fn read_up_to(&mut self, index: usize) -> io::Result<Option<&Entry>> {
         while self.entries.len() <= index {
-            let Some(entry) = self.rest.as_mut().map_or(Ok(None), Rest::next)? else {
+            let Some(unread) = &mut self.unread else {
+                break;
+            };
+            let Some(entry) = unread.next()? else {
                 // The directory has ended, so close it.
-                self.rest = None;
+                self.unread = None;
                 break;
             };
             let inode = entry.ino();
@@ -174,6 +178,35 @@ impl Listing {
         }
         Ok(self.entries.get(index))
     }
+
+    /// Encodes the directory's entries from `offset` on as `getdents` records, as many as fit into
+    /// `capacity` bytes. Returns the records and the offset of the next entry.
+    ///
+    /// An offset is `index * SLOTS + slot`, where `index` counts the entries and `slot` is the
+    /// number of this pass over the directory, so that the next call finds the same pass again.
+    fn encode_from(
+        &mut self,
+        offset: u64,
+        capacity: usize,
+        layout: DirentLayout,
+    ) -> io::Result<(Vec<u8>, u64)> {
+        let slot = self.slot;
+        let offset_of = |index: u64| index * SLOTS + slot;
+        let mut index = offset / SLOTS;
+        let mut bytes = Vec::new();
+        while let Some(entry) = self.read_up_to(index as usize)? {
+            if bytes.len() + entry.encoded_bytes() > capacity {
+                // Like the kernel, reject a buffer that is too small for even one entry.
+                if bytes.is_empty() {
+                    return Err(Errno::INVAL.into());
+                }
+                break;
+            }
+            index += 1;
+            entry.encode(offset_of(index), layout, &mut bytes);
+        }
+        Ok((bytes, offset_of(index)))
+    }
 }
 
 /// A listing in a checkpoint.
@@ -191,7 +224,16 @@ pub(crate) struct Listings {
     /// The listings of each directory, newest first. Only the inner locks are held during I/O.
     directories: Mutex<BTreeMap<FileId, Arc<Mutex<Vec<Listing>>>>>,
     /// Number of listings that were started since the unused ones were last dropped.
-    started: AtomicUsize,
+    started_since_pruning: AtomicUsize,
+}
+
+/// The directories with listings that the job has open.
+#[derive(Default)]
+struct OpenDirectories {
+    /// A `/proc/PID/fd/N` path for each directory.
+    paths: BTreeMap<FileId, String>,
+    /// The directory and the slot of each listing in which a descriptor is positioned.
+    current_slots: BTreeSet<(FileId, u64)>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -200,11 +242,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Listings {
     pub(crate) fn is_due_for_pruning(&self) -> bool {
-        self.started.load(Relaxed) >= PRUNE_PERIOD
+        self.started_since_pruning.load(Relaxed) >= PRUNE_PERIOD
     }
 
     /// Returns the listings of `directory`.
-    fn of(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
+    fn listings_of(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
         Arc::clone(lock(&self.directories).entry(directory).or_default())
     }
 
@@ -214,8 +256,7 @@ impl Listings {
     ///
     /// The kernel's directory offsets do not survive a restore, so the entries come from a
     /// *listing*: a recorded pass over the directory, which checkpoints include. The descriptor's
-    /// offset is set to `index * SLOTS + slot`, where `slot` identifies one of the directory's
-    /// listings and `index` its next entry.
+    /// offset is used to store which listing it reads, and how far it has got.
     pub(crate) fn read(
         &self,
         tracee: Tracee,
@@ -230,63 +271,88 @@ impl Listings {
             return Err(Errno::NOTDIR.into());
         }
 
-        // Continue the listing that the offset names. Offset zero, as after `open` or `rewinddir`,
-        // starts a new listing in a free slot, and so does an unknown slot.
-        let listings = self.of(stat.id);
+        let listings = self.listings_of(stat.id);
         let mut listings = lock(&listings);
         let offset = directory.stream_position()?;
-        let position_of = |slot| listings.iter().position(|it| it.slot == slot);
-        let listing = match position_of(offset % SLOTS) {
-            Some(position) if offset > 0 => &mut listings[position],
-            _ => {
-                let slot = (0..SLOTS)
-                    .find(|it| position_of(*it).is_none())
-                    .ok_or(Errno::MFILE)?;
-                listings.insert(0, Listing::open(&directory, slot, recorder)?);
-                self.started.fetch_add(1, Relaxed);
-                &mut listings[0]
-            }
-        };
+        let listing = self.continue_or_start(&mut listings, offset, &directory, recorder)?;
         listing.used_at = Instant::now();
 
-        // Encode as many entries as fit into the program's buffer.
-        let slot = listing.slot;
-        let offset_of = |index: u64| index * SLOTS + slot;
-        let mut index = offset / SLOTS;
-        let mut bytes = Vec::new();
-        while let Some(entry) = listing.read_up_to(index as usize)? {
-            if bytes.len() + entry.encoded_bytes() > capacity as u32 as usize {
-                // Like the kernel, reject a buffer that is too small for even one entry.
-                if bytes.is_empty() {
-                    return Err(Errno::INVAL.into());
-                }
-                break;
-            }
-            index += 1;
-            entry.encode(offset_of(index), layout, &mut bytes);
-        }
-
+        // The kernel takes the size of the buffer as a 32-bit argument.
+        let capacity = capacity as u32 as usize;
+        let (bytes, next_offset) = listing.encode_from(offset, capacity, layout)?;
         tracee
             .write(address, &bytes[..])
             .map_err(|_| Errno::FAULT)?;
-        directory.seek(SeekFrom::Start(offset_of(index)))?;
+        directory.seek(SeekFrom::Start(next_offset))?;
         Ok(bytes.len())
+    }
+
+    /// Returns the listing (a recorded pass over `directory`) from which a `getdents` call at
+    /// `offset` is answered. `offset % SLOTS` is the number (*slot*) of one of the `listings`.
+    ///
+    /// Offset zero, as after `open` or `rewinddir`, starts a new listing, and so does an unknown
+    /// slot.
+    fn continue_or_start<'a>(
+        &self,
+        listings: &'a mut Vec<Listing>,
+        offset: u64,
+        directory: &File,
+        recorder: Arc<Recorder>,
+    ) -> io::Result<&'a mut Listing> {
+        let position_of = |slot: u64| listings.iter().position(|listing| listing.slot == slot);
+        if offset > 0
+            && let Some(position) = position_of(offset % SLOTS)
+        {
+            return Ok(&mut listings[position]);
+        }
+        let free_slot = (0..SLOTS)
+            .find(|slot| position_of(*slot).is_none())
+            .ok_or(Errno::MFILE)?;
+        // The newest listing comes first.
+        listings.insert(0, Listing::open(directory, free_slot, recorder)?);
+        self.started_since_pruning.fetch_add(1, Relaxed);
+        Ok(&mut listings[0])
     }
 
     /// Frees the listings (recorded passes over a directory, which answer `getdents`) that the
     /// program can no longer continue. Returns a `/proc/PID/fd/N` path for each listed directory
     /// that is still open.
     ///
-    /// `processes` are all processes of the job at the time `listed_at`. The job may be running, so
-    /// a directory that was read after that time is kept: a newer process may have it open.
-    pub(crate) fn prune(&self, processes: &[Pid], listed_at: Instant) -> BTreeMap<FileId, String> {
-        // Restart the count of new listings that triggers the next pruning.
-        self.started.store(0, Relaxed);
+    /// `processes` are all processes of the job at the time `snapshot_at`. The job may be running,
+    /// so a directory that was read after that time is kept: a newer process may have it open.
+    pub(crate) fn prune(
+        &self,
+        processes: &[Pid],
+        snapshot_at: Instant,
+    ) -> BTreeMap<FileId, String> {
+        self.started_since_pruning.store(0, Relaxed);
+        let OpenDirectories {
+            paths,
+            current_slots,
+        } = self.find_open_directories(processes);
 
-        // Find the listed directories that are open, and the listing at which each descriptor is
-        // positioned. A descriptor's offset modulo `SLOTS` is the number (slot) of that listing.
-        let mut open = BTreeMap::new();
-        let mut current_slots = BTreeSet::new();
+        lock(&self.directories).retain(|id, listings| {
+            // If another thread holds the `Arc`, it is reading this directory right now.
+            let Some(Ok(listings)) = Arc::get_mut(listings).map(Mutex::get_mut) else {
+                return true;
+            };
+            if listings.iter().any(|it| it.used_at >= snapshot_at) {
+                return true;
+            }
+
+            // Keep the newest listings, to which the program may return with `seekdir`. Keep an
+            // older one only if a descriptor is positioned in it.
+            let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
+            listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
+            paths.contains_key(id)
+        });
+        paths
+    }
+
+    /// Scans the descriptors of `processes` for the directories that have listings (recorded
+    /// passes, which answer `getdents`), and finds the listing that each descriptor is reading.
+    fn find_open_directories(&self, processes: &[Pid]) -> OpenDirectories {
+        let mut open = OpenDirectories::default();
         for &pid in processes {
             for link in procfs::descriptors(pid) {
                 let Ok(metadata) = fs::metadata(link.path()) else {
@@ -298,28 +364,13 @@ impl Listings {
                 }
                 let number = link.file_name().to_string_lossy().into_owned();
                 let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
+                // A descriptor's offset modulo `SLOTS` is the number (slot) of its listing.
                 if let Some(offset) = procfs::field(&info.unwrap_or_default(), "pos", 10) {
-                    current_slots.insert((id, offset % SLOTS));
+                    open.current_slots.insert((id, offset % SLOTS));
                 }
-                open.insert(id, format!("/proc/{pid}/fd/{number}"));
+                open.paths.insert(id, format!("/proc/{pid}/fd/{number}"));
             }
         }
-
-        lock(&self.directories).retain(|id, listings| {
-            // Keep a directory that another thread is reading right now, and so holds the `Arc` of.
-            let Some(Ok(listings)) = Arc::get_mut(listings).map(Mutex::get_mut) else {
-                return true;
-            };
-            if listings.iter().any(|it| it.used_at >= listed_at) {
-                return true;
-            }
-
-            // Keep the newest listings, to which the program may return with `seekdir`. Keep an
-            // older one only if a descriptor is positioned in it.
-            let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
-            listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
-            open.contains_key(id)
-        });
         open
     }
 
@@ -333,7 +384,7 @@ impl Listings {
             return Ok(saved);
         }
         for (id, descriptor) in self.prune(processes, Instant::now()) {
-            for listing in lock(&self.of(id)).iter_mut() {
+            for listing in lock(&self.listings_of(id)).iter_mut() {
                 // Save the unread entries too, because the kernel's position in the directory
                 // cannot be restored.
                 let read_to_end = listing.read_up_to(usize::MAX);
@@ -357,11 +408,11 @@ impl Listings {
             // `/proc/PID/fd/N`, with the id of the restored process substituted for `PID`.
             let path = map_proc_path("".as_ref(), listing.descriptor.as_ref(), restored);
             let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
-            lock(&self.of(id)).push(Listing {
+            lock(&self.listings_of(id)).push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),
                 // A saved listing is complete, so nothing remains to be read from the directory.
-                rest: None,
+                unread: None,
                 path: None,
                 used_at: Instant::now(),
             });

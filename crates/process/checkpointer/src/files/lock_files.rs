@@ -16,7 +16,9 @@ const OBSERVED_MAX: usize = 1024;
 
 /// The lock files that the job may still hold, with the times at which it has locked them.
 #[derive(Debug, Default)]
-pub(crate) struct LockFiles(BTreeMap<FileId, Instant>);
+pub(crate) struct LockFiles {
+    locked_at: BTreeMap<FileId, Instant>,
+}
 
 impl LockFiles {
     /// Notes that `tracee` has acquired an exclusive lock through `descriptor`.
@@ -24,9 +26,9 @@ impl LockFiles {
         if let Ok(file) = tracee.descriptor(descriptor)
             && let Ok(stat) = Stat::identify(file)
             && stat.is_empty()
-            && self.0.len() < OBSERVED_MAX
+            && self.locked_at.len() < OBSERVED_MAX
         {
-            self.0.insert(stat.id, Instant::now());
+            self.locked_at.insert(stat.id, Instant::now());
         }
     }
 
@@ -37,12 +39,14 @@ impl LockFiles {
     /// other files. Once it is released, other processes may use those files, which matters for a
     /// rollback.
     pub(crate) fn poll(&mut self, processes: &[Pid], recorder: &Recorder) {
-        // `self.0` has the lock files that were held so far. Without any, skip the scan of `/proc`.
-        if self.0.is_empty() {
+        // If the job has locked none, skip the scan of `/proc`.
+        if self.locked_at.is_empty() {
             return;
         }
         let held = locked_inodes(processes);
-        let released = self.0.extract_if(.., |id, _| !held.contains(&id.inode));
+        let released = self
+            .locked_at
+            .extract_if(.., |id, _| !held.contains(&id.inode));
         for (id, _) in released {
             recorder.on_unlocked(id);
         }
@@ -50,7 +54,10 @@ impl LockFiles {
 
     /// Returns whether the `processes` hold a lock file that they have locked within `period`.
     pub(crate) fn is_any_held(&self, processes: &[Pid], period: Duration) -> bool {
-        let recent = self.0.iter().filter(|(_, since)| since.elapsed() < period);
+        let recent = self
+            .locked_at
+            .iter()
+            .filter(|(_, since)| since.elapsed() < period);
         let recent = BTreeSet::from_iter(recent.map(|(id, _)| id.inode));
         !recent.is_empty() && !recent.is_disjoint(&locked_inodes(processes))
     }

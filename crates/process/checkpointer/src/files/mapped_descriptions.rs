@@ -44,39 +44,39 @@ fn id_of(file: &File) -> Option<FileId> {
     file.metadata().ok().as_ref().map(FileId::of)
 }
 
+/// Returns whether the socket at `path` is one of the [`NAME_SERVICES`].
+fn is_name_service(path: &Path) -> bool {
+    // They are listed without `/var`, because `/var/run` is a link to `/run`.
+    let path = Path::new("/").join(path.strip_prefix("/var").unwrap_or(path));
+    NAME_SERVICES.iter().any(|socket| path.starts_with(socket))
+}
+
 impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
     /// Observes an `munmap`, `connect`, `bind` or socket creation that `tracee` is about to make.
     ///
-    /// The tracer retains the open file description of each large shared mapping, to prove that
-    /// no outside process can write the file. An `munmap` releases descriptions. A Unix socket
-    /// could pass one to an outside process, which defeats the proof and sets `may_be_shared`.
+    /// The tracer keeps the files of large shared mappings open, to prove that no outside process
+    /// can write them. It closes those that an `munmap` unmaps. A Unix socket could pass such a
+    /// file to an outside process, which defeats the proof and sets `may_be_shared`.
     ///
-    /// Returns `true` for a `connect` that has this effect only if it succeeds. The caller must
-    /// await its result, and set `may_be_shared` on success.
+    /// Returns `true` if the caller must await the call's result, and set that flag on success.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
-        let [first, second, ..] = call.arguments;
-        // For `connect` and `bind`, `second` points to an address that starts with its two-byte
-        // family. `AF_UNIX` is 1, and the socket's path follows.
-        let is_unix = || matches!(tracee.read::<[u8; 2]>(second), Ok([1, 0]));
-        match call.number {
-            libc::SYS_munmap => {
-                // The arguments are the address and the length, which the kernel rounds up to
-                // pages.
-                let end = first.saturating_add(second).saturating_add(PAGE_BYTES - 1);
-                self.release_unmapped(tracee.pid, first..end - end % PAGE_BYTES);
+        // A socket address starts with its two-byte family. `AF_UNIX` is 1, and a path follows it.
+        let is_unix = |address| matches!(tracee.read::<[u8; 2]>(address), Ok([1, 0]));
+        match (call.number, call.arguments) {
+            (libc::SYS_munmap, [start, length, ..]) => {
+                // The kernel rounds the length up to whole pages.
+                let end = start.saturating_add(length).saturating_add(PAGE_BYTES - 1);
+                self.release_unmapped(tracee.pid, start..end - end % PAGE_BYTES);
             }
-            libc::SYS_connect if is_unix() => {
-                let path = tracee.read_path(second + 2).unwrap_or_default();
-                // The C library's name services share no writable files, and are exempt. They are
-                // listed without `/var`, because `/var/run` is a link to `/run`.
-                let path = Path::new("/").join(path.strip_prefix("/var").unwrap_or(&path));
-                return !NAME_SERVICES.iter().any(|it| path.starts_with(it));
+            (libc::SYS_connect, [_, address, ..]) if is_unix(address) => {
+                let path = tracee.read_path(address + 2).unwrap_or_default();
+                return !is_name_service(&path);
             }
-            libc::SYS_connect => {}
-            libc::SYS_bind => self.may_be_shared |= is_unix(),
+            (libc::SYS_connect, _) => {}
+            (libc::SYS_bind, [_, address, ..]) => self.may_be_shared |= is_unix(address),
             // The seccomp filter reports only one other call: the creation of a Unix datagram
             // socket, which can send to any address without `connect`.
             _ => self.may_be_shared = true,

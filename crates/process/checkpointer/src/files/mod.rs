@@ -34,7 +34,7 @@ use crate::sys::{Pid, namespaces};
 use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
-pub(crate) use decode::{Request, decode_write, open_if_writable, translate};
+pub(crate) use decode::{Request, decode_write, open_if_writable, reachable_path};
 pub(crate) use directory_streams::SavedListing;
 pub(crate) use mapped_descriptions::MappedDescriptions;
 pub(crate) use resolve::DirectoryCache;
@@ -67,7 +67,7 @@ impl FileCalls {
         let mut flags = OFlags::PATH;
         flags.set(OFlags::NOFOLLOW, !follows);
         // If the path cannot be opened, the program's call fails too, and creates no watch.
-        if let Some(path) = translate(tracee, libc::AT_FDCWD, path_address)
+        if let Some(path) = reachable_path(tracee, libc::AT_FDCWD, path_address)
             && let Ok(file) = crate::sys::open(path, flags)
         {
             self.note_watched(&file);
@@ -107,8 +107,9 @@ impl FileCalls {
         if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
             && let Ok(peer_pid) = crate::sys::socket::option(socket, option, PID_BYTES)
             && peer_pid == std::process::id().to_ne_bytes()
-            && !std::mem::replace(&mut self.has_warned_peer, true)
+            && !self.has_warned_peer
         {
+            self.has_warned_peer = true;
             host.warn("SO_PEERCRED reports Plurix as the peer of a restored socket".to_owned());
         }
     }
@@ -154,7 +155,7 @@ pub fn roll_back_files(
 }
 
 /// Returns whether `mprotect` can make a mapping of a file writable.
-fn is_protected(files: &Files, vma: &Vma) -> bool {
+fn can_become_writable(files: &Files, vma: &Vma) -> bool {
     vma.is_shared
         && vma.protection & libc::PROT_WRITE == 0
         && files.is_mapped_for_writing(vma.inode)
@@ -166,7 +167,7 @@ pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> 
         return Ok(Vec::new());
     }
     let mut maps = procfs::maps(pid)?;
-    maps.retain(|it| it.overlaps(&range) && is_protected(files, it));
+    maps.retain(|it| it.overlaps(&range) && can_become_writable(files, it));
     Ok(maps)
 }
 
@@ -191,7 +192,7 @@ pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
     for pid in processes {
         maps.extend(procfs::maps(*pid)?);
     }
-    files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
+    files.has_protected_mapping = maps.iter().any(|it| can_become_writable(files, it));
 
     // The inode and the path of each file that is open or mapped.
     let mut used = Vec::new();

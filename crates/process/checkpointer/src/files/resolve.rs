@@ -25,7 +25,7 @@ const LINKS_MAX: u32 = 40;
 /// Maximum number of directories in a [`DirectoryCache`].
 const CACHED_MAX: u64 = 512;
 const PROC_ROOT_INODE: u64 = 1;
-const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// What a path leads to.
 pub(super) enum Resolved {
@@ -46,7 +46,7 @@ enum Target {
 pub(crate) struct DirectoryCache {
     pub(crate) tracee: Tracee,
     /// The thread's directory in `/proc`.
-    task: File,
+    proc_directory: File,
     /// Each directory has the path that has led to it without a symbolic link.
     directories: BTreeMap<FileId, (PathBuf, Arc<File>)>,
     capacity: usize,
@@ -57,7 +57,10 @@ impl DirectoryCache {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         Ok(Self {
             tracee,
-            task: sys::open(format!("/proc/{}/task/{}", tracee.pid, tracee.tid), HANDLE)?,
+            proc_directory: sys::open(
+                format!("/proc/{}/task/{}", tracee.pid, tracee.tid),
+                PATH_ONLY,
+            )?,
             directories: BTreeMap::new(),
             capacity: limit.map_or(CACHED_MAX, |it| CACHED_MAX.min(it / 8)) as usize,
         })
@@ -76,7 +79,8 @@ impl DirectoryCache {
             number => std::ffi::OsString::from(format!("fd/{number}/")),
         };
         link.extend([path.as_os_str(), ".".as_ref()]);
-        let stat = Stat::at(&self.task, link).ok()??;
+        // An error and a missing directory both count as a miss.
+        let stat = Stat::at(&self.proc_directory, link).ok().flatten()?;
 
         // The cache is keyed by inode. Accept only the path under which the directory was cached,
         // because another one may contain a link that resolves differently for the thread.
@@ -101,7 +105,7 @@ pub(super) struct Resolver<'a> {
     start: c_int,
     /// Whether that directory is also the root, as with `RESOLVE_IN_ROOT`.
     pub(super) is_confined: bool,
-    links: u32,
+    followed_links: u32,
 }
 
 /// Splits `path` into its directory, which is empty or ends with a slash, and its last component.
@@ -137,15 +141,15 @@ impl<'a> Resolver<'a> {
             cache,
             start,
             is_confined: false,
-            links: 0,
+            followed_links: 0,
         }
     }
 
     /// Returns an `O_PATH` descriptor of the object at which a relative path starts.
     pub(super) fn start(&self) -> io::Result<File> {
         match self.start {
-            AT_FDCWD => sys::open(format!("/proc/{}/cwd", self.tid), HANDLE),
-            number => sys::open(format!("/proc/{}/fd/{number}", self.tid), HANDLE),
+            AT_FDCWD => sys::open(format!("/proc/{}/cwd", self.tid), PATH_ONLY),
+            number => sys::open(format!("/proc/{}/fd/{number}", self.tid), PATH_ONLY),
         }
     }
 
@@ -153,7 +157,7 @@ impl<'a> Resolver<'a> {
         if self.is_confined {
             return self.start();
         }
-        sys::open(format!("/proc/{}/root", self.tid), HANDLE)
+        sys::open(format!("/proc/{}/root", self.tid), PATH_ONLY)
     }
 
     /// Resolves `path` for the traced thread to a directory entry: the open parent directory and
@@ -193,7 +197,7 @@ impl<'a> Resolver<'a> {
         let stat = Stat::of(&directory)?;
         // Cache only a path that has followed no symbolic link. The cache validates a path by
         // looking it up in this process, where a link through `/proc/self` would lead elsewhere.
-        if self.links == 0
+        if self.followed_links == 0
             && let Some(cache) = &mut self.cache
         {
             cache.insert(stat.id, path, &directory);
@@ -224,13 +228,15 @@ impl<'a> Resolver<'a> {
         }
 
         // The cache holds only paths that are relative to the system call's own directory.
-        let directory = match start {
-            None if self.cache.is_some() => self.directory(parent)?.0,
-            start => Arc::new(self.walk(start, parent)?),
+        let directory = if start.is_none() && self.cache.is_some() {
+            let (directory, _stat) = self.directory(parent)?;
+            directory
+        } else {
+            Arc::new(self.walk(start, parent)?)
         };
 
         // The kernel must not follow a link, because it would use our root and our `/proc/self`.
-        let file = match openat(&directory, name, HANDLE | OFlags::NOFOLLOW, 0.into()) {
+        let file = match openat(&directory, name, PATH_ONLY | OFlags::NOFOLLOW, 0.into()) {
             Err(Errno::NOENT) => {
                 return Ok(Resolved::Absent(Entry {
                     stat: Stat::of(&directory)?,
@@ -257,16 +263,16 @@ impl<'a> Resolver<'a> {
     /// directory.
     fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
         let (mut directory, path) = match (path.strip_prefix("/"), start) {
-            (Ok(rest), _) => (self.root()?, rest),
-            (Err(_), Some(start)) => (start, path),
-            (Err(_), None) => (self.start()?, path),
+            (Ok(below_root), _) => (self.root()?, below_root),
+            (Err(_relative), Some(start)) => (start, path),
+            (Err(_relative), None) => (self.start()?, path),
         };
 
         // Without links, and without a `..` that leaves `directory`, a path means the same for us
         // as for the thread, so the kernel can resolve it in one call.
         let rules = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
         if !path.as_os_str().is_empty()
-            && let Ok(file) = openat2(&directory, path, HANDLE, 0.into(), rules)
+            && let Ok(file) = openat2(&directory, path, PATH_ONLY, 0.into(), rules)
         {
             return Ok(file.into());
         }
@@ -279,7 +285,7 @@ impl<'a> Resolver<'a> {
                 b".." if Stat::identify(&directory)?.id == Stat::identify(self.root()?)?.id => {
                     continue;
                 }
-                b".." => openat(&directory, name, HANDLE, 0.into())?.into(),
+                b".." => openat(&directory, name, PATH_ONLY, 0.into())?.into(),
                 _ => match self.resolve_from(Some(directory), name.as_ref(), true)? {
                     Resolved::Existing(file) => file,
                     Resolved::Absent(_) => return Err(Errno::NOENT.into()),
@@ -293,8 +299,8 @@ impl<'a> Resolver<'a> {
     /// that the caller must resolve or, for the special links in `/proc`, directly to an open file.
     fn read_link(&mut self, directory: &File, name: &OsStr) -> io::Result<Target> {
         // Like the kernel, limit the number of links in one lookup, so that a cycle ends.
-        self.links += 1;
-        if self.links > LINKS_MAX {
+        self.followed_links += 1;
+        if self.followed_links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
 
@@ -303,11 +309,11 @@ impl<'a> Resolver<'a> {
                 // Below the top of `/proc`, links such as `PID/fd/N` refer to files that may have
                 // no path, so only the kernel can follow them.
                 return Ok(Target::Object(
-                    openat(directory, name, HANDLE, 0.into())?.into(),
+                    openat(directory, name, PATH_ONLY, 0.into())?.into(),
                 ));
             } else if name == "self" || name == "thread-self" {
                 // The kernel would resolve these to our process instead of the thread.
-                return sys::open(format!("/proc/{}", self.tid), HANDLE).map(Target::Object);
+                return sys::open(format!("/proc/{}", self.tid), PATH_ONLY).map(Target::Object);
             }
         }
         let target = readlinkat(directory, name, [])?;

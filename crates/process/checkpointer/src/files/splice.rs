@@ -3,7 +3,7 @@
 //! The companion makes these calls itself, and limits them to the bytes that the source has
 //! already. The undo log then knows their length, and they never wait for another process.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read as _, Seek as _};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 
@@ -142,9 +142,7 @@ impl Splice {
                 return Ok(Readiness::WouldBlock);
             }
             rustix::io::ioctl_fionread(source)?
-        } else if metadata.is_file() && (metadata.len() > 0 || source.read_at(&mut [0], 0)? == 0) {
-            // The size is reliable. A size of zero was confirmed by reading, because files in
-            // `/proc` report zero although they have contents.
+        } else if has_reliable_size(source, &metadata)? {
             metadata.len().saturating_sub(self.source.position()?)
         } else {
             // The size of a device or of a file in `/proc` is unknown. `EINVAL` makes programs fall
@@ -175,13 +173,13 @@ impl Splice {
         Ok(Write {
             file: self.target.file.try_clone()?,
             length: self.length,
-            // The data comes from another descriptor, so the undo log cannot read it. `is_transfer`
-            // means that only the call itself can write the data.
+            // The data comes from another descriptor, so the undo log cannot read it.
+            // `copies_from_descriptor` means that only the call itself can write the data.
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
             offset: self.target.offset,
             flags: 0,
             size_limit,
-            is_transfer: true,
+            copies_from_descriptor: true,
         })
     }
 
@@ -231,4 +229,10 @@ impl Splice {
         }
         Ok(())
     }
+}
+
+/// Returns whether `file` is a regular file whose `metadata` show its true size.
+fn has_reliable_size(file: &File, metadata: &Metadata) -> io::Result<bool> {
+    // Confirm a size of zero by reading, because files in `/proc` report zero despite contents.
+    Ok(metadata.is_file() && (metadata.len() > 0 || file.read_at(&mut [0], 0)? == 0))
 }

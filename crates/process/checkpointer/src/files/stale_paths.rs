@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use libc::*;
 
-use super::decode::translate;
+use super::decode::reachable_path;
 use super::{Files, Outcome};
 use crate::arch::{self, syscall_table};
 use crate::error::Result;
@@ -26,27 +26,27 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
     if !files.checks_paths() {
         return Ok(Outcome::Proceed);
     }
-    // The table lists the path arguments. `kind` is the number of the call's `*at` form.
+    // The table lists the path arguments. Legacy calls are treated as their `*at` forms.
     let policy = syscall_table::policy(call.number);
-    let kind = arch::to_portable(call).number;
+    let number = arch::to_portable(call).number;
     for argument in policy.paths {
         let directory = argument.directory_in(&call.arguments);
-        let Some(path) = translate(tracee, directory, call.arguments[argument.path]) else {
+        let Some(path) = reachable_path(tracee, directory, call.arguments[argument.path]) else {
             // The path is unreadable, which the kernel will report.
             continue;
         };
 
-        // The rollback may have left a directory on disk that the program has yet to create again.
-        // Lookups through it must fail, except for the `mkdir` itself. The target of a new symbolic
-        // link is only text, and is not looked up.
-        let is_link_target = kind == SYS_symlinkat && argument.path == 0;
-        let creates_directory = kind == SYS_mkdirat;
+        // The target of a new symbolic link is only text, and need not exist.
+        let is_link_target = number == SYS_symlinkat && argument.path == 0;
+        // A rollback may have left a directory on disk that did not exist at the checkpoint. Hide
+        // it until the program creates it again.
+        let creates_directory = number == SYS_mkdirat;
         if !is_link_target && files.is_absent(&path, creates_directory) {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
         files.check_path(&path)?;
         // To execute a script, the kernel also looks up the interpreter in its `#!` line.
-        if let SYS_execve | SYS_execveat = kind
+        if let SYS_execve | SYS_execveat = number
             && let Some(interpreter) = interpreter(&path)
         {
             files.check_path(&interpreter)?;

@@ -25,7 +25,7 @@ use crate::memory::{
     self, Loader, ObjectId, PageIndex, PageSource, Shifted, relative_to, shift, whole_pages,
 };
 use crate::sys::ipc::Attachment;
-use crate::tracer::translation::restored;
+use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, RESERVED, Target, Tracee};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
@@ -34,19 +34,19 @@ const LAZY_BYTES_MIN: u64 = 4 << 20;
 const ACTION: &str = "restore the program's memory";
 
 /// Restores the address spaces of one job.
-pub(super) struct Builder<'a> {
+pub(super) struct MemoryRestorer<'a> {
     image: &'a Image,
     index: &'a PageIndex,
     source: &'a mut dyn PageSource,
     unnamed: &'a [(usize, File)],
     staging_area: Range<u64>,
     /// The staging address of each range of a pool, by the range's address in the checkpoint.
-    staged: BTreeMap<u64, u64>,
+    staging_addresses: BTreeMap<u64, u64>,
     /// The objects that have mappings which remain to be created.
-    objects: BTreeMap<&'a ObjectId, PendingObject>,
+    pending_objects: BTreeMap<&'a ObjectId, PendingObject>,
     /// The addresses of the objects, by the ids of their in-memory files.
-    created: BTreeMap<ObjectId, Range<u64>>,
-    /// The pages that are [left out](Self::leave_out).
+    created_objects: BTreeMap<ObjectId, Range<u64>>,
+    /// The pages that are [left out](Self::choose_unloaded_pages).
     unloaded: Option<Unloaded>,
 }
 
@@ -54,12 +54,12 @@ pub(super) struct Builder<'a> {
 #[derive(Default)]
 struct PendingObject {
     /// Number of mappings that remain to be created.
-    mappings: usize,
+    remaining_mappings: usize,
     /// The file, once the first mapping has needed it.
     file: Option<Arc<File>>,
 }
 
-impl<'a> Builder<'a> {
+impl<'a> MemoryRestorer<'a> {
     /// Starts to restore the memory of a job, by loading the pages that processes share: those of
     /// the `unnamed` files (deleted files and memfds), of System V segments, and of the pools
     /// (private pages that are shared since a `fork`).
@@ -73,29 +73,30 @@ impl<'a> Builder<'a> {
         unnamed: &'a [(usize, File)],
         process: &mut Target<'_>,
     ) -> Result<Self> {
-        let mut builder = Self {
+        let mut restorer = Self {
             image,
             index,
             source,
             unnamed,
             staging_area: 0..0,
-            staged: BTreeMap::new(),
-            objects: BTreeMap::new(),
-            created: BTreeMap::new(),
+            staging_addresses: BTreeMap::new(),
+            pending_objects: BTreeMap::new(),
+            created_objects: BTreeMap::new(),
             unloaded: None,
         };
         // Count the mappings of each library or shared memory object, so that its file can be
         // closed after the last one.
         for id in image.mappings().filter_map(Mapping::object) {
-            builder.objects.entry(id).or_default().mappings += 1;
+            let pending = restorer.pending_objects.entry(id).or_default();
+            pending.remaining_mappings += 1;
         }
 
         for (index, file) in unnamed {
-            builder.load_file(file, memory::file_address(*index))?;
+            restorer.load_file(file, memory::file_address(*index))?;
         }
-        builder.load_segments()?;
-        builder.stage(process)?;
-        Ok(builder)
+        restorer.load_segments()?;
+        restorer.load_pools(process)?;
+        Ok(restorer)
     }
 
     /// Chooses pages that this restore does not load, if the job's stored pages exceed the `room`
@@ -103,7 +104,7 @@ impl<'a> Builder<'a> {
     ///
     /// The pages come from the large anonymous mappings of a single process: the one that has the
     /// most such pages. The choice is recorded in `self.unloaded`.
-    pub(super) fn leave_out(&mut self, room: u64) {
+    pub(super) fn choose_unloaded_pages(&mut self, room: u64) {
         if self.index.pages.len() <= room {
             return;
         }
@@ -113,9 +114,10 @@ impl<'a> Builder<'a> {
             let pid = image.pid();
             let base = self.index.spaces[&pid].base;
             let stored = relative_to(&self.index.pages, base).collect();
-            let large = RangeSet::from_iter(image.lazy_mappings(&stored)).intersection(&stored);
-            // Pinned pages must be present, because the restore or the kernel accesses them.
-            let pages = large.difference(&image.pinned_pages());
+            let in_large_mappings =
+                RangeSet::from_iter(image.lazy_mappings(&stored)).intersection(&stored);
+            // The restore or the kernel accesses some pages before they could be fetched.
+            let pages = in_large_mappings.difference(&image.pages_needed_at_start());
             Unloaded { pid, base, pages }
         });
         let candidates = candidates.filter(|candidate| !candidate.pages.is_empty());
@@ -127,9 +129,9 @@ impl<'a> Builder<'a> {
     /// were left out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         let spaces = self.index.spaces.iter();
-        let spaces = spaces.map(|(pid, space)| (restored(*pid), space.clone()));
+        let spaces = spaces.map(|(pid, space)| (restored_id(*pid), space.clone()));
         let index = PageIndex {
-            objects: self.created,
+            objects: self.created_objects,
             spaces: spaces.collect(),
             ..self.index.clone()
         };
@@ -169,7 +171,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Returns the addresses of `mapping` in the pool, if `process` has pooled pages in it.
-    fn in_pool(&self, process: &ProcessImage, mapping: &Mapping) -> Option<Range<u64>> {
+    fn pool_range(&self, process: &ProcessImage, mapping: &Mapping) -> Option<Range<u64>> {
         let pooled = &self.index.spaces[&process.pid()].pooled;
         pooled.within(mapping.range.clone()).next()?;
         let base = self.index.pools[&process.executable.family];
@@ -181,21 +183,16 @@ impl<'a> Builder<'a> {
     /// A pool holds the private pages that several processes have shared since a `fork`. Only
     /// `fork` can share them again, so they are loaded before the other processes are created. Each
     /// process later moves its parts of the inherited area to their final addresses.
-    fn stage(&mut self, process: &mut Target<'_>) -> Result<()> {
+    fn load_pools(&mut self, process: &mut Target<'_>) -> Result<()> {
         let mut pool_ranges = RangeSet::default();
-        let mut used = RangeSet::from(RESERVED);
         for image in &self.image.processes {
             for mapping in &image.mappings {
-                pool_ranges.extend(self.in_pool(image, mapping));
-                used.insert(mapping.range.clone());
+                pool_ranges.extend(self.pool_range(image, mapping));
             }
         }
-        // The area lies in the largest range of addresses that no process uses, so that it is not
-        // in the way of any final mapping.
-        let gaps = RangeSet::from(TABLE_BYTES..ADDRESS_END).difference(&used);
-        let largest_gap = gaps.iter().max_by_key(|gap| gap.end - gap.start);
-        let start = largest_gap.map_or(0, |gap| gap.start);
 
+        // Map the ranges one after the other, where they are not in the way of any final mapping.
+        let start = self.start_of_largest_gap();
         let mut end = start;
         let mut batch = Batch::default();
         for range in pool_ranges.iter() {
@@ -203,7 +200,7 @@ impl<'a> Builder<'a> {
             // range's offset within the span of one page table.
             let address = end.next_multiple_of(TABLE_BYTES) + range.start % TABLE_BYTES;
             end = address + (range.end - range.start);
-            self.staged.insert(range.start, address);
+            self.staging_addresses.insert(range.start, address);
             batch.map(ACTION, address..end, PROT_WRITE);
         }
         process.run(&mut batch)?;
@@ -211,8 +208,21 @@ impl<'a> Builder<'a> {
 
         let pages = self.index.pages.intersection(&pool_ranges);
         memory::load(self.source, &pages, |range, bytes| {
-            Tracee::main(process.pid).write(staging_address(&self.staged, range.start), bytes)
+            Tracee::main(process.pid)
+                .write(staging_address(&self.staging_addresses, range.start), bytes)
         })
+    }
+
+    /// Returns the start of the largest range of addresses that neither Plurix nor any saved
+    /// process uses.
+    fn start_of_largest_gap(&self) -> u64 {
+        let mut used = RangeSet::from(RESERVED);
+        for mapping in self.image.mappings() {
+            used.insert(mapping.range.clone());
+        }
+        let gaps = RangeSet::from(TABLE_BYTES..ADDRESS_END).difference(&used);
+        let largest_gap = gaps.iter().max_by_key(|gap| gap.end - gap.start);
+        largest_gap.map_or(0, |gap| gap.start)
     }
 
     /// Gives `process`, which is a fork of the job's first, empty process, the mappings and pages
@@ -225,28 +235,28 @@ impl<'a> Builder<'a> {
         process: &mut Target<'_>,
         channel: &Channel,
     ) -> Result<Option<Loader>> {
-        self.take_staged(image, process)?;
+        self.move_pooled_mappings(image, process)?;
         self.create_mappings(image, process, channel)?;
         // If the program has disabled huge pages, that must apply before its pages are loaded.
-        image.resources.threads.main().prepare_loading(process)?;
+        let main_thread = image.resources.threads.main();
+        main_thread.restore_huge_page_setting(process)?;
         let loader = self.load_pages(image, process)?;
 
-        // So far, the tracer's record describes the empty process, which has this kernel's vDSO.
-        // The program's saved vDSO is replaced with that one, or redirected to it.
-        let of_empty_process =
+        // Give the tracer the saved program's description. The one that it replaces locates this
+        // kernel's vDSO, to which the program's calls to its saved vDSO must be connected.
+        let empty_executable =
             std::mem::replace(&mut process.state.executable, image.executable.clone());
-        image
-            .executable
-            .vdso
-            .restore(process, &of_empty_process.vdso)?;
+        let saved_vdso = &image.executable.vdso;
+        saved_vdso.restore(process, &empty_executable.vdso)?;
+
         // Guard regions, locks and seals come last, because they could hinder the steps above.
-        mappings::protect(process, &image.mappings)?;
+        mappings::restore_late_attributes(process, &image.mappings)?;
         Ok(loader)
     }
 
     /// Makes `process` create the mappings of `image`, without their private pages. Those with
-    /// pooled pages (shared since a `fork`) are skipped, because `take_staged` has already moved
-    /// them into place. Every mapping gets its `madvise` advice and its NUMA policy.
+    /// pooled pages (shared since a `fork`) are skipped, because they have already been moved into
+    /// place. Every mapping gets its `madvise` advice and its NUMA policy.
     fn create_mappings(
         &mut self,
         image: &'a ProcessImage,
@@ -258,7 +268,7 @@ impl<'a> Builder<'a> {
         mapping_attributes::restore_registrations(process, &mut batch);
         for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
             for mapping in mappings {
-                if self.in_pool(image, mapping).is_none() {
+                if self.pool_range(image, mapping).is_none() {
                     let descriptor = match self.open_backing(mapping, process)? {
                         Some(file) => Some(channel.pass(process, &mut batch, file.as_fd())?),
                         None => None,
@@ -291,24 +301,24 @@ impl<'a> Builder<'a> {
     /// Such pages form a pool for each family, which is the set of processes forked from one
     /// `execve`. `process` has inherited all pools in a temporary staging area. It moves each
     /// mapping that has pooled pages from there to its final address, and unmaps the rest.
-    fn take_staged(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
+    fn move_pooled_mappings(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
         let pool_base = self.index.pools[&image.executable.family];
         let pool_pages = RangeSet::from_iter(relative_to(&self.index.pages, pool_base));
         // The pool also has pages that only other members of the family share. They move with the
         // mapping, so they are discarded afterwards, and read as zeros again.
-        let foreign = pool_pages.difference(&self.index.spaces[&image.pid()].pooled);
+        let pages_of_others = pool_pages.difference(&self.index.spaces[&image.pid()].pooled);
 
         let mut calls = Vec::new();
         for mapping in &image.mappings {
-            let Some(range) = self.in_pool(image, mapping) else {
+            let Some(range) = self.pool_range(image, mapping) else {
                 continue;
             };
             let [start, length] = mapping.span();
-            let from = staging_address(&self.staged, range.start);
+            let from = staging_address(&self.staging_addresses, range.start);
             let flags = (MREMAP_MAYMOVE | MREMAP_FIXED) as u64;
             calls.push((SYS_mremap, vec![from, length, length, flags, start]));
             calls.push((SYS_mprotect, vec![start, length, mapping.protection as u64]));
-            for Range { start, end } in foreign.within(mapping.range.clone()) {
+            for Range { start, end } in pages_of_others.within(mapping.range.clone()) {
                 calls.push((SYS_madvise, vec![start, end - start, MADV_DONTNEED as u64]));
             }
         }
@@ -329,20 +339,20 @@ impl<'a> Builder<'a> {
     }
 
     /// Returns the in-memory file for one more mapping of object `id`, which is a code file or
-    /// shared memory. The first call creates the file. The builder retains it only until the last
+    /// shared memory. The first call creates the file. The restorer retains it only until the last
     /// mapping, because a job may have more objects than the limit on open files permits.
     fn open_object(&mut self, id: &'a ObjectId, process: &mut Target<'_>) -> Result<Arc<File>> {
-        let pending = self.objects.remove(id).unwrap_or_default();
+        let pending = self.pending_objects.remove(id).unwrap_or_default();
         let file = match pending.file {
             Some(file) => file,
             None => self.create_object(id, process)?,
         };
-        if pending.mappings > 1 {
+        if pending.remaining_mappings > 1 {
             let rest = PendingObject {
-                mappings: pending.mappings - 1,
+                remaining_mappings: pending.remaining_mappings - 1,
                 file: Some(Arc::clone(&file)),
             };
-            self.objects.insert(id, rest);
+            self.pending_objects.insert(id, rest);
         }
         Ok(file)
     }
@@ -359,9 +369,10 @@ impl<'a> Builder<'a> {
         self.load_file(&file, addresses.start)?;
 
         let new_id = id.of_copy(&file).context(ACTION)?;
-        self.created.insert(new_id.clone(), addresses.clone());
-        // The id of shared memory has no name. A code file stays open, because later checkpoints
-        // could not open a memfd by its name.
+        self.created_objects
+            .insert(new_id.clone(), addresses.clone());
+        // Checkpoints read code from its file, and could not open a memfd by its name, so keep it
+        // open. Shared memory, whose id has no name, is read through its mappings instead.
         let is_code = !new_id.name.is_empty();
         if is_code {
             process.code.insert(new_id, Arc::clone(&file));
@@ -389,20 +400,21 @@ impl<'a> Builder<'a> {
         }
         let source = &mut Shifted(self.source, base);
 
-        let lazy = image.lazy_mappings(&pages);
+        let lazy_mappings = image.lazy_mappings(&pages);
         // Lazy loading pays off only for a single process without pages from a `fork`. Processes
         // that cooperate would wait for all pages in their first system calls anyway.
-        let is_alone = self.image.processes.len() == 1 && self.staged.is_empty();
+        let has_pooled_pages = !self.staging_addresses.is_empty();
+        let is_alone = self.image.processes.len() == 1 && !has_pooled_pages;
         let no_features = 0;
         // If the host provides no usable userfaultfd, all pages are loaded now.
-        if !lazy.is_empty()
+        if !lazy_mappings.is_empty()
             && is_alone
             && let Some(userfault) = process.events.userfault(process.pid, no_features)?
-            && let Ok(mut loader) = Loader::new(userfault, base, lazy.clone(), &pages)
+            && let Ok(mut loader) = Loader::new(userfault, base, lazy_mappings.clone(), &pages)
         {
-            // The restore or the kernel accesses the pinned pages, so they cannot wait.
-            loader.preload(source, &image.pinned_pages())?;
-            let eager = pages.difference(&lazy.into_iter().collect());
+            // The restore or the kernel accesses these pages, so they cannot wait.
+            loader.preload(source, &image.pages_needed_at_start())?;
+            let eager = pages.difference(&lazy_mappings.into_iter().collect());
             image.write_pages(process, source, &eager)?;
             return Ok(Some(loader));
         }
@@ -474,7 +486,7 @@ impl ProcessImage {
     }
 
     /// Returns the pages that the restore modifies, or that the kernel accesses on its own.
-    fn pinned_pages(&self) -> RangeSet {
+    fn pages_needed_at_start(&self) -> RangeSet {
         let addresses = self
             .resources
             .threads

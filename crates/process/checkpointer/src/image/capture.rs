@@ -31,7 +31,7 @@ impl Image {
         let mappings = tree.for_each(|process| mappings::capture(process, &[]))?;
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
-        // Mapped files are examined while the program runs as well, which shortens the later pause.
+        // Also start to compare the mapped files with their backups, to shorten the later pause.
         tracker.begin_survey(tree, &mappings, Epoch::Current);
         Ok(())
     }
@@ -69,8 +69,7 @@ impl Image {
         image.assert_consistent();
         files::inspect(&mut tree.files, &tree.processes.ids())?;
 
-        // Tell the tracker which memory and which unnamed files (deleted files and memfds) the
-        // checkpoint stores as pages.
+        // Tell the tracker, which finds the changed pages, about the current mappings.
         let mappings: Mappings = image
             .processes
             .iter()
@@ -78,12 +77,15 @@ impl Image {
             .collect();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
-        // The survey has what was learned about the mapped files while the program ran.
+        // A *survey* has compared the mapped files with their backups while the program ran, so
+        // that the undo log need not compare them entirely in this pause.
         let survey = tracker.end_survey(tree, &mappings);
+
+        // The contents of unnamed files (deleted files and memfds) are stored as pages too.
         let is_mapped = |index| image.mappings().any(|it| it.unnamed_file() == Some(index));
         let unnamed = tree.files.take_unnamed(collector.unnamed, is_mapped);
         tracker
-            .set_files(unnamed)
+            .set_unnamed_files(unnamed)
             .context("inspect an unnamed file")?;
 
         // Later changes to named files belong to the next epoch of the undo log.

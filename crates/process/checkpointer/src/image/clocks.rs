@@ -88,20 +88,27 @@ pub(crate) fn monotonic_clocks() -> [i64; 2] {
 }
 
 impl Clocks {
-    /// Returns by how much the restored process's monotonic clock and boot clock are ahead of the
-    /// companion's.
+    /// Returns the nanoseconds that a restore must add to this host's monotonic clock and boot
+    /// clock, so that the program sees them continue from their saved values plus the downtime.
     pub(super) fn shifts(&self) -> [i64; 2] {
-        let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
+        let downtime = (now(ClockId::Realtime) - self.realtime).max(0);
         let [host_monotonic, host_boot] = monotonic_clocks();
-        let monotonic = self.monotonic + elapsed - host_monotonic;
-        let boot = self.boot + elapsed - host_boot;
-        // Without a time namespace, a shift slows the clocks down. The same boot needs none.
-        let is_negligible = |shift: i64| (-SECOND..=elapsed.min(SECOND)).contains(&shift);
-        if !namespaces::is_isolated() && is_negligible(monotonic) && is_negligible(boot) {
+        let monotonic_shift = self.monotonic + downtime - host_monotonic;
+        let boot_shift = self.boot + downtime - host_boot;
+
+        // Without a time namespace, a shift turns each read of a clock into a system call. So omit
+        // shifts of up to a second, as after a restore on the same host. Omitting a positive one
+        // sets the clock back, which the downtime must cover.
+        let is_negligible = |shift: i64| (-SECOND..=downtime.min(SECOND)).contains(&shift);
+        if !namespaces::is_isolated() && is_negligible(monotonic_shift) && is_negligible(boot_shift)
+        {
             return [0; 2];
         }
-        // Start times are in whole ticks, and must be convertible between the two boot clocks.
-        [monotonic, boot + (-boot).rem_euclid(TICK)]
+
+        // The start times of processes are whole ticks of the boot clock. Round its shift up to a
+        // whole tick, so that they can be converted exactly.
+        let to_next_tick = (-boot_shift).rem_euclid(TICK);
+        [monotonic_shift, boot_shift + to_next_tick]
     }
 }
 
@@ -150,7 +157,6 @@ pub(crate) fn add_cpu_time(
     call: &Syscall,
     result: i64,
 ) -> io::Result<()> {
-    let [first, second, _, fourth, ..] = call.arguments;
     let of_process = process.state.cpu_time;
     let of_children = process.state.children_cpu_time;
     let of_thread = |tid: Pid| {
@@ -159,39 +165,45 @@ pub(crate) fn add_cpu_time(
     };
     match call.number {
         SYS_wait4 => {
-            // The result is the id of the child, and the fourth argument points to its `rusage`.
+            // The result is the id of the child.
+            let [_pid, _status, _options, usage, ..] = call.arguments;
             let of_child = process.state.exited_children.get(&(result as Pid));
-            add_to_rusage(tracee, fourth, of_child.copied().unwrap_or_default())
+            add_to_rusage(tracee, usage, of_child.copied().unwrap_or_default())
         }
-        // The buffer is optional, and a null pointer leaves nothing to correct.
-        SYS_times if first == 0 => Ok(()),
         SYS_times => {
+            let [buffer, ..] = call.arguments;
+            // The buffer is optional, and a null pointer leaves nothing to correct.
+            if buffer == 0 {
+                return Ok(());
+            }
             // A `struct tms` has the user and system times of the process, then of its children.
-            let mut ticks: [i64; 4] = tracee.read(first)?;
+            let mut ticks: [i64; 4] = tracee.read(buffer)?;
             let earlier = of_process.ticks().into_iter().chain(of_children.ticks());
             for (field, time) in ticks.iter_mut().zip(earlier) {
                 *field += time;
             }
-            tracee.write(first, &ticks)
+            tracee.write(buffer, &ticks)
         }
         SYS_getrusage => {
-            let earlier = match first as c_int {
+            let [who, usage, ..] = call.arguments;
+            let earlier = match who as c_int {
                 RUSAGE_SELF => of_process,
                 RUSAGE_CHILDREN => of_children,
                 _ => of_thread(tracee.tid),
             };
-            add_to_rusage(tracee, second, earlier)
+            add_to_rusage(tracee, usage, earlier)
         }
         // This is `clock_gettime`.
         _ => {
-            let earlier = match CpuClock::decode(first as clockid_t) {
+            let [clock, time, ..] = call.arguments;
+            let earlier = match CpuClock::decode(clock as clockid_t) {
                 // The id 0 stands for the caller. Clocks of other processes are not corrected.
                 CpuClock::Thread(0) => of_thread(tracee.tid),
                 CpuClock::Thread(tid) => of_thread(tid),
                 CpuClock::Process(pid) if pid == 0 || pid == process.pid => of_process,
                 CpuClock::Process(_) => CpuTime::default(),
             };
-            add_to_time(tracee, second, NANOSECOND, earlier.user + earlier.system)
+            add_to_time(tracee, time, NANOSECOND, earlier.user + earlier.system)
         }
     }
 }

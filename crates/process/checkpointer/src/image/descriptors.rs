@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor_channel::{Channel, renumber};
 use super::file_locks::{self, Lock};
-use super::open_files::{Collector, Holder, OpenFile, OpenFiles, Opener};
+use super::open_files::{Collector, OpenFile, OpenFiles, Opener, ProcessFd};
 use crate::error::Result;
 use crate::procfs;
 use crate::tracer::{Batch, Target};
@@ -58,11 +58,11 @@ impl Descriptors {
         for descriptor in &self.0 {
             // If another descriptor shares the open file description, the opener fetches it from
             // this one. The move below must therefore run before the next iteration.
-            let holder = Holder {
+            let destination = ProcessFd {
                 pid: process.pid,
                 number: descriptor.number,
             };
-            let file = opener.open(descriptor.description, process, holder)?;
+            let file = opener.open(descriptor.description, process, destination)?;
             let received = channel.pass(process, &mut batch, file.as_fd())?;
             renumber(&mut batch, received, descriptor.number as u64);
             process.run(&mut std::mem::take(&mut batch))?;
@@ -70,7 +70,7 @@ impl Descriptors {
 
         batch.call(ACTION, SYS_close, &[channel.number]);
         // Epoll interests and `O_ASYNC` depend on descriptor numbers, which are final now.
-        opener.complete(process.pid, self, &mut batch);
+        opener.restore_epoll_and_async(process.pid, self, &mut batch);
 
         // Close-on-exec flags and locks come last, because the steps above duplicate and close
         // descriptors, which would clear the flags and release POSIX locks.

@@ -79,32 +79,19 @@ impl Image {
     /// Chooses the resource limits with which the first process of a restore starts, and whether
     /// its address space is randomized. `initial` has the limits with which the job was launched.
     ///
-    /// Only the stack limit matters; the others are lifted. At `execve`, the kernel derives from it
-    /// the `mmap` base, below which new mappings go, and all restored processes inherit that base.
-    /// The base must leave room for every saved stack to grow. If possible, it is the former base
-    /// of the largest process, so that repeated work gets the same pointers from `mmap`.
+    /// All limits are lifted except that of the stack. From it, `execve` derives the `mmap` base,
+    /// which all restored processes inherit, and which must leave room for their stacks to grow.
     pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<RestoreLimits> {
         const STACK: usize = RLIMIT_STACK as usize;
         const UNLIMITED: Limit = Limit { soft: !0, hard: !0 };
-        let processes = || self.processes.iter();
 
         // With randomization, the largest stack limit suffices, because the kernel adds room for
         // the random offset of a stack.
-        let stack_limits = processes().map(|process| process.limits[STACK].soft);
+        let stack_limits = self.processes.iter().map(|it| it.limits[STACK].soft);
         let randomized_limit = stack_limits.fold(initial[STACK].soft, u64::max);
+        let fixed_limit = self.stack_limit_for_fixed_layout(randomized_limit);
 
-        // Without randomization, the limit must also cover the gap above each saved stack.
-        let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
-        let needed_limit = randomized_limit.saturating_add(gaps.max().unwrap_or(0));
-
-        // This is the stack limit that reproduces the `mmap` base of the largest process.
-        let largest = processes().max_by_key(|process| process.mapped_bytes());
-        let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
-            Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),
-            None => 0,
-        };
-        let fixed_limit = original_limit.max(needed_limit);
-
+        // Prefer a fixed layout, so that repeated work gets the same pointers from `mmap`.
         let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
         let has_fixed_layout = fixed_limit <= hard_limit && sys::can_fix_layout();
         let mut limits = vec![UNLIMITED; initial.len()];
@@ -117,5 +104,23 @@ impl Image {
             limits,
             has_fixed_layout,
         })
+    }
+
+    /// Returns the stack limit for a restore without address randomization, where the kernel puts
+    /// the `mmap` base that far below the end of the address space (plus `STACK_GAP`). Each saved
+    /// stack must be able to grow to `stack_bytes` without reaching that base.
+    fn stack_limit_for_fixed_layout(&self, stack_bytes: u64) -> u64 {
+        // A saved stack may end below the end of the address space, which adds to the distance.
+        let processes = || self.processes.iter();
+        let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
+        let needed_limit = stack_bytes.saturating_add(gaps.max().unwrap_or(0));
+
+        // Reproduce the former base of the largest process, if it is known and low enough.
+        let largest = processes().max_by_key(|process| process.mapped_bytes());
+        let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
+            Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),
+            None => 0,
+        };
+        original_limit.max(needed_limit)
     }
 }

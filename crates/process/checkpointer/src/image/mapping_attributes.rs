@@ -116,17 +116,22 @@ impl Attributes {
         }
     }
 
-    /// Adds the calls that must follow the loading of pages.
-    pub(super) fn restore_access(
+    /// Adds the system calls to `batch` that restore those attributes of a mapping that must wait
+    /// until its pages are loaded: `MAP_DROPPABLE`, guard regions, the memory lock, the protection
+    /// key and the seal. A failure of a `try_call` is ignored, whereas that of a `call` ends the
+    /// restore.
+    pub(super) fn restore_after_loading(
         &self,
         batch: &mut Batch,
         [start, length]: [u64; 2],
         protection: u64,
     ) {
         if self.is_droppable {
-            // The contents may vanish at any time. Before Linux 6.11, ordinary memory remains.
+            // Replacing the mapping loses its contents, which the program must expect of droppable
+            // memory anyway. Before Linux 6.11, the call fails and leaves ordinary memory.
+            let no_descriptor = u64::MAX;
             let flags = (abi::MAP_DROPPABLE | MAP_ANONYMOUS | MAP_FIXED) as u64;
-            batch.try_call(SYS_mmap, &[start, length, protection, flags, !0]);
+            batch.try_call(SYS_mmap, &[start, length, protection, flags, no_descriptor]);
         }
         for guard in self.guards.iter() {
             let arguments = [
@@ -138,7 +143,8 @@ impl Attributes {
             batch.call(action, SYS_madvise, &arguments);
         }
         if let Some(flags) = self.lock {
-            // This reports an error for inaccessible memory, and if the host's limit is lower.
+            // The program can run without the lock. The call fails for inaccessible memory, and if
+            // this host's limit on locked memory is lower.
             batch.try_call(SYS_mlock2, &[start, length, flags.into()]);
         }
         if self.key != 0 {
@@ -231,8 +237,9 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
     let observed = &process.state.observed.memory;
     // Reading `smaps` is slow, so it may have been done before the pause. That copy can be out of
     // date, which is harmless if the program has set nothing but performance hints.
+    let has_set_only_hints = !observed.has_flags;
     let smaps = match process.state.mapping_flags.take() {
-        Some(recent) if !observed.has_flags => recent,
+        Some(read_before_pause) if has_set_only_hints => read_before_pause,
         _ => MappingFlags::read(process.pid)?,
     };
     // A mapping that is newer than that copy has no entry, and gets default attributes.

@@ -61,7 +61,9 @@ impl MemoryLayout {
         batch.try_call(libc::SYS_prctl, &arguments)
     }
 
-    /// Returns the arguments of the `prctl(2)` call, and puts their data into `batch`.
+    /// Returns the arguments of the `prctl(PR_SET_MM_MAP)` call that restores this layout, and
+    /// makes the descriptor `executable` the target of `/proc/self/exe`. `batch.put` stores data
+    /// that is copied into the process, and returns its address there.
     fn arguments(&self, batch: &mut Batch, executable: i32) -> [u64; 4] {
         let map = MemoryMap {
             auxv: batch.put(&self.auxv[..]),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::address_space::Builder;
+use super::address_space::MemoryRestorer;
 use super::limits::RestoreLimits;
 use super::open_files::Opener;
 use super::{
@@ -21,7 +21,7 @@ use crate::error::{Context as _, Result};
 use crate::files::Files;
 use crate::memory::{Loader, PageIndex, PageSource};
 use crate::sys::namespaces::Namespaces;
-use crate::tracer::translation::{self, restored};
+use crate::tracer::translation::{self, restored as restored_id};
 use crate::tracer::{Batch, Launch, ProcessTree, Skeleton, Start, Target, set_limits};
 
 const RESTORE_UNNAMED: &str = "restore an unnamed file";
@@ -51,13 +51,14 @@ impl Image {
         // Create the first process, and the objects that belong to the whole job: deleted files and
         // memfds, System V objects, and pseudo-terminals.
         let unnamed = self.allocate_unnamed(&files)?;
-        let (mut tree, socket) = self.spawn(namespaces, launch, files)?;
+        let (mut tree, socket) = self.spawn_empty_root(namespaces, launch, files)?;
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
 
         // The first process loads the pages that several processes share, and then forks.
-        let mut memory = Builder::new(self, pages, source, &unnamed, &mut tree.target(tree.id()))?;
-        memory.leave_out(launch.room);
+        let mut memory =
+            MemoryRestorer::new(self, pages, source, &unnamed, &mut tree.target(tree.id()))?;
+        memory.choose_unloaded_pages(launch.room);
         self.hierarchy
             .restore(&mut tree, &self.terminals, &self.ids)?;
         tree.stop_signals = self.stop_signals.restored();
@@ -70,7 +71,7 @@ impl Image {
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         self.restore_descriptors(&mut tree, channels, &mut opener)?;
         for (saved, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
-            saved.protect(file).context(RESTORE_UNNAMED)?;
+            saved.restore_metadata(file).context(RESTORE_UNNAMED)?;
         }
         tree.file_calls.listings.restore(&self.listings)?;
         for image in &self.processes {
@@ -83,7 +84,7 @@ impl Image {
         drop(unnamed);
         notifications.enable(&self.open_files, &mut self.processes[0].target(&mut tree))?;
 
-        self.start(&mut tree, launch, loader.as_ref())?;
+        self.restrict_and_resume(&mut tree, launch, loader.as_ref())?;
         Ok((tree, loader))
     }
 
@@ -116,7 +117,7 @@ impl Image {
     /// Creates the job's first process as an empty shell, from which the others are forked. It is
     /// stopped and has none of the program's memory. Its only descriptor, number 0, is the peer of
     /// the returned socket, through which it later receives its files.
-    fn spawn(
+    fn spawn_empty_root(
         &self,
         namespaces: Namespaces,
         launch: &Launch,
@@ -141,9 +142,8 @@ impl Image {
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
         tree.exit = self.exit;
 
-        // Each address space gets a number from the counter `last_space`. Saved processes retain
-        // the number of the space in which their program was executed (their `family`), so advance
-        // the counter beyond those.
+        // The tracer numbers address spaces with the counter `last_space`. A saved `family` is such
+        // a number, so advance the counter, or a later `execve` could get the same one.
         let families = self.processes.iter().map(|it| it.executable.family);
         tree.processes.last_space += families.max().unwrap_or(0);
 
@@ -166,7 +166,7 @@ impl Image {
         &'a self,
         tree: &mut ProcessTree,
         launch: &Launch,
-        mut memory: Builder<'a>,
+        mut memory: MemoryRestorer<'a>,
         socket: &Arc<UnixDatagram>,
     ) -> Result<(Vec<Channel>, Option<Loader>)> {
         let mut channels = Vec::new();
@@ -186,8 +186,8 @@ impl Image {
         }
 
         // Later steps need to know where the pages are stored, and which have been left out.
-        let (addresses, unloaded) = memory.finish();
-        tree.restored = addresses;
+        let (page_index, unloaded) = memory.finish();
+        tree.restored = page_index;
         tree.unloaded = unloaded;
         Ok((channels, loader))
     }
@@ -217,7 +217,7 @@ impl Image {
     ///
     /// If pages were left out because this host lacks the room, the job stays paused, so that the
     /// caller can first load them onto other hosts.
-    fn start(
+    fn restrict_and_resume(
         &self,
         tree: &mut ProcessTree,
         launch: &Launch,
@@ -228,7 +228,7 @@ impl Image {
         tree.confine(launch, Start::Restored, self.last_pid)?;
         for image in &self.processes {
             mapping_attributes::restore_future_locks(&mut image.target(tree))?;
-            set_limits(restored(image.pid()), &image.limits)?;
+            set_limits(restored_id(image.pid()), &image.limits)?;
         }
 
         // The tracer must know whether pages are still being loaded in the background.
@@ -243,7 +243,7 @@ impl Image {
 impl ProcessImage {
     /// Returns the process in `tree` that has been created for this image.
     fn target<'a>(&self, tree: &'a mut ProcessTree) -> Target<'a> {
-        tree.target(restored(self.pid()))
+        tree.target(restored_id(self.pid()))
     }
 
     /// Points `/proc/self/exe` of `process` to the executable that it was running. So far, the link

@@ -30,26 +30,37 @@ struct Semaphore {
 }
 
 impl Semaphore {
-    /// Returns the arguments of a `semop` that adds `change` to the adjustment and sets `value`.
-    fn adjust(self, batch: &mut Batch, change: i32, value: i16) -> [u64; 3] {
-        // Each operation is a `struct sembuf`. Starting from zero keeps the value in range.
+    /// Returns the arguments of one atomic `semop` that adds `change` to this semaphore's
+    /// `SEM_UNDO` adjustment (what the kernel adds to it when the process exits), and leaves the
+    /// semaphore at `value`. The operations are stored in `batch`, which copies them into the
+    /// process.
+    fn semop_arguments(self, batch: &mut Batch, change: i32, value: i16) -> [u64; 3] {
+        // Each operation is a `struct sembuf`: the semaphore, an amount to add, and flags. First
+        // lower the value to zero, so that raising it cannot overflow.
         let mut operations = vec![[self.index, -self.value, NOWAIT]];
-        // Raising and lowering the value changes the adjustment if only one step has `SEM_UNDO`.
-        let raise_flags = if change < 0 { SEM_UNDO } else { 0 };
-        let lower_flags = if change < 0 { 0 } else { SEM_UNDO };
-        // Each third fits in an `i16`.
-        for third in (0..3).map(|it| ((change.abs() + it) / 3) as i16) {
-            operations.push([self.index, third, raise_flags]);
-            operations.push([self.index, -third, lower_flags]);
+
+        // Raise and lower the value by the same amount. Only one of the two has `SEM_UNDO`, for
+        // which the kernel adds the opposite amount to the adjustment.
+        let (raise_flags, lower_flags) = if change < 0 {
+            (SEM_UNDO, 0)
+        } else {
+            (0, SEM_UNDO)
+        };
+        // An amount is an `i16`, so split `change` into three parts that add up to it exactly.
+        for part in 0..3 {
+            let amount = ((change.abs() + part) / 3) as i16;
+            operations.push([self.index, amount, raise_flags]);
+            operations.push([self.index, -amount, lower_flags]);
         }
+
         operations.push([self.index, value, NOWAIT]);
         let address = batch.put(&operations[..]);
         [self.set as u64, address, operations.len() as u64]
     }
 
     /// Adds a call that always fails. Its error shows whether the adjustment is below `bound`.
-    fn is_below(self, batch: &mut Batch, bound: i32) -> impl Fn(&Batch) -> bool + use<> {
-        let arguments = self.adjust(batch, i32::from(i16::MIN) - bound, -1);
+    fn probe_is_below(self, batch: &mut Batch, bound: i32) -> impl Fn(&Batch) -> bool + use<> {
+        let arguments = self.semop_arguments(batch, i32::from(i16::MIN) - bound, -1);
         let call = batch.try_call(SYS_semop, &arguments);
         move |batch| matches!(batch.result(call), Err(it) if it.raw_os_error() == Some(ERANGE))
     }
@@ -63,7 +74,7 @@ struct Search {
 }
 
 impl Search {
-    fn is_open(&self) -> bool {
+    fn is_unfinished(&self) -> bool {
         self.candidates.len() > 1
     }
 }
@@ -74,14 +85,14 @@ impl Search {
 fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
     let mut batch = Batch::default();
     let mut probes = Vec::new();
-    for search in searches.iter_mut().filter(|it| it.is_open()) {
+    for search in searches.iter_mut().filter(|it| it.is_unfinished()) {
         let bound = match search.candidates.start {
             // The first step has excluded negative values. Nearly all adjustments are zero, and the
             // bound 1 confirms that in one more step.
             0 => 1,
             start => i32::midpoint(start, search.candidates.end),
         };
-        let is_below = search.semaphore.is_below(&mut batch, bound);
+        let is_below = search.semaphore.probe_is_below(&mut batch, bound);
         probes.push((search, bound, is_below));
     }
     process.run(&mut batch)?;
@@ -111,7 +122,7 @@ impl Resource for SemaphoreUndo {
             }
         }
 
-        while searches.iter().any(Search::is_open) {
+        while searches.iter().any(Search::is_unfinished) {
             bisect(process, &mut searches)?;
         }
 
@@ -126,7 +137,7 @@ impl Resource for SemaphoreUndo {
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
         for (semaphore, adjustment) in &self.0 {
-            let arguments = semaphore.adjust(&mut batch, *adjustment, semaphore.value);
+            let arguments = semaphore.semop_arguments(&mut batch, *adjustment, semaphore.value);
             batch.call("restore the effect of SEM_UNDO", SYS_semop, &arguments);
         }
         process.run(&mut batch)

@@ -9,7 +9,7 @@ use crate::sys::abi::{SignalAction, SignalInfo};
 use crate::sys::ptrace::Queue;
 use crate::sys::stop_signals::{add_sender, is_external};
 use crate::sys::{Pid, ptrace};
-use crate::tracer::translation::{has_sender, restored};
+use crate::tracer::translation::{has_sender, restored as restored_id};
 use crate::tracer::{Batch, Target};
 
 /// The size of the kernel's `sigset_t`.
@@ -43,7 +43,7 @@ pub(super) fn pending_signals(tid: Pid, queue: Queue) -> Result<Vec<SignalInfo>>
 /// Returns a saved signal as it must be queued again.
 pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
     let sender = if has_sender(info) {
-        restored(info.sender)
+        restored_id(info.sender)
     } else {
         info.sender
     };

@@ -62,24 +62,26 @@ pub(crate) fn is_isolated() -> bool {
 /// the job cannot see because it has its own IPC namespace.
 pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
     // `shmat` names an object by its id, and the other calls by its key.
-    let name = call.arguments[0] as c_int;
+    let key_or_id = call.arguments[0] as c_int;
     let is_id = call.number == SYS_shmat;
     let class = match call.number {
         SYS_shmat => Class::Segment,
         // This key always creates a new object.
-        _ if name == IPC_PRIVATE => return,
+        _ if key_or_id == IPC_PRIVATE => return,
         SYS_semget => Class::Semaphores,
         SYS_msgget => Class::Queue,
         SYS_shmget => Class::Segment,
         _ => return,
     };
 
-    let is_named = |object: &Object| name == if is_id { object.id } else { object.key };
+    let is_named = |object: &Object| key_or_id == if is_id { object.id } else { object.key };
     let has_object = |objects: Vec<Object>| objects.iter().any(is_named);
-    if list_outside(class).is_some_and(has_object) && !list(class).is_ok_and(has_object) {
+    let exists_on_host = list_outside(class).is_some_and(has_object);
+    if exists_on_host && !list(class).is_ok_and(has_object) {
         host.warn(format!(
-            "the program cannot see the System V object {name:#x} of a process outside the job; \
-             set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they exist"
+            "the program cannot see the System V object {key_or_id:#x} of a process outside the \
+             job; set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while \
+             they exist"
         ));
     }
 }
@@ -236,13 +238,13 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
     let mut fillers = Vec::new();
     for object in objects {
         while last_id < object.id {
-            let is_sequence_reached = last_id / SLOTS == object.id / SLOTS;
+            let must_wrap_around = last_id / SLOTS != object.id / SLOTS;
             let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
-            if !is_sequence_reached {
-                // The kernel must wrap around first, which it does sooner without fillers.
+            if must_wrap_around {
+                // The kernel wraps around sooner without fillers.
                 fillers.drain(..).try_for_each(|id| class.remove(id))?;
             } else if (last_id + 1..object.id).any(is_free) {
-                // The kernel would assign a lower slot first, so occupy that one.
+                // The kernel would assign a lower slot first, so occupy it with a filler.
                 last_id = class.create(IPC_PRIVATE, 1, 0)?;
                 fillers.push(last_id);
                 continue;

@@ -91,12 +91,12 @@ impl Terminals {
     ) -> Result<Self> {
         let mut terminals = BTreeMap::new();
         for side in sides {
-            if let Terminal::Master(index, holder) = *side {
+            if let Terminal::Master(index, descriptor) = *side {
                 // A restore needs its own instance of `/dev/pts`, to get the same index again.
                 if !namespaces::is_isolated() {
                     return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
                 }
-                let master = holder.duplicate().context(CAPTURE)?;
+                let master = descriptor.duplicate().context(CAPTURE)?;
                 let slave = open_checked_slave(&master, index, sides)?;
                 terminals.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
             }
@@ -131,7 +131,7 @@ impl Terminals {
     pub(super) fn acquire(&self, events: &mut Events, leader: Pid) -> Result<()> {
         for (index, session) in self.sessions() {
             if session.leader == leader {
-                request(events, leader, index, libc::TIOCSCTTY, 0)?;
+                inject_ioctl(events, leader, index, libc::TIOCSCTTY, 0)?;
             }
         }
         Ok(())
@@ -143,7 +143,7 @@ impl Terminals {
         for (index, session) in self.sessions() {
             // This fails if all members of the foreground group have exited. The error is ignored,
             // because no process is left to put in the foreground.
-            let _ = request(
+            let _ = inject_ioctl(
                 events,
                 session.leader,
                 index,
@@ -151,7 +151,7 @@ impl Terminals {
                 session.foreground,
             );
             for pid in &session.detached {
-                request(events, *pid, index, libc::TIOCNOTTY, 0)?;
+                inject_ioctl(events, *pid, index, libc::TIOCNOTTY, 0)?;
             }
         }
         Ok(())
@@ -185,14 +185,20 @@ impl Terminals {
     }
 }
 
-/// Makes the stopped process `pid` open `/dev/pts/{index}`, and call `ioctl(2)` on it with the
-/// request `code` and a pointer to `value`. Job control requests work only from within the
+/// Makes the restored, stopped process that replaces `saved_pid` open `/dev/pts/{index}`, and call
+/// `ioctl(2)` on it with the request `code`. Job control requests work only from within the
 /// terminal's session.
 ///
-/// `pid` and `value` (a process group, or 0 if unused) are ids from the checkpoint, which are
-/// converted to those of the restored processes.
-fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: Pid) -> Result<()> {
-    let [pid, value] = [pid, value].map(crate::tracer::translation::restored);
+/// The argument points to the new id of the process group `saved_group`, which is 0 for a request
+/// that needs none.
+fn inject_ioctl(
+    events: &mut Events,
+    saved_pid: Pid,
+    index: u32,
+    code: libc::Ioctl,
+    saved_group: Pid,
+) -> Result<()> {
+    let [pid, value] = [saved_pid, saved_group].map(crate::tracer::translation::restored);
     let mut open = Batch::default();
     let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
     let arguments = [libc::AT_FDCWD as u64, path, (O_RDWR | O_NOCTTY) as u64];
@@ -229,7 +235,8 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
     let exclusive_mode = TIOCGEXCL.get(&slave);
     let special = [packet_mode, line_discipline, exclusive_mode];
     let modes = TCGETS2.get(&slave).context(CAPTURE)?;
-    if special.iter().any(|value| !matches!(value, Ok(0))) || modes.local & EXTPROC != 0 {
+    let is_ordinary = special.iter().all(|value| matches!(value, Ok(0)));
+    if !is_ordinary || modes.local & EXTPROC != 0 {
         return refuse("in packet or exclusive mode, or with a special line discipline");
     }
 

@@ -13,7 +13,7 @@ use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::Queue;
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
 use crate::sys::{Pid, namespaces};
-use crate::tracer::translation::{Permutation, on_restored, restored};
+use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
 use crate::tracer::{Batch, Target, Tracee};
 
 /// The header of `capset(2)` for the calling thread.
@@ -106,7 +106,8 @@ impl Thread {
         let context = capture_context(process, tracee, rseq.address)?;
 
         let mut batch = Batch::default();
-        // The last argument of `query` is the position of the system call's output pointer.
+        // `query` takes the position of the system call's output pointer as its last argument.
+        // `batch.get` reads that output once the thread has run the calls.
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
         let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
         let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
@@ -119,13 +120,7 @@ impl Thread {
         let priority = batch.call(CAPTURE, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
 
-        // When a thread exits, the kernel releases a robust mutex only if it contains the thread's
-        // real id. Without a PID namespace, a restore changes that id, so the list of held mutexes
-        // must be empty, in which case its head points to itself.
-        let head: u64 = batch.get(robust_list);
-        if !namespaces::is_isolated() && tracee.read::<u64>(head).is_ok_and(|first| first != head) {
-            return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
-        }
+        check_robust_mutexes(tracee, batch.get(robust_list))?;
 
         Ok(Self {
             priority: batch.result(priority).context(CAPTURE)?,
@@ -154,7 +149,7 @@ impl Thread {
     }
 
     /// Restores the settings of the main thread that affect how pages are allocated.
-    pub(super) fn prepare_loading(&self, process: &mut Target<'_>) -> Result<()> {
+    pub(super) fn restore_huge_page_setting(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
         for setting in self.settings.iter().filter(|it| it.precedes_loading()) {
             setting.restore(&mut batch);
@@ -165,7 +160,7 @@ impl Thread {
     /// Gives a newly created, stopped thread the state of this saved one. The registers and the
     /// signal mask come last, because the thread first has to make system calls for the restore.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        let tid = restored(self.tid);
+        let tid = restored_id(self.tid);
         let tracee = Tracee {
             tid,
             pid: process.pid,
@@ -242,6 +237,22 @@ impl Thread {
         }
         batch
     }
+}
+
+/// Refuses the checkpoint if `tracee` holds a robust mutex and the job has no PID namespace. A
+/// restore then changes the thread's id, and the kernel would no longer release the mutex when the
+/// thread exits. `list_head` is the address of the thread's list of held mutexes.
+fn check_robust_mutexes(tracee: Tracee, list_head: u64) -> Result<()> {
+    // The head of an empty list points to itself.
+    let holds_mutex = || {
+        tracee
+            .read::<u64>(list_head)
+            .is_ok_and(|first| first != list_head)
+    };
+    if !namespaces::is_isolated() && holds_mutex() {
+        return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
+    }
+    Ok(())
 }
 
 /// Returns the registers with which a restored copy of `tracee` continues. `rseq_area` is the

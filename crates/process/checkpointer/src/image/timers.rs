@@ -8,7 +8,7 @@ use crate::error::{Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::abi::{SignalEvent, Time, TimerSetting};
-use crate::tracer::translation::{map_cpu_clock, restored};
+use crate::tracer::translation::{map_cpu_clock, restored as restored_id};
 use crate::tracer::{Batch, Target};
 
 /// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
@@ -35,21 +35,11 @@ impl Resource for Timers {
     /// Captures the three interval timers and all POSIX timers of a paused process. `/proc` lists
     /// the POSIX timers, but only the process itself can read their remaining times.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
-        // With a leading newline, the first entry starts with the same separator as the others.
-        let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
-        // Restoring a timer takes as many calls as its id, so high ids are refused.
-        let parse = |text| Timer::parse(text).filter(|it| it.id <= TIMER_ID_MAX);
-        let timers: Option<Vec<_>> = listing.split("\nID: ").skip(1).map(parse).collect();
-        let Some(mut timers) = timers else {
-            return unsupported("has created too many timers");
-        };
-        timers.sort_by_key(|it| it.id);
-        let threads = process.tasks.threads(process.pid);
-        for timer in &mut timers {
-            timer.resolve(&threads)?;
-        }
+        let mut timers = Timer::list(process)?;
 
         let mut batch = Batch::default();
+        // Both calls store the setting through argument 1. `query` returns the address of that
+        // output, which `batch.get` reads once the process has run the calls.
         let mut query = |call, id| batch.query::<TimerSetting>(call, &[id], 1);
         let kinds = [ITIMER_REAL, ITIMER_VIRTUAL, ITIMER_PROF];
         let interval_timers = kinds.map(|kind| query(SYS_getitimer, kind as u64));
@@ -88,13 +78,13 @@ impl Resource for Timers {
                 batch.call(ACTION, SYS_timer_create, &arguments);
                 batch.call(ACTION, SYS_timer_delete, &[unused]);
             }
-            let thread = restored(timer.event.thread);
+            let thread = restored_id(timer.event.thread);
             let event = batch.put(&SignalEvent {
                 thread,
                 ..timer.event
             });
             let setting = batch.put(&timer.setting);
-            let clock = map_cpu_clock(timer.clock, restored) as u64;
+            let clock = map_cpu_clock(timer.clock, restored_id) as u64;
             batch.call(ACTION, SYS_timer_create, &[clock, event, created]);
             batch.call(ACTION, SYS_timer_settime, &[timer.id, 0, setting]);
             next_id = timer.id + 1;
@@ -104,24 +94,44 @@ impl Resource for Timers {
 }
 
 impl Timer {
+    /// Lists the POSIX timers of a paused process in ascending order of their ids, without their
+    /// remaining times. Refuses the checkpoint for a timer that cannot be restored.
+    fn list(process: &mut Target<'_>) -> Result<Vec<Self>> {
+        // With a leading newline, the first entry starts with the same separator as the others.
+        let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
+        // Restoring a timer takes as many calls as its id, so high ids are refused.
+        let parse = |text| Self::parse(text).filter(|timer| timer.id <= TIMER_ID_MAX);
+        let timers: Option<Vec<_>> = listing.split("\nID: ").skip(1).map(parse).collect();
+        let Some(mut timers) = timers else {
+            return unsupported("has created too many timers");
+        };
+        timers.sort_by_key(|timer| timer.id);
+
+        let threads = process.tasks.threads(process.pid);
+        for timer in &mut timers {
+            timer.bind_clock_to_thread(&threads)?;
+        }
+        Ok(timers)
+    }
+
     /// Prepares this timer for a restore, in which the main thread creates all timers. If its clock
     /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
     /// thread. Refuses the checkpoint if that thread is unknown, or if the timer refers to a thread
     /// that is not among the process's `threads`.
-    fn resolve(&mut self, threads: &[Pid]) -> Result<()> {
+    fn bind_clock_to_thread(&mut self, threads: &[Pid]) -> Result<()> {
         // A CPU-time clock is encoded as `!id << 3 | flags`, where the id 0 means the caller.
         const FLAGS: i32 = 0b111;
         const PER_THREAD: i32 = 0b100;
         const CALLING_THREAD_CLOCK: i32 = -2;
-        let signaled = self.event.thread;
+        let signaled_thread = self.event.thread;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;
         }
 
         let is_cpu_clock = self.clock < 0;
         // This is the thread or process whose CPU time the clock measures, or 0 if it names none.
-        let mut measured = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
-        let measures_creator = is_cpu_clock && measured == 0 && self.clock & PER_THREAD != 0;
+        let mut measured_id = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
+        let measures_creator = is_cpu_clock && measured_id == 0 && self.clock & PER_THREAD != 0;
         if measures_creator {
             // The kernel does not show which thread has created the timer. Assume that it is the
             // signaled one, as in profilers. That thread is known only if the timer signals a
@@ -129,11 +139,13 @@ impl Timer {
             if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
                 return unsupported("has a timer for the CPU time of an unknown thread");
             }
-            measured = signaled;
-            self.clock = (!measured << 3) | (self.clock & FLAGS);
+            measured_id = signaled_thread;
+            self.clock = (!measured_id << 3) | (self.clock & FLAGS);
         }
 
-        if !threads.contains(&signaled) || (measured != 0 && !threads.contains(&measured)) {
+        if !threads.contains(&signaled_thread)
+            || (measured_id != 0 && !threads.contains(&measured_id))
+        {
             return unsupported("has a timer for a thread that has exited");
         }
         Ok(())
@@ -172,15 +184,18 @@ mod tests {
 
     #[test]
     fn the_clock_of_the_calling_thread_is_bound_to_the_signaled_thread() {
-        let resolve = |target: &str, threads: &[Pid]| {
+        let bind = |target: &str, threads: &[Pid]| {
             let text = format!("3\nsignal: 27/00ff\nnotify: signal/{target}\nClockID: -2\n");
             let mut timer = Timer::parse(&text).unwrap();
             assert_eq!((timer.id, timer.event.value), (3, 255));
-            timer.resolve(threads).ok().map(|()| !(timer.clock >> 3))
+            timer
+                .bind_clock_to_thread(threads)
+                .ok()
+                .map(|()| !(timer.clock >> 3))
         };
-        assert_eq!(resolve("tid.8", &[7, 8]), Some(8));
-        assert_eq!(resolve("pid.7", &[7]), Some(7));
-        assert_eq!(resolve("pid.7", &[7, 8]), None);
-        assert_eq!(resolve("tid.8", &[7]), None);
+        assert_eq!(bind("tid.8", &[7, 8]), Some(8));
+        assert_eq!(bind("pid.7", &[7]), Some(7));
+        assert_eq!(bind("pid.7", &[7, 8]), None);
+        assert_eq!(bind("tid.8", &[7]), None);
     }
 }

@@ -66,16 +66,17 @@ impl Vdso {
             return self.shift_clocks(main);
         }
 
-        // A vDSO needs its data pages directly in front of its code, so they must fit there too.
-        // They are now at `VDSO`, and end where the code of `new` starts.
+        // The kernel's vDSO has data pages directly in front of its code, from the address `VDSO`
+        // on. They would have to move along, so there must be room in front of the copy.
         let data_bytes = new.range.start.saturating_sub(VDSO);
-        let data = self.range.start.saturating_sub(data_bytes)..self.range.start;
-        let has_room = !maps.iter().any(|vma| vma.overlaps(&data));
-        if self.read_code(main) != new.read_code(main) || !has_room {
+        let data_target = self.range.start.saturating_sub(data_bytes)..self.range.start;
+        let has_room = !maps.iter().any(|vma| vma.overlaps(&data_target));
+        let has_same_code = self.read_code(main) == new.read_code(main);
+        if !has_same_code || !has_room {
             return self.redirect(main, new);
         }
         let mut batch = Batch::default();
-        process.state.kernel_code = move_to(data.start, maps, &mut batch);
+        process.state.kernel_code = move_to(data_target.start, maps, &mut batch);
         process.run(&mut batch)
     }
 

@@ -16,7 +16,8 @@ use std::path::Path;
 
 use libc::*;
 
-use super::write_tracking::{Space, read_slowly};
+use super::proc_pages::read_proc_mem;
+use super::write_tracking::Space;
 use super::{SPACE_BYTES, extend_shifted, relative_to};
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::FileId;
@@ -60,10 +61,13 @@ impl Snapshot {
     ) {
         let is_our_child =
             procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
-        // The fork is orphaned so that we adopt it, but a subreaper among the process's ancestors
-        // would adopt it first. And without overcommit, the fork's memory counts against a fixed
-        // limit, so that the program's allocations could fail.
-        if (!is_our_child && may_have_subreaper(tree)) || is_overcommit_disabled() {
+        // The fork must not become a child of the program, so it is orphaned and we adopt it. A
+        // subreaper among the process's ancestors would adopt it first.
+        if !is_our_child && may_have_subreaper(tree) {
+            return;
+        }
+        // The fork's memory would count against a fixed limit, and could make allocations fail.
+        if is_overcommit_disabled() {
             return;
         }
 
@@ -96,7 +100,7 @@ impl Snapshot {
         for fork in &self.forks {
             for range in relative_to(pages, fork.base) {
                 let part = buffer.split_off_mut(..(range.end - range.start) as usize);
-                read_slowly(&fork.memory, range.start, part.unwrap_or_default());
+                read_proc_mem(&fork.memory, range.start, part.unwrap_or_default());
             }
         }
     }
@@ -137,7 +141,7 @@ impl Snapshot {
 
     /// Ends the snapshot's processes, and waits until they are gone.
     pub fn discard(&self, tree: &mut ProcessTree) {
-        tree.snapshot_forks.end(&mut tree.events);
+        tree.snapshot_forks.kill_all(&mut tree.events);
     }
 }
 
@@ -164,7 +168,7 @@ impl SnapshotForks {
         self.0.remove(&pid);
     }
 
-    fn end(&mut self, events: &mut Events) {
+    fn kill_all(&mut self, events: &mut Events) {
         for pid in std::mem::take(&mut self.0) {
             events.kill_and_wait(pid);
         }
@@ -181,12 +185,12 @@ impl SnapshotForks {
         path: impl Fn() -> Option<std::path::PathBuf>,
     ) {
         let id_of = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
-        let executable_of = |pid| id_of(format!("/proc/{pid}/exe").as_ref());
-        let target = || id_of(&path()?);
-        let forks = self.0.iter();
-        let mut executables = forks.filter_map(executable_of);
-        if executables.any(|executable| Some(executable) == target()) {
-            self.end(events);
+        let is_executing_file = |pid: &Pid| {
+            let executable = id_of(Path::new(&format!("/proc/{pid}/exe")));
+            executable.is_some() && executable == path().and_then(|path| id_of(&path))
+        };
+        if self.0.iter().any(is_executing_file) {
+            self.kill_all(events);
         }
     }
 }

@@ -117,20 +117,25 @@ impl Progress {
         // page of data. For an argument that is no pointer, this at worst loads a page early.
         let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
         let ranges = Vec::from_iter(pointers.into_iter().chain([data_buffer]).map(whole_pages));
+        self.wait_for_pages(&ranges);
+        true
+    }
+
+    /// Blocks until the loader thread has loaded all pages in `ranges`, or has finished.
+    fn wait_for_pages(&self, ranges: &[Range<u64>]) {
         let must_wait = |state: &mut State| {
-            let is_missing = |it: &Range<u64>| state.missing.within(it.clone()).next().is_some();
+            let is_missing = |range: &Range<u64>| state.missing.overlaps(range.clone());
             ranges.iter().any(is_missing) && !state.is_complete
         };
 
         let mut state = self.state();
         if must_wait(&mut state) {
             // Ask the loader thread to fetch these pages first, and wake it through its eventfd.
-            state.wanted.extend_from_slice(&ranges);
+            state.wanted.extend_from_slice(ranges);
             // The write fails only if a wake-up is already pending.
             let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
             drop(self.changed.wait_while(state, must_wait));
         }
-        true
     }
 }
 
@@ -255,10 +260,10 @@ impl Loader {
     /// the userfaultfd, and wakes the system calls that wait for pages.
     fn finish(&self) -> Result<()> {
         // From now on a missing page reads as zeros, so every stored page must have been installed.
-        let lost = self.stored.intersection(&self.progress.state().missing);
+        let not_loaded = self.stored.intersection(&self.progress.state().missing);
         assert!(
-            lost.is_empty(),
-            "memory invariant 5: {lost:#x?} has not been loaded"
+            not_loaded.is_empty(),
+            "memory invariant 5: {not_loaded:#x?} has not been loaded"
         );
         for range in &self.mappings {
             self.userfault.unregister(range).context(ACTION)?;
@@ -283,7 +288,7 @@ impl Loader {
     /// widened to aligned blocks, to prefetch its neighbors. Pages that are not stored or were
     /// already requested are skipped.
     fn request(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
-        let first_block = range.start & !(BLOCK_BYTES - 1);
+        let first_block = range.start - range.start % BLOCK_BYTES;
         let blocks = first_block..range.end.next_multiple_of(BLOCK_BYTES);
         let stored: RangeSet = self.stored.within(blocks.clone()).collect();
         for range in stored.difference(&self.requested).iter() {

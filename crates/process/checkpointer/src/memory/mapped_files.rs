@@ -17,7 +17,7 @@ use crate::tracer::ProcessTree;
 
 /// A writable mapping of a named file.
 #[derive(Debug, PartialEq, Eq)]
-struct View {
+struct WritableMapping {
     pid: Pid,
     /// The process's address space.
     space: u64,
@@ -32,7 +32,7 @@ struct View {
 #[derive(Debug)]
 pub(super) struct MappedFiles {
     survey: Survey,
-    views: Vec<View>,
+    writable: Vec<WritableMapping>,
 }
 
 /// Lists the mappings through which the job's processes can write named files.
@@ -40,13 +40,13 @@ pub(super) struct MappedFiles {
 /// Comparing the lists from two pauses shows whether such a mapping was added, removed or inherited
 /// in between. Each entry therefore includes the id of its address space, which `execve` changes,
 /// and the number of times that this address space has been forked.
-fn views(tree: &ProcessTree, mappings: &Mappings) -> Vec<View> {
-    let mut views = Vec::new();
+fn writable_mappings(tree: &ProcessTree, mappings: &Mappings) -> Vec<WritableMapping> {
+    let mut writable = Vec::new();
     for (&pid, mappings) in mappings {
         let process = &tree.processes.by_id[&pid];
         for mapping in mappings {
             if let Some(file) = mapping.writable_file() {
-                views.push(View {
+                writable.push(WritableMapping {
                     pid,
                     space: process.space,
                     forks: process.forks,
@@ -57,7 +57,7 @@ fn views(tree: &ProcessTree, mappings: &Mappings) -> Vec<View> {
             }
         }
     }
-    views
+    writable
 }
 
 impl MappedFiles {
@@ -65,36 +65,38 @@ impl MappedFiles {
     /// so that the next checkpoint's pause need not. The job must be paused now.
     ///
     /// The files' writable mappings are write-protected, so that `end` can tell which pages the job
-    /// has modified meanwhile. Returns `None` if the kernel cannot track those writes. `epoch` says
-    /// whether a checkpoint has just been taken in this pause.
+    /// has modified meanwhile. Returns `None` if the kernel cannot track those writes. `epoch` is
+    /// `New` if a checkpoint has just been taken in this pause.
     pub(super) fn begin(
         tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
         mappings: &Mappings,
         epoch: Epoch,
     ) -> Option<Self> {
-        let views = views(tree, mappings);
-        // Close the descriptors that the tracer still retains for mappings that have ended. The
-        // range is empty because no `munmap` is in progress.
+        let writable = writable_mappings(tree, mappings);
+        // Close the descriptors that the tracer still retains for mappings that have ended.
         for pid in mappings.keys() {
-            tree.events.mapped.release_unmapped(*pid, 0..0);
+            let no_pending_munmap = 0..0;
+            tree.events.mapped.release_unmapped(*pid, no_pending_munmap);
         }
 
-        let files = views.iter().map(|it| &it.file);
+        let files = writable.iter().map(|it| &it.file);
         let survey = tree.files.begin_survey(files, epoch == Epoch::New);
-        for view in views.iter().filter(|it| survey.covers(&it.file)) {
-            let space = spaces.values().find(|it| it.pid == view.pid)?;
-            space.protect_shared(&view.addresses).ok()?;
+        for mapping in writable.iter().filter(|it| survey.covers(&it.file)) {
+            let space = spaces.values().find(|it| it.pid == mapping.pid)?;
+            space.protect_shared(&mapping.addresses).ok()?;
         }
-        Some(Self { survey, views })
+        Some(Self { survey, writable })
     }
 
     /// Returns whether the survey can continue, given the `mappings` of the paused job.
     pub(super) fn is_valid(&self, tree: &mut ProcessTree, mappings: &Mappings) -> bool {
-        self.views == views(tree, mappings) && self.validate(tree)
+        self.writable == writable_mappings(tree, mappings) && self.exclude_otherwise_written(tree)
     }
 
-    fn validate(&self, tree: &mut ProcessTree) -> bool {
+    /// Excludes the files from the survey that a system call or another process may have written.
+    /// Returns whether there is no such file.
+    fn exclude_otherwise_written(&self, tree: &mut ProcessTree) -> bool {
         tree.files
             .validate(&self.survey, tree.events.mapped.private())
     }
@@ -116,25 +118,26 @@ impl MappedFiles {
         mappings: &Mappings,
     ) -> Option<Survey> {
         // A writable mapping that was added, removed or inherited has escaped write tracking.
-        if self.views != views(tree, mappings) {
+        if self.writable != writable_mappings(tree, mappings) {
             return None;
         }
 
-        // Check that no outside process can have written the files. The result is not needed here,
-        // because the undo log itself ignores the files that fail the check.
-        self.validate(tree);
-        self.views.retain(|it| self.survey.covers(&it.file));
+        // Write protection misses the writes of system calls and of outside processes, so drop the
+        // files that may have had any. The survey remains useful for the others.
+        self.exclude_otherwise_written(tree);
+        self.writable.retain(|it| self.survey.covers(&it.file));
 
-        for view in self.views {
-            let is_tracked = |it: &&Space| it.pid == view.pid && it.can_precopy;
+        for mapping in self.writable {
+            let is_tracked = |it: &&Space| it.pid == mapping.pid && it.can_precopy;
             let space = spaces.values().find(is_tracked)?;
-            let file_offset = |address| address - view.addresses.start + view.offset;
+            let file_offset = |address| address - mapping.addresses.start + mapping.offset;
             // `begin` has write-protected all pages, so an unprotected page has been written.
-            let pages = space.find_unprotected(&view.addresses).ok()?;
-            let pages = pages
+            let written = space.find_unprotected(&mapping.addresses).ok()?;
+            let written_offsets = written
                 .iter()
-                .map(|it| file_offset(it.start)..file_offset(it.end));
-            self.survey.exclude(&view.file, &pages.collect());
+                .map(|pages| file_offset(pages.start)..file_offset(pages.end));
+            self.survey
+                .exclude(&mapping.file, &written_offsets.collect());
         }
         Some(self.survey)
     }

@@ -29,11 +29,11 @@ pub(crate) struct ObjectId {
 
 impl ObjectId {
     /// Identifies a code file or a System V segment, for which the name matters.
-    pub(crate) fn of_code(vma: &Vma) -> Self {
+    pub(crate) fn with_name(vma: &Vma) -> Self {
         let name = vma.name.clone().into();
         Self {
             name,
-            ..Self::of_shared(vma)
+            ..Self::without_name(vma)
         }
     }
 
@@ -57,7 +57,7 @@ impl ObjectId {
     }
 
     /// Identifies an object without its name, because shared memory may be mapped under several.
-    pub(crate) fn of_shared(vma: &Vma) -> Self {
+    pub(crate) fn without_name(vma: &Vma) -> Self {
         Self {
             device: vma.device,
             inode: vma.inode,
@@ -102,9 +102,9 @@ impl CodeFiles {
 /// The addresses and the sources of the objects' pages.
 #[derive(Debug, Default)]
 pub(super) struct Objects {
-    places: BTreeMap<ObjectId, Place>,
+    allocations: BTreeMap<ObjectId, Allocation>,
     /// Number of addresses that have been assigned.
-    allocated: u64,
+    allocated_bytes: u64,
     sources: RangeMap<u64, Source>,
     /// The files that the `sources` refer to: code files, and `/proc/PID/mem` for shared memory.
     files: Vec<Arc<File>>,
@@ -116,7 +116,7 @@ pub(super) struct Objects {
 
 /// The addresses of an object in the checkpoint.
 #[derive(Debug, Default)]
-struct Place {
+struct Allocation {
     addresses: Range<u64>,
     /// When a code file was modified. A modified file gets new addresses.
     modified: Option<SystemTime>,
@@ -126,9 +126,9 @@ struct Place {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     /// An index into [`Objects::files`].
-    file: usize,
+    file_index: usize,
     /// An address minus its offset in that file.
-    distance: u64,
+    address_of_offset_zero: u64,
 }
 
 impl Objects {
@@ -140,20 +140,20 @@ impl Objects {
     pub(super) fn new(restored: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
         // A code file's modification time later reveals whether the file has changed.
         let modified = |id| code.0.get(id)?.metadata().ok()?.modified().ok();
-        let mut places = BTreeMap::new();
+        let mut allocations = BTreeMap::new();
         let mut end = FIRST_OBJECT;
         for (id, addresses) in restored {
-            let place = Place {
+            let allocation = Allocation {
                 addresses: addresses.clone(),
                 modified: modified(id),
             };
-            places.insert(id.clone(), place);
+            allocations.insert(id.clone(), allocation);
             end = end.max(addresses.end);
         }
         Self {
-            places,
+            allocations,
             // New objects get addresses after all restored ones.
-            allocated: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
+            allocated_bytes: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
             ..Self::default()
         }
     }
@@ -169,40 +169,51 @@ impl Objects {
         code: &mut CodeFiles,
         mappings: impl Iterator<Item = (&'a Mapping, &'a Arc<File>)>,
     ) -> io::Result<()> {
-        // Group the mappings by their object.
-        let mut users = BTreeMap::<_, Vec<_>>::new();
-        for (mapping, memory) in mappings {
+        let mut mappings_by_object = BTreeMap::<_, Vec<_>>::new();
+        for (mapping, proc_mem) in mappings {
             if let Some(id) = mapping.object() {
-                users.entry(id).or_default().push((mapping, memory));
+                mappings_by_object
+                    .entry(id)
+                    .or_default()
+                    .push((mapping, proc_mem));
             }
         }
 
         // Objects that are still mapped keep their addresses. Everything else is recomputed.
-        code.0.retain(|id, _| users.contains_key(id));
-        self.places.retain(|id, _| users.contains_key(id));
+        code.0.retain(|id, _| mappings_by_object.contains_key(id));
+        self.allocations
+            .retain(|id, _| mappings_by_object.contains_key(id));
         self.sources.clear();
         self.files.clear();
         self.needed = RangeSet::default();
         self.shared = RangeSet::default();
 
-        for (id, users) in users {
-            let mapped = RangeSet::from_iter(users.iter().map(|(mapping, _)| mapping.offsets()));
+        for (id, mappings) in mappings_by_object {
+            let mapped_offsets =
+                RangeSet::from_iter(mappings.iter().map(|(mapping, _)| mapping.offsets()));
             // Code is read from its file, as far as it is mapped and within the file's size.
             if let Some(file) = code.0.get(id) {
                 let metadata = file.metadata()?;
-                let base = self.place(id, metadata.len(), metadata.modified().ok());
-                for offsets in mapped.within(whole_pages(0..metadata.len())) {
+                let base = self.assign_addresses(id, metadata.len(), metadata.modified().ok());
+                for offsets in mapped_offsets.within(whole_pages(0..metadata.len())) {
                     self.add_source(shift(offsets.clone(), base), file, offsets.start);
                 }
                 continue;
             }
             // Shared memory is read through the processes that map it. Its size is taken to be the
             // highest mapped offset.
-            let size = mapped.iter().last().map_or(0, |offsets| offsets.end);
-            let base = self.place(id, size, None);
-            extend_shifted(&mut self.shared, &mapped, base);
-            for (mapping, memory) in users {
-                self.add_source(shift(mapping.offsets(), base), memory, mapping.range.start);
+            let size = mapped_offsets
+                .iter()
+                .last()
+                .map_or(0, |offsets| offsets.end);
+            let base = self.assign_addresses(id, size, None);
+            extend_shifted(&mut self.shared, &mapped_offsets, base);
+            for (mapping, proc_mem) in mappings {
+                self.add_source(
+                    shift(mapping.offsets(), base),
+                    proc_mem,
+                    mapping.range.start,
+                );
             }
         }
         Ok(())
@@ -213,26 +224,26 @@ impl Objects {
     ///
     /// An object that is new, or whose size or modification time has changed, gets addresses that
     /// have never been used, so that none of its pages is mistaken for one that is already stored.
-    fn place(&mut self, id: &ObjectId, size: u64, modified: Option<SystemTime>) -> u64 {
+    fn assign_addresses(&mut self, id: &ObjectId, size: u64, modified: Option<SystemTime>) -> u64 {
         // A new entry has an empty range, and therefore counts as resized.
-        let place = self.places.entry(id.clone()).or_default();
-        let is_resized = place.addresses.end - place.addresses.start != size;
-        if is_resized || place.modified != modified {
-            let addresses = shift(0..size, FIRST_OBJECT + self.allocated);
-            *place = Place {
+        let allocation = self.allocations.entry(id.clone()).or_default();
+        let is_resized = allocation.addresses.end - allocation.addresses.start != size;
+        if is_resized || allocation.modified != modified {
+            let addresses = shift(0..size, FIRST_OBJECT + self.allocated_bytes);
+            *allocation = Allocation {
                 addresses,
                 modified,
             };
-            self.allocated += size.next_multiple_of(PAGE_BYTES);
+            self.allocated_bytes += size.next_multiple_of(PAGE_BYTES);
         }
-        place.addresses.start
+        allocation.addresses.start
     }
 
     /// Records that the pages at `addresses` are in `file`, from `offset` on.
     fn add_source(&mut self, addresses: Range<u64>, file: &Arc<File>, offset: u64) {
         let source = Source {
-            file: self.files.len(),
-            distance: addresses.start - offset,
+            file_index: self.files.len(),
+            address_of_offset_zero: addresses.start - offset,
         };
         self.sources.insert(addresses.clone(), source);
         self.needed.insert(addresses);
@@ -248,25 +259,25 @@ impl Objects {
         let source = self.sources.get_key_value(&address);
         let (range, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let count = buffer.len().min((range.end - address) as usize);
-        let file_offset = address - source.distance;
-        match self.files[source.file].read_at(&mut buffer[..count], file_offset) {
+        let file_offset = address - source.address_of_offset_zero;
+        match self.files[source.file_index].read_at(&mut buffer[..count], file_offset) {
             // A mapping of shared memory can extend beyond the end of its object. Reading fails
             // there, which is reported as the end instead of as an error.
-            Err(_) if self.shared.within(address..address + 1).next().is_some() => Ok(0),
+            Err(_) if self.shared.overlaps(address..address + 1) => Ok(0),
             result => result,
         }
     }
 
     /// Returns whether an object has addresses.
     pub(super) fn contains(&self, id: &ObjectId) -> bool {
-        self.places.contains_key(id)
+        self.allocations.contains_key(id)
     }
 
     /// Returns the addresses of each object in the checkpoint.
     pub(super) fn addresses(&self) -> BTreeMap<ObjectId, Range<u64>> {
-        let places = self.places.iter();
-        places
-            .map(|(id, place)| (id.clone(), place.addresses.clone()))
+        let allocations = self.allocations.iter();
+        allocations
+            .map(|(id, allocation)| (id.clone(), allocation.addresses.clone()))
             .collect()
     }
 }

@@ -33,6 +33,7 @@ mod fork_snapshot;
 mod lazy_loader;
 mod mapped_files;
 mod mapped_objects;
+mod proc_pages;
 mod shared_page_pool;
 mod tracker;
 mod write_tracking;
@@ -58,9 +59,9 @@ pub(crate) use fork_snapshot::SnapshotForks;
 pub use lazy_loader::Loader;
 pub(crate) use lazy_loader::{Progress, load};
 pub(crate) use mapped_objects::{CodeFiles, ObjectId};
+pub(crate) use proc_pages::has_soft_dirty_bits;
 pub(crate) use tracker::Epoch;
 pub use tracker::Tracker;
-pub(crate) use write_tracking::has_soft_dirty_bits;
 
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
@@ -127,7 +128,7 @@ impl PageIndex {
         for (pid, space) in &self.spaces {
             for range in space.pooled.iter() {
                 assert!(
-                    self.pages.within(shift(range, space.base)).next().is_none(),
+                    !self.pages.overlaps(shift(range, space.base)),
                     "memory invariant 3: process {pid} stores a page that is in its pool"
                 );
             }

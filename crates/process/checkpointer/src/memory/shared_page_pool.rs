@@ -47,46 +47,47 @@ impl Pool {
         job: JobState,
     ) -> io::Result<(RangeSet, RangeSet)> {
         let has_relatives = members.len() > 1;
-        let mut used = RangeSet::default();
+        let mut in_use = RangeSet::default();
         for member in members.iter_mut() {
-            used = used.union(&member.pooled);
-            // This permits reading with `process_vm_readv`, which is faster, but would give the
-            // process its own copy of each page that it shares.
-            member.is_exclusive = !has_relatives && job == JobState::Paused;
+            in_use = in_use.union(&member.pooled);
+            // `process_vm_readv` is fast, but gives a process its own copy of each page that it
+            // shares. So only a paused process without relatives is read that way.
+            member.may_use_vm_readv = !has_relatives && job == JobState::Paused;
         }
 
         let mut changed = RangeSet::default();
         if has_relatives {
             for member in members {
-                let candidates = match member.find_shared(&self.searched_mappings(member, job)) {
+                let mappings = self.mappings_to_search(member, job);
+                let candidates = match member.find_shared(&mappings) {
                     // A running process may have exited since it was listed, so skip it.
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
-                let (added, replaced) = self.add(member, &candidates, &used);
-                member.pooled = member.pooled.union(&added);
-                used = used.union(&added);
+                let (accepted, replaced) = self.add(member, &candidates, &in_use);
+                member.pooled = member.pooled.union(&accepted);
+                in_use = in_use.union(&accepted);
                 changed = changed.union(&replaced);
             }
         }
         self.has_new_members = false;
-        Ok((used, changed))
+        Ok((in_use, changed))
     }
 
     /// Returns the mappings of the process `member` that must be searched for pages that it has
     /// newly come to share copy-on-write with its forked relatives.
-    ///
-    /// Only a `fork` makes pages shared, so mappings with write tracking are searched only if the
-    /// pool has new members. The `untracked` mappings cannot be read while the job runs, and are
-    /// searched in every pause.
-    fn searched_mappings(&self, member: &Space, job: JobState) -> RangeSet {
+    fn mappings_to_search(&self, member: &Space, job: JobState) -> RangeSet {
+        // `poolable` is the private anonymous memory, and `pause_only` the memory that cannot be
+        // read while the job runs.
+        let (poolable, pause_only) = (&member.poolable, &member.pause_only);
+        // Only a `fork`, which adds a member to the pool, makes pages shared.
+        let has_forked = self.has_new_members;
         match job {
-            JobState::Running if self.has_new_members => {
-                member.poolable.difference(&member.untracked)
-            }
+            JobState::Running if has_forked => poolable.difference(pause_only),
             JobState::Running => RangeSet::default(),
-            JobState::Paused if self.has_new_members => member.poolable.clone(),
-            JobState::Paused => member.poolable.intersection(&member.untracked),
+            JobState::Paused if has_forked => poolable.clone(),
+            // A search after an earlier `fork` may have run while the job did, and skipped these.
+            JobState::Paused => poolable.intersection(pause_only),
         }
     }
 
@@ -94,12 +95,12 @@ impl Pool {
     /// forked processes share, at most one for each address. Pages are compared by their digests
     /// (hashes).
     ///
-    /// `used` are the addresses at which a member already relies on the pool's page. There, a page
-    /// is accepted only if it is equal. At any other address, it replaces the pool's page.
+    /// `in_use` are the addresses at which a member already relies on the pool's page. There, a
+    /// page is accepted only if it is equal. At any other address, it replaces the pool's page.
     ///
     /// Returns the accepted pages, and those among them that have changed the pool's contents.
-    fn add(&mut self, member: &Space, pages: &RangeSet, used: &RangeSet) -> (RangeSet, RangeSet) {
-        let mut added = RangeSet::default();
+    fn add(&mut self, member: &Space, pages: &RangeSet, in_use: &RangeSet) -> (RangeSet, RangeSet) {
+        let mut accepted = RangeSet::default();
         let mut replaced = RangeSet::default();
         let mut buffer = Vec::new();
         for batch in pages.chunks(BATCH_BYTES) {
@@ -108,19 +109,18 @@ impl Pool {
             let addresses = batch.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
             for (address, bytes) in addresses.zip(buffer.chunks(PAGE_BYTES as usize)) {
                 let page = address..address + PAGE_BYTES;
-                let is_free = used.within(page.clone()).next().is_none();
-                if is_free {
-                    // `update` records the digest, and returns whether it differs from the old one.
-                    if self.digests.update(address, bytes) {
+                if !in_use.overlaps(page.clone()) {
+                    let has_changed = self.digests.update(address, bytes);
+                    if has_changed {
                         replaced.insert(page.clone());
                     }
-                    added.insert(page);
+                    accepted.insert(page);
                 } else if self.digests.matches(address, bytes) {
-                    added.insert(page);
+                    accepted.insert(page);
                 }
             }
         }
-        (added, replaced)
+        (accepted, replaced)
     }
 
     /// Copies consecutive pages of this pool (the pages that forked processes share) from `address`

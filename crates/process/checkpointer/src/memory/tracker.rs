@@ -41,9 +41,9 @@ pub struct Tracker {
     pools: BTreeMap<u64, Pool>,
     objects: Objects,
     /// The unnamed files of the last capture, by index.
-    files: BTreeMap<usize, File>,
-    /// The pages of `files`.
-    file_pages: RangeSet,
+    unnamed_files: BTreeMap<usize, File>,
+    /// The pages of `unnamed_files`.
+    unnamed_file_pages: RangeSet,
     inventory: SharedInventory,
     mapped_files: Option<MappedFiles>,
     clean: RangeSet,
@@ -82,8 +82,8 @@ impl Tracker {
             spaces: BTreeMap::new(),
             pools: BTreeMap::new(),
             objects: Objects::new(&tree.restored.objects, &tree.code),
-            files: BTreeMap::new(),
-            file_pages: RangeSet::default(),
+            unnamed_files: BTreeMap::new(),
+            unnamed_file_pages: RangeSet::default(),
             inventory: tree.files.inventory.clone(),
             mapped_files: None,
             clean: RangeSet::default(),
@@ -101,11 +101,12 @@ impl Tracker {
 
         // After a restore, each process should get the range that it had in the restored
         // checkpoint, so that its unchanged pages need not be stored again. Add those processes
-        // first (`false` sorts first), before a new one can take their range.
+        // first, before a new one can take their range.
         let restored = std::mem::take(&mut tree.restored);
-        let mut pids = Vec::from_iter(mappings.keys().copied());
-        pids.sort_by_key(|pid| !restored.spaces.contains_key(pid));
-        for pid in pids {
+        let pids = mappings.keys().copied();
+        let (restored_pids, other_pids): (Vec<Pid>, Vec<Pid>) =
+            pids.partition(|pid| restored.spaces.contains_key(pid));
+        for pid in restored_pids.into_iter().chain(other_pids) {
             self.add_process(tree, pid, &restored)?;
         }
 
@@ -121,13 +122,13 @@ impl Tracker {
 
         // Update the list of the files that the job uses, and then that of its mapped objects.
         files::update_inventory(&mut tree.files, mappings);
-        let with_memory = self.spaces.values().flat_map(|space| {
+        let mappings_with_proc_mem = self.spaces.values().flat_map(|space| {
             mappings[&space.pid]
                 .iter()
                 .map(|mapping| (mapping, &space.memory))
         });
         self.objects
-            .update(&mut tree.code, with_memory)
+            .update(&mut tree.code, mappings_with_proc_mem)
             .context(ACTION)?;
         self.assert_covers(mappings);
         Ok(())
@@ -202,19 +203,21 @@ impl Tracker {
     /// Sets the unnamed files, such as deleted files and memfds, whose contents the next checkpoint
     /// stores as pages. Each comes with its index, which determines its addresses in the
     /// checkpoint, and with the byte ranges that were written since the last checkpoint.
-    pub(crate) fn set_files(&mut self, files: Vec<(usize, File, RangeSet)>) -> io::Result<()> {
+    pub(crate) fn set_unnamed_files(
+        &mut self,
+        files: Vec<(usize, File, RangeSet)>,
+    ) -> io::Result<()> {
         let mut changed = RangeSet::default();
-        self.files.clear();
-        self.file_pages = RangeSet::default();
+        self.unnamed_files.clear();
+        self.unnamed_file_pages = RangeSet::default();
         for (index, file, written) in files {
             let size = file.metadata()?.len();
-            // Converts byte offsets in the file to whole pages in the checkpoint.
-            let pages = |range| whole_pages(shift(range, file_address(index)));
+            let to_checkpoint_pages = |range| whole_pages(shift(range, file_address(index)));
             // Holes are not stored.
-            self.file_pages
-                .extend(data_pages(&file, 0..size).iter().map(pages));
-            changed.extend(written.within(0..size).map(pages));
-            self.files.insert(index, file);
+            self.unnamed_file_pages
+                .extend(data_pages(&file, 0..size).iter().map(to_checkpoint_pages));
+            changed.extend(written.within(0..size).map(to_checkpoint_pages));
+            self.unnamed_files.insert(index, file);
         }
 
         // The written pages no longer equal their stored copies.
@@ -258,7 +261,7 @@ impl Tracker {
     /// they have no up-to-date stored copy.
     pub fn scan(&mut self) -> Result<(PageIndex, RangeSet)> {
         self.job = JobState::Paused;
-        let index = self.refresh()?;
+        let index = self.collect_changes()?;
         // An inconsistent index would only be noticed at a restore, so check it now.
         index.assert_consistent();
         for space in self.spaces.values() {
@@ -271,9 +274,9 @@ impl Tracker {
     /// Scans the running job. Returns the pages that are not clean, and are worth copying now.
     pub fn scan_running(&mut self) -> Result<RangeSet> {
         self.job = JobState::Running;
-        let index = self.refresh()?;
+        let index = self.collect_changes()?;
         let dirty = index.pages.difference(&self.clean);
-        Ok(dirty.difference(&self.untracked()))
+        Ok(dirty.difference(&self.pause_only()))
     }
 
     /// Collects the job's changes since the last scan, and returns the index of all pages that a
@@ -282,7 +285,7 @@ impl Tracker {
     ///
     /// All sets here use the addresses of the checkpoint, in which each process and pool starts at
     /// its `base`.
-    fn refresh(&mut self) -> Result<PageIndex> {
+    fn collect_changes(&mut self) -> Result<PageIndex> {
         let mut index = PageIndex::default();
         let mut changed = RangeSet::default();
         for (&base, space) in &mut self.spaces {
@@ -290,28 +293,13 @@ impl Tracker {
             extend_shifted(&mut changed, &written, base);
         }
 
-        // The pools take over the pages that processes share.
-        let mut pool_pages = RangeSet::default();
-        // Pages that the forked processes of a family still share are stored once, in its pool.
-        for (&base, pool) in &mut self.pools {
-            let members = self
-                .spaces
-                .values_mut()
-                .filter(|space| space.family == pool.family);
-            let updated = pool.update(&mut Vec::from_iter(members), self.job);
-            let (used, replaced) = updated.context(SCAN)?;
-            extend_shifted(&mut pool_pages, &used, base);
-            extend_shifted(&mut changed, &replaced, base);
-            index.pools.insert(pool.family, base);
-        }
+        let pool_pages = self.update_pools(&mut index, &mut changed)?;
 
-        // Each process stores only the pages that it has not left to its pool.
+        // Pages that forked processes share are stored once, in a pool. Each process stores the
+        // rest of its pages itself.
         for (&base, space) in &self.spaces {
-            extend_shifted(
-                &mut index.pages,
-                &space.needed.difference(&space.pooled),
-                base,
-            );
+            let own_pages = space.needed.difference(&space.pooled);
+            extend_shifted(&mut index.pages, &own_pages, base);
             let pooled = space.pooled.clone();
             index.spaces.insert(space.pid, StoredSpace { base, pooled });
         }
@@ -322,7 +310,7 @@ impl Tracker {
         for pages in [
             &pool_pages,
             &self.objects.needed,
-            &self.file_pages,
+            &self.unnamed_file_pages,
             &named_pages,
         ] {
             index.pages.extend(pages.iter());
@@ -336,22 +324,41 @@ impl Tracker {
         Ok(index)
     }
 
+    /// Updates the *pool* of each *family* (the processes forked from one `execve`), which stores
+    /// the pages that those processes still share. Records each pool's address in `index`, and adds
+    /// its changed pages to `changed`. Returns the pages of all pools, as checkpoint addresses.
+    fn update_pools(&mut self, index: &mut PageIndex, changed: &mut RangeSet) -> Result<RangeSet> {
+        let mut pool_pages = RangeSet::default();
+        for (&base, pool) in &mut self.pools {
+            let members = self
+                .spaces
+                .values_mut()
+                .filter(|space| space.family == pool.family);
+            let updated = pool.update(&mut Vec::from_iter(members), self.job);
+            let (in_use, changed_in_pool) = updated.context(SCAN)?;
+            extend_shifted(&mut pool_pages, &in_use, base);
+            extend_shifted(changed, &changed_in_pool, base);
+            index.pools.insert(pool.family, base);
+        }
+        Ok(pool_pages)
+    }
+
     /// Returns the addresses in the checkpoint whose pages must be copied while the job is paused.
     /// A write to them would not be noticed, so a copy taken while the job runs could be stale.
-    fn untracked(&self) -> RangeSet {
-        let mut untracked = RangeSet::default();
+    fn pause_only(&self) -> RangeSet {
+        let mut pause_only = RangeSet::default();
         for (&base, space) in &self.spaces {
             if space.can_precopy {
-                extend_shifted(&mut untracked, &space.untracked, base);
+                extend_shifted(&mut pause_only, &space.pause_only, base);
             } else {
                 // The process has no reliable write tracking at all, so this is its whole range.
-                untracked.insert(base..base + SPACE_BYTES);
+                pause_only.insert(base..base + SPACE_BYTES);
             }
         }
         // Shared memory and unnamed files are never copied early either.
-        untracked.extend(self.objects.shared.iter());
-        untracked.extend(self.file_pages.iter());
-        untracked
+        pause_only.extend(self.objects.shared.iter());
+        pause_only.extend(self.unnamed_file_pages.iter());
+        pause_only
     }
 
     /// Selects those of the checkpoint's `pages` that are on other hosts, because a process's
@@ -396,6 +403,7 @@ impl Tracker {
     /// file. Their bytes in `buffer` are zero.
     pub fn read(&self, pages: &RangeSet, mut buffer: &mut [u8]) -> Result<RangeSet> {
         let mut unreadable = RangeSet::default();
+        // Splits the next `size` bytes off the front of `buffer`.
         let mut next_part = |size: u64| buffer.split_off_mut(..size as usize).unwrap_or_default();
 
         // The memory of the processes has the lowest addresses, and therefore comes first.
@@ -408,7 +416,7 @@ impl Tracker {
         // Everything from `FIRST_POOL` on is shared between processes or belongs to a file.
         for range in pages.within(FIRST_POOL..u64::MAX) {
             let part = next_part(range.end - range.start);
-            let read = |address, bytes: &mut _| self.read_some(address, bytes);
+            let read = |address, bytes: &mut _| self.read_outside_processes(address, bytes);
             read_pages(range.start, part, &mut unreadable, read)
                 .context("read a file of the program")?;
         }
@@ -418,7 +426,7 @@ impl Tracker {
     /// Reads from an `address` in the checkpoint that is not in one process's own memory. It
     /// belongs to a pool (pages that forked processes share), a mapped object (code or shared
     /// memory), or a file. Returns the number of bytes, which is zero for an unreadable page.
-    fn read_some(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    fn read_outside_processes(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
         // Each pool has an aligned range of `SPACE_BYTES`, and is keyed by its first address.
         let offset = address % SPACE_BYTES;
         if let Some(pool) = self.pools.get(&(address - offset)) {
@@ -432,10 +440,12 @@ impl Tracker {
         }
 
         // From the highest addresses down: named files, unnamed files, and mapped objects.
-        match file_position(address) {
-            _ if address >= NAMED_FILES => self.inventory.lock().read(address, buffer),
-            Some((index, offset)) => self.files[&index].read_at(buffer, offset),
-            None => self.objects.read(address, buffer),
+        if address >= NAMED_FILES {
+            self.inventory.lock().read(address, buffer)
+        } else if let Some((index, offset)) = file_position(address) {
+            self.unnamed_files[&index].read_at(buffer, offset)
+        } else {
+            self.objects.read(address, buffer)
         }
     }
 

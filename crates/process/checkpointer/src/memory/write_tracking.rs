@@ -5,7 +5,6 @@
 //! forbidden, soft-dirty bits are used instead. They cannot be read and cleared atomically, so the
 //! process must be paused. Without them, every page in use counts as written.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -16,7 +15,11 @@ use linux_raw_sys::general::*;
 use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
-use super::{JobState, PAGE_BYTES, SPACE_BYTES, read_pages};
+use super::proc_pages::{
+    ENTRY_BYTES, has_soft_dirty_bits, is_private, may_be_written, read_proc_mem,
+};
+use super::{JobState, PAGE_BYTES, SPACE_BYTES};
+use crate::RangeSet;
 use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
@@ -24,7 +27,6 @@ use crate::image::{Contents, Mapping};
 use crate::sys::pagemap::{self, Query};
 use crate::sys::{self, Pid};
 use crate::tracer::{Events, RESERVED, Target, Tracee};
-use crate::{RangeSet, procfs};
 
 /// Maximum number of ranges in one `process_vm_readv` call.
 const RANGES_PER_READ: usize = 1024;
@@ -32,8 +34,6 @@ const RANGES_PER_READ: usize = 1024;
 const DENSE_BYTES_MIN: u64 = 4 << 20;
 /// Number of pages whose entries are read from `/proc/PID/pagemap` at a time.
 const PAGEMAP_BATCH: u64 = 1 << 14;
-/// Size of an entry in `/proc/PID/pagemap`.
-const ENTRY_BYTES: u64 = 8;
 /// The empty set of page categories: only pages that were really written are reported as written.
 const NO_SUSPECTS: u32 = 0;
 
@@ -49,9 +49,9 @@ pub(super) struct Space {
     userfault: Option<Userfault>,
     uses_soft_dirty: bool,
     /// The mappings as of the last pause.
-    mappings: Vec<Region>,
+    mappings: Vec<TrackedMapping>,
     /// The mappings whose pages come from a file until they are written.
-    of_files: RangeSet,
+    file_backed: RangeSet,
     /// The private pages at the last scan, except in mappings that have been replaced since.
     private: RangeSet,
     /// The mappings that have been replaced since the last scan.
@@ -65,10 +65,10 @@ pub(super) struct Space {
     /// The part of `needed` that is stored in the [pool](super::shared_page_pool) of the family.
     pub(super) pooled: RangeSet,
     /// The mappings that cannot be read while the process runs.
-    pub(super) untracked: RangeSet,
+    pub(super) pause_only: RangeSet,
     /// Whether the process is paused and has no relatives. Only then is `process_vm_readv` used,
     /// which is faster than `memory`, but gives the process its own copy of each shared page.
-    pub(super) is_exclusive: bool,
+    pub(super) may_use_vm_readv: bool,
     pub(super) can_precopy: bool,
     /// The pages that are on other hosts. Those of the process itself are meaningless.
     pub(super) remote: RangeSet,
@@ -78,7 +78,7 @@ pub(super) struct Space {
 
 /// What write tracking needs to know about a mapping.
 #[derive(Debug)]
-struct Region {
+struct TrackedMapping {
     range: Range<u64>,
     contents: Contents,
     /// Whether the mapping is registered with the userfaultfd, which then records the writes.
@@ -97,38 +97,6 @@ impl Events {
     }
 }
 
-/// Returns whether the soft-dirty bits of a process cover all writes since the companion cleared
-/// them. The stub's code is kept dirty, so its bit is missing if the kernel has no such bits, or if
-/// the program clears them too, as some garbage collectors do.
-pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
-    let mut entry = [0; ENTRY_BYTES as usize];
-    let offset = RESERVED.start / PAGE_BYTES * ENTRY_BYTES;
-    let pagemap = File::open(format!("/proc/{pid}/pagemap"));
-    let is_stub_dirty = pagemap.is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
-        && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY);
-    let mut open_files = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
-    is_stub_dirty && !open_files.any(|path| path.ends_with("clear_refs"))
-}
-
-/// Returns whether a page exists, and belongs to the process rather than to a file.
-fn is_private(flags: Page) -> bool {
-    flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE)
-}
-
-/// A discarded page that was read again is the zero page, which is shared but not soft-dirty.
-fn may_be_written(flags: Page) -> bool {
-    flags.contains(Page::SOFT_DIRTY) || !flags.intersects(Page::MMAP_EXCLUSIVE | Page::SWAP)
-}
-
-/// Fills `buffer` from `/proc/PID/mem`, which also reads inaccessible pages, and leaves shared
-/// pages shared. Returns the unreadable pages.
-pub(super) fn read_slowly(memory: &File, address: u64, buffer: &mut [u8]) -> RangeSet {
-    let mut unreadable = RangeSet::default();
-    let read = |at, it: &mut _| Ok::<_, Infallible>(memory.read_at(it, at).unwrap_or(0));
-    let Ok(()) = read_pages(address, buffer, &mut unreadable, read);
-    unreadable
-}
-
 impl Space {
     /// Starts to track which pages a paused process writes. Uses a userfaultfd if the kernel
     /// supports that, and soft-dirty bits otherwise. The mappings are added later, by `register`.
@@ -141,7 +109,7 @@ impl Space {
             family: process.state.executable.family,
             pagemap: open("pagemap")?,
             memory: open("mem")?.into(),
-            is_exclusive: false,
+            may_use_vm_readv: false,
             // Only a userfaultfd permits copying pages while the process runs, because soft-dirty
             // bits cannot be read and cleared atomically.
             can_precopy: userfault.is_some(),
@@ -149,17 +117,23 @@ impl Space {
             userfault,
             forkable: RangeSet::default(),
             mappings: Vec::new(),
-            of_files: RangeSet::default(),
+            file_backed: RangeSet::default(),
             private: RangeSet::default(),
             // Treat every mapping as new, so that the first scan reports all addresses as changed.
             replaced: (0..SPACE_BYTES).into(),
             poolable: RangeSet::default(),
             needed: RangeSet::default(),
             pooled: RangeSet::default(),
-            untracked: RangeSet::default(),
+            pause_only: RangeSet::default(),
             remote: RangeSet::default(),
             changed_remotely: RangeSet::default(),
         })
+    }
+
+    /// Returns the addresses of the mappings for which `is_wanted` holds.
+    fn ranges_of(&self, is_wanted: impl Fn(&TrackedMapping) -> bool) -> RangeSet {
+        let wanted = self.mappings.iter().filter(|mapping| is_wanted(mapping));
+        wanted.map(|mapping| mapping.range.clone()).collect()
     }
 
     /// Records which pages of this process are on other hosts, where some of its threads run, and
@@ -167,12 +141,7 @@ impl Space {
     /// [`register`](Self::register), which updates the mappings.
     pub(super) fn set_remote(&mut self, pages: &RemotePages) {
         // Only the mappings whose contents a checkpoint stores for this process matter.
-        let stored_mappings: RangeSet = self
-            .mappings
-            .iter()
-            .filter(|region| region.contents != Contents::None)
-            .map(|region| region.range.clone())
-            .collect();
+        let stored_mappings = self.ranges_of(|mapping| mapping.contents != Contents::None);
         let remote = pages.all.intersection(&stored_mappings);
 
         // Local write tracking does not see what happens elsewhere, so a page counts as changed if
@@ -191,9 +160,9 @@ impl Space {
     /// userfaultfd would split it, and the program's next `mremap` of it would fail.
     pub(super) fn register(&mut self, mappings: &[Mapping]) -> io::Result<()> {
         self.mappings.clear();
-        self.of_files = RangeSet::default();
+        self.file_backed = RangeSet::default();
         self.poolable = RangeSet::default();
-        self.untracked = RangeSet::default();
+        self.pause_only = RangeSet::default();
         // The mappings that can be read from a forked copy-on-write snapshot.
         let forkable = mappings.iter().filter(|it| it.is_forkable());
         self.forkable = forkable.map(|it| it.range.clone()).collect();
@@ -205,7 +174,7 @@ impl Space {
             let is_tracked = contents != Contents::None && self.track(&range)?;
             // The pages come from a file until they are written.
             if contents == Contents::All || mapping.is_restored_from_file() {
-                self.of_files.insert(range.clone());
+                self.file_backed.insert(range.clone());
             }
             // The pages may be shared with forked relatives, and then be stored once, in a pool.
             if mapping.is_private_memory() {
@@ -213,16 +182,17 @@ impl Space {
             }
             // The pages can only be copied during a pause.
             if !is_tracked || !self.can_precopy {
-                self.untracked.insert(range.clone());
+                self.pause_only.insert(range.clone());
             }
-            self.mappings.push(Region {
+            self.mappings.push(TrackedMapping {
                 range,
                 contents,
                 is_tracked,
             });
         }
 
-        // What the last scan found is no longer true for mappings that have been replaced.
+        // `track` has added new and moved mappings to `replaced`. The private pages that the last
+        // scan found at those addresses belonged to other mappings.
         self.private = self.private.difference(&self.replaced);
         Ok(())
     }
@@ -234,7 +204,7 @@ impl Space {
         let Some(userfault) = &self.userfault else {
             return Ok(false);
         };
-        // Search for a single page that is not registered for write protection.
+        // The mapping is registered if a search for one unregistered page finds none.
         let unregistered = Query {
             none_of: PAGE_IS_WPALLOWED,
             pages_max: 1,
@@ -290,13 +260,12 @@ impl Space {
 
     /// Iterates over the mappings that a [snapshot](super::fork_snapshot) does not contain.
     pub(super) fn unforkable(&self) -> impl Iterator<Item = Range<u64>> {
-        let ranges = self.mappings.iter().map(|region| region.range.clone());
-        ranges.filter(|range| self.forkable.within(range.clone()).next().is_none())
+        let ranges = self.mappings.iter().map(|mapping| mapping.range.clone());
+        ranges.filter(|range| !self.forkable.overlaps(range.clone()))
     }
 
-    /// Returns the addresses of this process whose contents may have changed since the last scan,
-    /// and restarts write tracking. Also updates `self.needed`, the pages that a checkpoint must
-    /// have.
+    /// Returns the pages of this process whose contents may have changed since the last scan, and
+    /// restarts write tracking. Also updates `self.needed`, the pages that a checkpoint must have.
     pub(super) fn scan(&mut self, job: JobState) -> io::Result<RangeSet> {
         // Soft-dirty bits cannot be read and cleared atomically, so without a userfaultfd the
         // changes are left for the scan in the next pause.
@@ -305,20 +274,37 @@ impl Space {
         }
         // Give up soft-dirty bits for good if they are unreliable, as when the program clears them.
         self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
+        let (private, written) = self.find_private_and_written(job)?;
+        if self.uses_soft_dirty {
+            self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
+        }
 
-        let mut fully_stored = RangeSet::default();
-        // The existing pages that belong to the process rather than to a file.
+        // A page has also changed if it was discarded or its mapping was replaced.
+        let discarded = self.private.difference(&private);
+        let replaced = std::mem::take(&mut self.replaced);
+        let changed_locally = written.union(&discarded).union(&replaced);
+        // For the pages that are on other hosts, only the reports of those hosts count.
+        let reported = std::mem::take(&mut self.changed_remotely);
+        let changed = changed_locally.difference(&self.remote).union(&reported);
+
+        let fully_stored = self.ranges_of(|mapping| mapping.contents == Contents::All);
+        self.needed = private.union(&fully_stored).union(&self.remote);
+        self.private = private;
+        self.retain_valid_pooled(&changed);
+        Ok(changed)
+    }
+
+    /// Scans all mappings. Returns the process's private pages (those that exist and do not belong
+    /// to a file), and the pages that may have been written since the last scan.
+    fn find_private_and_written(&self, job: JobState) -> io::Result<(RangeSet, RangeSet)> {
         let mut private = RangeSet::default();
         let mut written = RangeSet::default();
-        for region in &self.mappings {
-            if region.contents == Contents::All {
-                fully_stored.insert(region.range.clone());
-            }
+        for mapping in &self.mappings {
             // Without any tracking, the whole mapping must be assumed to be written.
-            if !region.is_tracked && !self.uses_soft_dirty {
-                written.insert(region.range.clone());
+            if !mapping.is_tracked && !self.uses_soft_dirty {
+                written.insert(mapping.range.clone());
             }
-            let scanned = self.scan_region(region, job, |pages, is_written| {
+            let scanned = self.scan_mapping(mapping, job, |pages, is_written| {
                 private.insert(pages.clone());
                 if is_written {
                     written.insert(pages);
@@ -326,62 +312,55 @@ impl Space {
             });
             match scanned {
                 // A running process may have exited. Assume the worst instead of failing.
-                Err(_) if job == JobState::Running => written.insert(region.range.clone()),
+                Err(_) if job == JobState::Running => written.insert(mapping.range.clone()),
                 result => result?,
             }
         }
-        if self.uses_soft_dirty {
-            self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
-        }
-
-        // A page has also changed if it was discarded or its mapping was replaced. For pages that
-        // are on other hosts, only the changes that those hosts have reported count.
-        let discarded = self.private.difference(&private);
-        let changed = written
-            .union(&discarded)
-            .union(&std::mem::take(&mut self.replaced))
-            .difference(&self.remote)
-            .union(&std::mem::take(&mut self.changed_remotely));
-        self.needed = private.union(&fully_stored).union(&self.remote);
-        self.private = private;
-
-        // `pooled` are the pages that are stored once for this process and its forked relatives. A
-        // page drops out when it changes, when its mapping no longer qualifies, or when it is gone.
-        self.pooled = self
-            .pooled
-            .difference(&changed)
-            .intersection(&self.poolable)
-            .intersection(&self.needed);
-        Ok(changed)
+        Ok((private, written))
     }
 
-    /// Calls `visit` for the private pages of the mapping `region` (those that exist and do not
-    /// belong to a file), each with whether it may have been written since the last scan. Uses the
-    /// fastest method that is correct for the mapping.
-    fn scan_region(
+    /// Removes the pages from `self.pooled` (those stored once for all forked relatives) that have
+    /// `changed`, whose mapping can no longer be pooled, or that no longer exist.
+    fn retain_valid_pooled(&mut self, changed: &RangeSet) {
+        let valid = self.pooled.difference(changed).intersection(&self.poolable);
+        self.pooled = valid.intersection(&self.needed);
+    }
+
+    /// Calls `visit` for the private pages of `mapping` (those that exist and do not belong to a
+    /// file), each with whether it may have been written since the last scan. Uses the fastest
+    /// method that is correct for the mapping.
+    fn scan_mapping(
         &self,
-        region: &Region,
+        mapping: &TrackedMapping,
+        job: JobState,
+        visit: impl FnMut(Range<u64>, bool),
+    ) -> io::Result<()> {
+        let range = &mapping.range;
+        if !mapping.is_tracked {
+            self.scan_untracked(mapping, job, visit)
+        } else if self.file_backed.overlaps(range.clone()) {
+            // A discarded page reverts to the file's contents, but leaves a marker that looks like
+            // a swapped page. So count all swapped pages as written.
+            self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
+        } else if job == JobState::Running {
+            self.scan_private(range.clone(), NO_SUSPECTS, visit)
+        } else {
+            self.scan_private_fast(range, visit)
+        }
+    }
+
+    /// Calls `visit` for the private pages of a `mapping` that no userfaultfd tracks, each with
+    /// whether its flags in `/proc/PID/pagemap` show that it may have been written.
+    fn scan_untracked(
+        &self,
+        mapping: &TrackedMapping,
         job: JobState,
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
-        let range = &region.range;
-        if region.is_tracked {
-            let is_file_backed = self.of_files.within(range.clone()).next().is_some();
-            return if is_file_backed {
-                // A discarded page reverts to the file's contents, but leaves a marker that looks
-                // like a swapped page. So count all swapped pages as written.
-                self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
-            } else if job == JobState::Running {
-                self.scan_private(range.clone(), NO_SUSPECTS, visit)
-            } else {
-                self.scan_quickly(range, visit)
-            };
-        }
-
-        // No userfaultfd tracks this mapping, so read its flags from `/proc/PID/pagemap`.
-        // `contents` selects whether a checkpoint stores its modified pages, all of them, or none.
-        match region.contents {
-            Contents::Modified if job == JobState::Paused => self.scan_pagemap(range, visit),
+        let range = &mapping.range;
+        // `contents` selects whether a checkpoint stores the modified pages, all pages, or none.
+        match mapping.contents {
+            Contents::Modified if job == JobState::Paused => self.scan_without_ioctl(range, visit),
             // All pages of a new mapping are soft-dirty, even if they are not present. Visit those
             // too, so that the whole mapping is stored.
             Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
@@ -389,8 +368,9 @@ impl Space {
                     visit(page, may_be_written(flags));
                 }
             }),
-            // The mapping is not stored, counts as entirely written, or is scanned in the pause.
-            _ => Ok(()),
+            // Nothing to visit: the scan waits for the pause, or the caller counts the whole
+            // mapping as written, or none of it is stored.
+            Contents::Modified | Contents::All | Contents::None => Ok(()),
         }
     }
 
@@ -439,13 +419,12 @@ impl Space {
     }
 
     /// Calls `visit` for the private (anonymous, existing) pages in `range`, each with whether it
-    /// was written since the last scan, and write-protects them again.
+    /// was written or discarded since the last scan, and write-protects them again. A page may be
+    /// visited twice, and has changed if either visit reports that.
     ///
     /// This is a faster `scan_private`. In a *dense* range, a large one that had no holes at the
-    /// last scan, it asks only for the written pages, for which the kernel has a fast path. A page
-    /// may be visited twice, and counts as written if either visit reports that. A discarded page
-    /// does too.
-    fn scan_quickly(
+    /// last scan, it asks only for the written pages, for which the kernel has a fast path.
+    fn scan_private_fast(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, bool),
@@ -464,23 +443,34 @@ impl Space {
             visit(dense.clone(), false);
             scanned_to = dense.end;
 
-            // The query skips addresses without a page table, such as a discarded huge page. Probe
-            // one page in each table's span, and report the span as written if that page is gone.
-            for table in dense.start / TABLE_BYTES..dense.end.div_ceil(TABLE_BYTES) {
-                let start = dense.start.max(table * TABLE_BYTES);
-                let mut exists = false;
-                self.scan_pagemap(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
-                if !exists {
-                    visit(start..dense.end.min((table + 1) * TABLE_BYTES), true);
-                }
-            }
+            // The query skips addresses without a page table, such as a discarded huge page.
+            self.find_discarded_tables(&dense, |span| visit(span, true))?;
             pagemap::scan(&self.pagemap, dense, written_pages, &mut visit)?;
         }
         self.scan_private(scanned_to..range.end, NO_SUSPECTS, visit)
     }
 
+    /// Calls `visit` for each part of `range` that may have lost its page table. Such a part is
+    /// recognized by probing whether its first page still exists.
+    fn find_discarded_tables(
+        &self,
+        range: &Range<u64>,
+        mut visit: impl FnMut(Range<u64>),
+    ) -> io::Result<()> {
+        // One page table covers `TABLE_BYTES` of addresses.
+        for table in range.start / TABLE_BYTES..range.end.div_ceil(TABLE_BYTES) {
+            let start = range.start.max(table * TABLE_BYTES);
+            let mut exists = false;
+            self.scan_without_ioctl(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
+            if !exists {
+                visit(start..range.end.min((table + 1) * TABLE_BYTES));
+            }
+        }
+        Ok(())
+    }
+
     /// Visits the private pages in `range` without `PAGEMAP_SCAN`.
-    fn scan_pagemap(
+    fn scan_without_ioctl(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, bool),
@@ -523,11 +513,11 @@ impl Space {
             any_of: PAGE_IS_WRITTEN,
             ..Query::default()
         };
-        for region in &self.mappings {
-            let range = region.range.start.max(span.start)..region.range.end.min(span.end);
+        for mapping in &self.mappings {
+            let range = mapping.range.start.max(span.start)..mapping.range.end.min(span.end);
             // Skip the mappings that are stored completely or not at all. In a mapping of a file,
             // the kernel would report pages as written that were never even accessed.
-            if region.contents != Contents::Modified || range.is_empty() {
+            if mapping.contents != Contents::Modified || range.is_empty() {
                 continue;
             }
             let found = pagemap::scan(&self.pagemap, range.clone(), query, |pages, _| visit(pages));
@@ -547,7 +537,7 @@ impl Space {
             // relatives, because it unshares copy-on-write pages. It stops at the first page that
             // the process itself cannot read.
             let mut copied = 0;
-            if self.is_exclusive {
+            if self.may_use_vm_readv {
                 copied = sys::read_memory(self.pid, batch, buffer).unwrap_or(0);
             }
 
@@ -558,7 +548,7 @@ impl Space {
                 let done = copied.min(part.len());
                 copied -= done;
                 let start = range.start + done as u64;
-                unreadable.extend(read_slowly(&self.memory, start, &mut part[done..]).iter());
+                unreadable.extend(read_proc_mem(&self.memory, start, &mut part[done..]).iter());
             }
         }
         unreadable

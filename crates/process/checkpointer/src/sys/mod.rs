@@ -143,7 +143,8 @@ pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) ->
 /// fallback for `process_vm_readv`. Returns the number of bytes that were copied before the first
 /// unmapped page. Unlike that call, this also reads pages without read permission.
 fn read_memory_file(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
-    let (file, mut copied) = (File::open(format!("/proc/{pid}/mem"))?, 0);
+    let file = File::open(format!("/proc/{pid}/mem"))?;
+    let mut copied = 0;
     for range in ranges {
         let length = ((range.end - range.start) as usize).min(buffer.len() - copied);
         let part = file.read_at(&mut buffer[copied..][..length], range.start);

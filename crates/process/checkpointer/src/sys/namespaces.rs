@@ -96,39 +96,12 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
 
-    // Try all steps in throwaway children first, because a failure halfway could leave this process
-    // in a user namespace without any rights. Only a further child is inside the PID namespace.
-    let is_isolated = succeeds_in_child(|| {
-        isolate().is_ok()
-            && succeeds_in_child(|| mount_proc().and(unshare(libc::CLONE_NEWTIME)).is_ok())
-    });
+    let is_isolated = can_isolate();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
-    // Now create the namespaces for real. `isolate` returns whether it needed a user namespace.
+    // `isolate` creates the namespaces, and returns whether it needed a user namespace.
     let is_unprivileged = is_isolated && isolate().context("create namespaces")?;
 
-    // The death signal does not fire for a parent that has already exited, so check that too.
-    let die_with_parent = || process::set_parent_process_death_signal(Some(Signal::KILL));
-    die_with_parent().context("watch the parent process")?;
-    if process::Pid::as_raw(process::getppid()) != parent {
-        return Err(Error::Gone);
-    }
-
-    // The copy cannot make the same check, because `getppid` returns 0 in its namespace. Instead,
-    // the original keeps the write end of a pipe open, whose closing reveals its exit.
-    let (read_end, write_end) = io::pipe().context("watch the parent process")?;
-    // SAFETY: the process has one thread.
-    let child = check(unsafe { libc::fork() }).context("create a process")?;
-    if child != 0 {
-        exit_like_child();
-    }
-
-    // Only the copy gets here.
-    drop(write_end);
-    die_with_parent().context("watch the parent process")?;
-    let original_exit = &mut [PollFd::new(&read_end, PollFlags::IN)];
-    if poll(original_exit, Some(&Timespec::default())) != Ok(0) {
-        std::process::exit(1);
-    }
+    fork_and_continue_in_child(parent)?;
 
     if is_isolated {
         mount_proc().context("mount /proc")?;
@@ -144,6 +117,49 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
         is_unprivileged,
         child_events: watch_children().context("create a signalfd")?.into(),
     })
+}
+
+/// Returns whether this host permits new PID, mount and time namespaces. Tries them in throwaway
+/// children, because a failure halfway could leave this process in a user namespace without rights.
+fn can_isolate() -> bool {
+    succeeds_in_child(|| {
+        // Only a further child is inside the new PID namespace.
+        isolate().is_ok()
+            && succeeds_in_child(|| mount_proc().and(unshare(libc::CLONE_NEWTIME)).is_ok())
+    })
+}
+
+/// Forks this single-threaded process, and returns only in the child. The original waits for the
+/// child, and exits with the same status.
+///
+/// Each is killed when its own parent exits, so neither outlives `parent`, the process that has
+/// started the original. Fails with `Error::Gone` if `parent` has exited already.
+fn fork_and_continue_in_child(parent: i32) -> Result<()> {
+    // The death signal does not fire for a parent that has already exited, so check that too.
+    let die_with_parent = || process::set_parent_process_death_signal(Some(Signal::KILL));
+    die_with_parent().context("watch the parent process")?;
+    if process::Pid::as_raw(process::getppid()) != parent {
+        return Err(Error::Gone);
+    }
+
+    // The child cannot make the same check, because `getppid` returns 0 in a new PID namespace.
+    // Instead, the original keeps the write end of a pipe open, whose closing reveals its exit.
+    let (read_end, write_end) = io::pipe().context("watch the parent process")?;
+    // SAFETY: the process has one thread.
+    let child = check(unsafe { libc::fork() }).context("create a process")?;
+    if child != 0 {
+        exit_like_child();
+    }
+
+    // Only the child gets here.
+    drop(write_end);
+    die_with_parent().context("watch the parent process")?;
+    let pipe = &mut [PollFd::new(&read_end, PollFlags::IN)];
+    let is_original_alive = poll(pipe, Some(&Timespec::default())) == Ok(0);
+    if !is_original_alive {
+        std::process::exit(1);
+    }
+    Ok(())
 }
 
 /// Runs `attempt` in a forked child and returns its result, so that its side effects do not affect
@@ -281,7 +297,7 @@ fn exit_like_child() -> ! {
 /// Blocks SIGCHLD and the stop signals in this thread and its future threads, and returns a
 /// signalfd for them.
 fn watch_children() -> io::Result<OwnedFd> {
-    let mask = 1_u64 << (libc::SIGCHLD - 1) | stop_signals::MASK;
+    let mask = 1_u64 << (libc::SIGCHLD - 1) | stop_signals::STOP_SIGNALS;
     set_signal_mask(mask)?;
     super::descriptors::signalfd(mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
 }
@@ -331,12 +347,15 @@ pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
     unshare(libc::CLONE_NEWTIME)?;
     let path = format!("/proc/{}/timens_offsets", thread::gettid().as_raw_nonzero());
     let mut offsets = String::new();
-    // The new namespace has inherited the offsets of the current one.
+    // The new namespace has inherited the offsets of the current one, so add the shifts to those.
+    // Each line is `CLOCK SECONDS NANOSECONDS`.
     for (line, shift) in fs::read_to_string(&path)?.lines().zip(shifts) {
         let mut words = line.split_whitespace();
         let clock = words.next().unwrap_or_default();
-        let mut number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
-        let total = number() * SECOND + number() + shift;
+        let mut next_number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
+        let inherited_seconds = next_number();
+        let inherited_nanoseconds = next_number();
+        let total = inherited_seconds * SECOND + inherited_nanoseconds + shift;
         let (seconds, nanoseconds) = (total.div_euclid(SECOND), total.rem_euclid(SECOND));
         offsets += &format!("{clock} {seconds} {nanoseconds}\n");
     }

@@ -1,7 +1,7 @@
 //! The `ptrace` requests, and the events that `waitpid` reports for a traced thread.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::LazyLock;
 
@@ -100,8 +100,9 @@ impl Stop {
         // either a ptrace event above the low byte or, at a system call, bit 7. Any other code
         // describes a real signal.
         let SignalInfo { code, signal, .. } = *info;
-        let is_ptrace_stop =
-            code > 0 && code & 0x7f == signal && (code > 0xff || code == SYSCALL_STOP);
+        let contains_signal = code > 0 && code & 0x7f == signal;
+        let has_ptrace_event = code > 0xff;
+        let is_ptrace_stop = contains_signal && (has_ptrace_event || code == SYSCALL_STOP);
         if is_ptrace_stop {
             // Such a code is what `waitpid` would have reported, so convert it to a wait status.
             Self::decode(libc::W_STOPCODE(code))
@@ -137,9 +138,9 @@ pub(crate) enum Wait {
 }
 
 thread_local! {
-    /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, whether the latest stop of each thread was
-    /// inside a system call that has not returned.
-    static IS_IN_CALL: RefCell<Option<BTreeMap<Pid, bool>>> = const { RefCell::new(None) };
+    /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, the threads whose latest stop was inside a
+    /// system call that has not returned.
+    static THREADS_AT_ENTRY: RefCell<Option<BTreeSet<Pid>>> = const { RefCell::new(None) };
 }
 
 /// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
@@ -152,7 +153,7 @@ pub(crate) fn wait(wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
 ///
 /// The thread's real parent learns of an exit only after the tracer has collected it, so the
 /// callback can clean up before the parent reacts.
-pub(crate) fn wait_with(
+pub(crate) fn wait_with_exit_hook(
     wait: Wait,
     before_exit: impl FnOnce(Pid),
 ) -> io::Result<Option<(Pid, Stop)>> {
@@ -211,24 +212,34 @@ pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)
     let tid = check(tid)? as Pid;
     let stop = Stop::decode(status);
 
-    // A kernel without `PTRACE_GET_SYSCALL_INFO` does not say whether a stop is the entry or the
-    // exit of a system call. Only on such a kernel does this map exist, to record the threads that
-    // are at an entry. A `tid` of zero means that there was no event.
-    IS_IN_CALL.with_borrow_mut(|threads| {
-        if let Some(threads) = threads.as_mut().filter(|_| tid != 0) {
-            let was_in_call = threads.remove(&tid) == Some(true);
-            // The kernel presets the result register to `-ENOSYS` when a call starts, so any other
-            // value rules out an entry.
-            let has_no_result =
-                || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
-            let is_entry =
-                stop == Stop::Seccomp || (stop == Stop::Syscall && !was_in_call && has_no_result());
-            if is_entry {
-                threads.insert(tid, true);
-            }
+    let has_event = tid != 0;
+    if !has_event {
+        return Ok(None);
+    }
+    track_syscall_entry(tid, stop);
+    Ok(Some((tid, stop)))
+}
+
+/// Records whether `stop` has left thread `tid` at the entry of a system call. A kernel without
+/// `PTRACE_GET_SYSCALL_INFO` reports entries and exits alike, so the tracer must keep track. Does
+/// nothing on other kernels, where the set of such threads is `None`.
+fn track_syscall_entry(tid: Pid, stop: Stop) {
+    THREADS_AT_ENTRY.with_borrow_mut(|threads| {
+        let Some(threads) = threads else {
+            return;
+        };
+        // The next system call stop after an entry is that call's exit.
+        let was_at_entry = threads.remove(&tid);
+        // The kernel presets the result register to `-ENOSYS` when a call starts, so any other
+        // value rules out an entry.
+        let has_no_result =
+            || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
+        let is_entry =
+            stop == Stop::Seccomp || (stop == Stop::Syscall && !was_at_entry && has_no_result());
+        if is_entry {
+            threads.insert(tid);
         }
     });
-    Ok((tid != 0).then_some((tid, stop)))
 }
 
 /// Makes a request whose arguments are integers.
@@ -365,10 +376,10 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
 
 /// Describes the system call at whose entry or exit the traced thread `tid` has stopped.
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    // The map exists only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`. It then has the threads
-    // whose latest stop was the entry of a call.
-    let is_in_call = IS_IN_CALL.with_borrow(|threads| Some(threads.as_ref()?.contains_key(&tid)));
-    let Some(is_in_call) = is_in_call else {
+    // The tracer keeps this set itself only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`.
+    let is_at_entry =
+        THREADS_AT_ENTRY.with_borrow(|threads| Some(threads.as_ref()?.contains(&tid)));
+    let Some(is_at_entry) = is_at_entry else {
         return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
     };
 
@@ -387,7 +398,7 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
         // Any value but the native one marks the call as 32-bit.
         call.architecture = 0;
     }
-    if !is_in_call {
+    if !is_at_entry {
         call.operation = AT_EXIT;
         // At an exit, the kernel's structure has the result instead of the number.
         call.number = registers.result();
@@ -398,7 +409,7 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
 /// Makes [`syscall`] use the registers if the kernel cannot describe the stopped thread `tid`.
 pub(crate) fn probe_syscall_info(tid: Pid) {
     if syscall(tid).is_err_and(|it| it.raw_os_error() == Some(libc::EIO)) {
-        IS_IN_CALL.set(Some(BTreeMap::new()));
+        THREADS_AT_ENTRY.set(Some(BTreeSet::new()));
     }
 }
 
@@ -451,8 +462,9 @@ pub(crate) fn pending_signals(tid: Pid, queue: Queue) -> io::Result<Vec<SignalIn
             },
             nr: 1,
         };
-        let (query, mut info) = (&raw const query as u64, SignalInfo::default());
-        let copied_signals = transfer(libc::PTRACE_PEEKSIGINFO, tid, query, &mut info)?;
+        let query_address = &raw const query as u64;
+        let mut info = SignalInfo::default();
+        let copied_signals = transfer(libc::PTRACE_PEEKSIGINFO, tid, query_address, &mut info)?;
         if copied_signals == 0 {
             return Ok(signals);
         }

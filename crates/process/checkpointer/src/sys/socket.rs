@@ -18,10 +18,8 @@ pub(crate) fn option(socket: impl AsFd, id: OptionId, mut length: u32) -> io::Re
         (SOL_SOCKET, SO_GET_FILTER) => size_of::<sock_filter>(),
         _ => 1,
     };
-    let (socket, mut value) = (
-        socket.as_fd().as_raw_fd(),
-        vec![0; length as usize * unit_bytes],
-    );
+    let socket = socket.as_fd().as_raw_fd();
+    let mut value = vec![0; length as usize * unit_bytes];
     // SAFETY: `value` has room for `length` units.
     check(unsafe { getsockopt(socket, id.0, id.1, value.as_mut_ptr().cast(), &mut length) })?;
     value.truncate(length as usize * unit_bytes);
@@ -81,7 +79,8 @@ pub(crate) struct Peeked {
 /// This calls `recvmsg` directly, because `rustix` cannot represent credentials with the process id
 /// 0, which the kernel reports for a sender outside our PID namespace.
 pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
-    let (mut sender, mut control) = ([0_u8; size_of::<sockaddr_storage>()], [0_u64; 512]);
+    let mut sender = [0_u8; size_of::<sockaddr_storage>()];
+    let mut control = [0_u64; 512];
     let address = buffer.as_mut_ptr() as u64;
     let mut data = [super::iovec(address, buffer.len() as u64)];
     let mut header = message_header(&mut data);
@@ -98,22 +97,8 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         ..Peeked::default()
     };
 
-    // Parse the control messages. Each starts with a 16-byte header: a 64-bit length, read here as
-    // two halves, a level and a type. The unused part of the buffer is zero, which ends the loop.
-    let mut rest = control.as_bytes();
-    while let Ok(([length @ (16..), _, level, kind], _)) = <[i32; 4]>::read_from_prefix(rest) {
-        let values = rest[size_of::<cmsghdr>()..length as usize].as_chunks().0;
-        let mut values = values.iter().map(|it| i32::from_ne_bytes(*it));
-        match (level, kind) {
-            // SAFETY: the kernel has just created the descriptors.
-            (SOL_SOCKET, SCM_RIGHTS) => peeked
-                .files
-                .extend(values.flat_map(|it| unsafe { adopt(it) })),
-            (SOL_SOCKET, SCM_CREDENTIALS) => peeked.sender_pid = values.next(),
-            _ => {}
-        }
-        rest = &rest[(length as usize).next_multiple_of(8)..];
-    }
+    // SAFETY: the kernel has just written these messages, and has created their descriptors.
+    unsafe { take_control_messages(control.as_bytes(), &mut peeked) };
 
     // The kernel truncates the control data if it cannot create a descriptor for us, so report that
     // as a lack of descriptors.
@@ -121,6 +106,31 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
         return Err(io::Error::from_raw_os_error(EMFILE));
     }
     Ok(peeked)
+}
+
+/// Stores in `peeked` the passed descriptors and the sender's process id from the control messages
+/// of a `recvmsg`. The part of `messages` that the kernel has not written must be zero.
+///
+/// # Safety
+/// Nothing else may own the descriptors in the messages.
+unsafe fn take_control_messages(mut messages: &[u8], peeked: &mut Peeked) {
+    // A `cmsghdr` has 16 bytes: a 64-bit length, read here as two halves, a level and a type.
+    while let Ok(([length, _, level, kind], _)) = <[i32; 4]>::read_from_prefix(messages)
+        && length >= size_of::<cmsghdr>() as i32
+    {
+        let (words, _) = messages[size_of::<cmsghdr>()..length as usize].as_chunks();
+        let mut values = words.iter().map(|word| i32::from_ne_bytes(*word));
+        match (level, kind) {
+            (SOL_SOCKET, SCM_RIGHTS) => {
+                // SAFETY: the caller guarantees that the descriptors have no owner.
+                let files = values.flat_map(|descriptor| unsafe { adopt(descriptor) });
+                peeked.files.extend(files);
+            }
+            (SOL_SOCKET, SCM_CREDENTIALS) => peeked.sender_pid = values.next(),
+            _ => {}
+        }
+        messages = &messages[(length as usize).next_multiple_of(8)..];
+    }
 }
 
 /// Returns the offset at which the last message starts within the next `length` queued bytes of a

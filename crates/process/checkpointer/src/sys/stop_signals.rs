@@ -12,7 +12,7 @@ use super::ptrace::{self, Stop};
 use super::{Pid, namespaces};
 
 /// The stop signals as a kernel signal set.
-pub(crate) const MASK: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
+pub(crate) const STOP_SIGNALS: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
 
 /// The job's processes that have sent a signal which stops or ends a process. They may have exited.
 static SENDERS: Mutex<BTreeSet<Pid>> = Mutex::new(BTreeSet::new());
@@ -56,7 +56,7 @@ pub(super) fn pass_on(signal: i32) {
 }
 
 /// Changes the signals that the signalfd `file` accepts.
-pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
+pub(crate) fn set_signalfd_mask(file: &fs::File, mask: u64) -> io::Result<()> {
     let file = file.as_raw_fd();
     // SAFETY: `mask` is a kernel signal set of 8 bytes.
     super::check(unsafe { libc::syscall(libc::SYS_signalfd4, file, &raw const mask, 8_usize, 0) })
@@ -99,6 +99,7 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
 
 /// Returns a thread of process `pid` that is in `sigwait`.
 fn find_signal_waiter(pid: u32) -> io::Result<Pid> {
+    // A thread's `syscall` file starts with the number of the call in which it is blocked.
     let prefix = format!("{} ", libc::SYS_rt_sigtimedwait);
     for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
         let call = fs::read_to_string(thread.path().join("syscall")).unwrap_or_default();

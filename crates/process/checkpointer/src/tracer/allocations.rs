@@ -61,15 +61,16 @@ impl Allocations {
     /// so that a profile can attribute an address to a thread's stack or to the allocating call
     /// stack. `result` is the call's return value.
     pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let [_, length, length_or_protection, flags, ..] = call.arguments;
+        let [_, mmap_length, mmap_protection, mmap_flags, ..] = call.arguments;
+        let [_, _, mremap_new_length, ..] = call.arguments;
         let range = match call.number {
             // The first `brk` only reveals the end of the heap, so its range is empty.
             SYS_brk => {
                 let previous_break = self.program_break.replace(result).unwrap_or(result);
                 previous_break..result
             }
-            SYS_mremap => result..result + length_or_protection,
-            _ => result..result + length,
+            SYS_mremap => result..result + mremap_new_length,
+            _ => result..result + mmap_length,
         };
         if range.is_empty() {
             return;
@@ -83,12 +84,12 @@ impl Allocations {
                 range.end.saturating_sub(TOP_PAD),
                 capture_call_stack(tracee),
             ),
-            SYS_mmap if flags as c_int & MAP_STACK != 0 => {
+            SYS_mmap if mmap_flags as c_int & MAP_STACK != 0 => {
                 self.stacks += 1;
                 (range.end, Some(Origin::Stack(self.stacks)))
             }
             // An inaccessible mapping only reserves an allocator's arena, and is not a block.
-            SYS_mmap if length_or_protection as c_int == PROT_NONE => return,
+            SYS_mmap if mmap_protection as c_int == PROT_NONE => return,
             _ => (range.end, capture_call_stack(tracee)),
         };
         if let Some(origin) = origin
@@ -99,12 +100,11 @@ impl Allocations {
         }
     }
 
-    /// Attributes the allocation that has returned `result` to the thread with the registers
-    /// `caller`.
+    /// Corrects the profile's record of the allocation that has returned `result` to a thread on
+    /// another host, whose registers are `caller`.
     ///
-    /// A thread that runs on another host has its system calls executed by a local *deputy* thread.
-    /// The recorded instruction pointer is then in the tracer's reserved memory, from which the
-    /// program's stack cannot be unwound.
+    /// A local *deputy* thread has made the call, from the tracer's injected code (`RESERVED`). The
+    /// program's stack cannot be unwound from the deputy's registers, so `caller` replaces them.
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
         let address = match caller.syscall_number() {
@@ -115,15 +115,12 @@ impl Allocations {
         // the new break.
         let below = 0..address.saturating_add(1);
         let found = self.ranges.overlapping(below).next_back();
-        if let Some((
-            range,
-            Origin::Block {
-                registers: [instruction_pointer, ..],
-                stack,
-            },
-        )) = found
-            && RESERVED.contains(instruction_pointer)
-        {
+        let Some((range, Origin::Block { registers, stack })) = found else {
+            return;
+        };
+        let [instruction_pointer, ..] = registers;
+        let was_made_by_deputy = RESERVED.contains(instruction_pointer);
+        if was_made_by_deputy {
             let origin = Origin::Block {
                 registers: unwind_registers(&caller),
                 stack: stack.clone(),

@@ -4,6 +4,7 @@
 //! the call starts and, if it has asked for that, again when the call returns.
 
 use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use libc::*;
@@ -46,13 +47,14 @@ fn classify(call: &Syscall, caller: Caller) -> Treatment {
     if caller == Caller::Loader && policy.is_library_lookup() {
         return Treatment::Translated(Translated::Library);
     }
+    let mmap_flags = call.arguments[3] as c_int;
     match policy.treatment {
         // A private mapping cannot change its file, so it matters only as an allocation.
-        Treatment::Logged(Logged::Map) if call.arguments[3] as c_int & MAP_SHARED == 0 => {
+        Treatment::Logged(Logged::Map) if mmap_flags & MAP_SHARED == 0 => {
             Treatment::Observed(Observed::Allocation)
         }
-        // These treatments need the setup that the tracer does after `execve`, which an unprepared
-        // process lacks.
+        // These need the executable's path and the injected code. An unprepared process has
+        // neither, because the tracer could not set it up after its `execve`.
         Treatment::Translated(Translated::ExecutableLink)
         | Treatment::Observed(Observed::ThreadExit)
             if caller == Caller::Unprepared =>
@@ -67,24 +69,22 @@ impl ProcessTree {
     /// Handles a system call at which the seccomp filter has stopped `tracee`, before the call
     /// takes effect. Afterwards the thread's registers make it execute, skip or repeat the call.
     /// The caller resumes the thread.
-    pub(super) fn on_selected_syscall(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-    ) -> Result<()> {
+    pub(super) fn dispatch_syscall(&mut self, host: &mut dyn Host, tracee: Tracee) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
-        // The handler is code that the tracer has injected to make frequent calls without a stop.
-        // If it stops nevertheless, move the thread back to the program's own call site.
-        if (HANDLER..DATA).contains(&call.instruction) {
+
+        // The fast path is injected code that makes frequent calls without a stop. If the thread
+        // has stopped there, move it back, so that it repeats the call from the program's own code.
+        let is_in_fast_path = (HANDLER..DATA).contains(&call.instruction);
+        if is_in_fast_path {
             self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
             return Ok(());
         }
-        let will_repeat_call = self.patch_if_hot(tracee, &call)?;
-        if will_repeat_call {
+        let will_repeat_on_fast_path = self.patch_if_hot(tracee, &call)?;
+        if will_repeat_on_fast_path {
             return Ok(());
         }
 
-        // A restored job may use other process ids and clocks than the kernel.
+        // A restored job may use other process ids and clocks than the kernel, so convert them.
         let call = match self.translate(tracee, call)? {
             Translation::Execute(call) => call,
             Translation::Return(result) => {
@@ -94,35 +94,47 @@ impl ProcessTree {
         if needs_only_translation(tracee)? {
             return Ok(());
         }
+        let outcome = self.check_and_treat(host, tracee, call)?;
+        apply_outcome(tracee, &call, outcome)
+    }
 
+    /// Checks the paths of a system call that is about to start, and passes the call to its handler
+    /// unless that check fails it. Returns whether the thread executes, skips or retries the call.
+    fn check_and_treat(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+    ) -> Result<Outcome> {
         // After a restore, a path may lead to another file than before, which can fail the call.
         let path_verdict = files::check_paths(&self.files, tracee, &call)?;
-        // An opened `/proc/PID/stat` would reveal a restore, so its reads must be followed.
+        // `/proc/PID/stat` would reveal a restore, so note if the call opens such a file.
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
-        // The treatment sets this again if it executes the call itself.
-        self.events.completed = None;
+
+        // A handler may run the call to its end, and then leaves the result in `completed_result`.
+        self.events.completed_result = None;
         let outcome = match path_verdict {
             Outcome::Proceed => self.treat(host, tracee, call)?,
             refusal => refusal,
         };
 
-        // If the treatment has executed the call, no further stop reports its return, so the
-        // translation must be completed here.
-        if let Some(result) = self.events.completed
+        // If the call's ids or times were translated for a restored job, they are normally
+        // converted back at the stop for its return. A completed call is past that stop.
+        if let Some(result) = self.events.completed_result
             && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
         {
             translated.restore_arguments()?;
-            translated.finish(result)?;
+            translated.convert_results(result)?;
         }
-        apply_outcome(tracee, &call, outcome)
+        Ok(outcome)
     }
 
     /// Returns which kind of code has made `call`: the dynamic loader, the rest of the program, or
-    /// a process that the tracer could not prepare for checkpoints (it has an `obstacle`).
+    /// a process that the tracer could not prepare for checkpoints.
     fn caller_of(&mut self, tracee: Tracee, call: &Syscall) -> Caller {
         let process = self.processes.get(tracee.pid);
-        if process.obstacle.is_some() {
+        if !process.has_injected_code() {
             Caller::Unprepared
         } else if process.executable.loader.contains(&call.instruction) {
             Caller::Loader
@@ -143,7 +155,7 @@ impl ProcessTree {
             // Refusing a call is the task of the seccomp filter, so nothing is left to do here.
             Treatment::Passes | Treatment::Refused => Ok(Outcome::Proceed),
             Treatment::Observed(reason) => {
-                self.observe(host, tracee, call, reason)?;
+                self.observe_entry(host, tracee, call, reason)?;
                 Ok(Outcome::Proceed)
             }
             Treatment::Logged(change) => self.log_change(host, tracee, call, change),
@@ -153,13 +165,13 @@ impl ProcessTree {
 
     /// Makes the thread stop again when `call` returns.
     pub(super) fn await_result(&mut self, tracee: Tracee, call: Syscall) {
-        self.tasks.get(tracee.tid).pending = Some(call);
+        self.tasks.get(tracee.tid).awaited_call = Some(call);
     }
 
     /// Updates the tracer's records for a system call that is about to start, and that it watches
     /// for `reason`. If the effect depends on the result, `await_result` makes the thread stop
     /// again when the call returns, and `observe_result` continues.
-    fn observe(
+    fn observe_entry(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
@@ -171,26 +183,15 @@ impl ProcessTree {
             Observed::KernelState => self.observe_kernel_state(host, tracee, call)?,
             Observed::Credentials => {
                 process.observed.note_changed_credentials();
-                self.note_changed_rights(tracee);
+                self.note_changed_file_access(tracee);
             }
             Observed::Confinement => {
-                self.note_changed_rights(tracee);
+                self.note_changed_file_access(tracee);
                 self.await_result(tracee, call);
             }
             Observed::SendSignal { argument } => {
-                // Termination signals from outside the job are hidden from the program, so remember
-                // that this sender is inside.
-                add_sender(tracee.pid);
-                // `sigqueue` reports the id under which the sender knows itself, which may differ
-                // after a restore.
-                add_sender(translation::visible(tracee.pid));
                 let signal = call.arguments[argument] as c_int;
-                if signal == SIGKILL {
-                    self.processes.before_kill(tracee, &call);
-                }
-                let recipient = call.arguments[0] as i32;
-                self.stop_signals
-                    .before_send(&self.tasks, recipient, signal);
+                self.before_sending_signal(tracee, &call, signal);
             }
             Observed::InspectSignals => {
                 if call.number == SYS_rt_sigtimedwait {
@@ -199,8 +200,8 @@ impl ProcessTree {
                 self.await_result(tracee, call);
             }
             Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
-            // The kernel reads the owner's thread id from such a futex. A thread whose id is
-            // translated would store the wrong id there.
+            // The kernel reads the owner's thread id from such a futex. A restored thread that
+            // knows itself by its former (`visible`) id would store the wrong one there.
             Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
                 let text = "the restored program uses a priority-inheritance mutex, which requires \
                             user namespaces; resume the job on a host that permits them";
@@ -209,7 +210,8 @@ impl ProcessTree {
             Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
             Observed::FileLock => self.await_result(tracee, call),
             Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
-            // The call unmaps a file, or creates a way to pass descriptors to other processes.
+            // The tracer keeps mapped files open. The call may unmap one, or create a socket
+            // through which the job could pass one to an outside process.
             Observed::SharedDescription => {
                 let needs_result = self.events.mapped.on_entry(tracee, &call);
                 if needs_result {
@@ -217,12 +219,28 @@ impl ProcessTree {
                 }
             }
             // Only the allocations of the job's first process are profiled.
-            Observed::Allocation if tracee.pid == self.pid => self.await_result(tracee, call),
+            Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
             Observed::Allocation => {}
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
             Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
         }
         Ok(())
+    }
+
+    /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not
+    /// mistaken for one from outside the job. The tracer would hide such a SIGTERM from the
+    /// program, and would treat such a SIGKILL as a failure.
+    fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
+        add_sender(sender.pid);
+        // `sigqueue` reports the id under which the sender knows itself, which may differ after a
+        // restore.
+        add_sender(translation::visible(sender.pid));
+        if signal == SIGKILL {
+            self.processes.before_kill(sender, call);
+        }
+        let recipient = call.arguments[0] as i32;
+        self.stop_signals
+            .before_send(&self.tasks, recipient, signal);
     }
 
     /// Takes note of a call that is about to create [kernel state](kernel_state) which `/proc` does
@@ -237,11 +255,10 @@ impl ProcessTree {
         let adds_filter = kernel_state::adds_seccomp_filter(&call);
         if adds_filter || call.number == SYS_landlock_restrict_self {
             self.file_calls.has_sandboxes = true;
-            self.note_changed_rights(tracee);
+            self.note_changed_file_access(tracee);
         }
         let process = self.processes.get(tracee.pid);
-        let has_injected_code = process.obstacle.is_none();
-        if adds_filter && has_injected_code {
+        if adds_filter && process.has_injected_code() {
             // The program's own filter could forbid the calls that the injected fast path makes.
             fast_path::disable(tracee)?;
         }
@@ -256,7 +273,7 @@ impl ProcessTree {
     }
 
     /// Notes that a thread may no longer have the companion's rights to files.
-    fn note_changed_rights(&mut self, tracee: Tracee) {
+    fn note_changed_file_access(&mut self, tracee: Tracee) {
         self.file_calls.has_changed_rights = true;
         if let Some(fast_path) = &self.events.fast_path {
             fast_path.mailbox.disable();
@@ -325,10 +342,11 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
+        // The table of system calls knows which argument is the path.
         let path_index = syscall_table::policy(call.number).paths[0].path;
         let path = tracee.read_path(call.arguments[path_index]);
         let library = host.library(&path.unwrap_or_default())?;
-        let target = match &library {
+        let target: PathBuf = match &library {
             // The call runs unchanged, but may need logging: with some C libraries, the loader also
             // contains the code through which the program opens files for writing.
             Library::OnHost => return self.change_file(tracee, call),
@@ -338,25 +356,32 @@ impl ProcessTree {
             Library::Stored(file) => procfs::path_of(file),
         };
 
-        // Execute the call with the substitute path, which is put in the tracer's scratch memory at
-        // `DATA`. Then give the thread its own registers back, with the call's result.
-        let target = [target.as_os_str().as_bytes(), &[0]].concat();
-        tracee.write(DATA, &target[..]).context(ACTION)?;
+        self.execute_with_path(tracee, path_index, &target)?;
+        // The call has returned already, so the thread merely continues after it.
+        Ok(Outcome::Proceed)
+    }
+
+    /// Lets `tracee` execute the system call at whose entry it has stopped, but with `path` in
+    /// place of its argument `path_index`. The thread then gets its own registers back, with the
+    /// result.
+    fn execute_with_path(&mut self, tracee: Tracee, path_index: usize, path: &Path) -> Result<()> {
+        // `DATA` is the address of the tracer's scratch memory in the process.
+        let terminated_path = [path.as_os_str().as_bytes(), &[0]].concat();
+        tracee.write(DATA, &terminated_path[..]).context(ACTION)?;
+
         let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
         let mut redirected = original;
         redirected.set_argument(path_index, DATA);
         ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
         original.set_result(self.events.complete_syscall(tracee.tid)?);
-        ptrace::set_registers(tracee.tid, original).context(ACTION)?;
-        // The call has returned already, so the thread merely continues after it.
-        Ok(Outcome::Proceed)
+        ptrace::set_registers(tracee.tid, original).context(ACTION)
     }
 
     /// Completes the treatment of a system call that has returned `result`, if the tracer has
     /// [asked for that](Self::await_result) when the call started. Failed calls have no effect to
     /// record or to correct.
     pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
-        let Some(call) = self.tasks.get(tracee.tid).pending.take() else {
+        let Some(call) = self.tasks.get(tracee.tid).awaited_call.take() else {
             return Ok(());
         };
         if call.number == SYS_rt_sigtimedwait {
@@ -371,14 +396,15 @@ impl ProcessTree {
         // No treatment that awaits a result depends on the caller, so `Program` stands for any.
         match classify(&call, Caller::Program) {
             Treatment::Observed(reason) => self.observe_result(tracee, &call, reason, result)?,
-            // Retain the open file of a large shared mapping. Checkpoints need it to prove that
-            // no other process can store to the file, and the program may close its descriptor.
+            // Keep the file of a large shared mapping open, because the program may close it.
+            // Checkpoints use that descriptor to prove that no other process can write the file.
             Treatment::Logged(Logged::Map) => {
                 let [_, length, _, _, descriptor, _] = call.arguments;
                 if let Ok(file) = tracee.descriptor(descriptor as i32) {
                     self.events.mapped.on_mapped(tracee.pid, &file, length);
                 }
             }
+            // Show the inode numbers and CPU times that the program would see without a restore.
             Treatment::Translated(Translated::InodeNumber) => {
                 inode_numbers::adjust(&self.files.numbers, tracee, &call).context(ACTION)?;
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{Exit, Host, ProcessTree, ignore_gone};
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
 /// If events follow each other within this time, the companion polls for the next one instead of
@@ -28,51 +28,46 @@ impl ProcessTree {
     /// as the caller's descriptor `wake` is readable. While events are frequent, the loop polls
     /// instead of sleeping, because waking a core takes longer than most system calls.
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
-        let mut handled = 0;
-        let mut last_event = Instant::now();
+        let mut handled_events = 0;
+        let mut last_event_at = Instant::now();
         while !self.has_ended() {
-            // The *home* exists if the job's threads may run on other hosts. While they do, its own
-            // event loop replaces this one.
+            // While threads run on other hosts, their coordinator (the *home*) handles all events.
             if self.home.as_ref().is_some_and(|home| home.is_due(self)) {
-                let is_woken = self.with_home(|home, process| home.run(process, host, wake));
-                match is_woken {
-                    Ok(true) => break,
-                    result => ignore_gone(result.map(drop))?,
+                let must_return = self.run_home(host, wake)?;
+                if must_return {
+                    break;
                 }
                 continue;
             }
 
             // Do the work that no ptrace event announces.
             self.report_orphans(host);
-            self.tasks.release_held()?;
-            if self.handle_replies(host)? {
-                last_event = Instant::now();
+            self.tasks.resume_held_if_loaded()?;
+            let has_io_reply = self.handle_replies(host)?;
+            if has_io_reply {
+                last_event_at = Instant::now();
             }
 
             let event = self.events.try_next()?;
             if let Some((tid, stop)) = event {
-                let is_frequent = last_event.elapsed() < 4 * SPIN;
-                self.events.is_polling = is_frequent && last_event >= self.spin_after;
+                self.decide_on_polling(last_event_at);
                 ignore_gone(self.handle(host, tid, stop))?;
-                handled += 1;
-                last_event = Instant::now();
-            } else if self.events.is_polling && last_event.elapsed() < SPIN {
-                std::thread::yield_now();
-                // A slow yield means that another thread needs this core, so suspend polling.
-                if last_event.elapsed() > TIME_SLICE {
-                    self.spin_after = Instant::now() + SPIN_PAUSE;
-                }
+                handled_events += 1;
+                last_event_at = Instant::now();
+            } else if self.events.is_polling && last_event_at.elapsed() < SPIN {
+                self.yield_between_polls(last_event_at);
                 continue;
             }
 
             // Output that the program has buffered in shared memory causes no event either.
-            if self.events.output_delay() == Some(Duration::ZERO) {
+            let is_output_due = self.events.output_delay() == Some(Duration::ZERO);
+            if is_output_due {
                 self.events.drain_output(host, &self.tasks)?;
             }
             let timeout = match event {
                 None => self.time_until_due(),
                 // Check `wake` now and then, so that a stream of events cannot starve the caller.
-                Some(_) if handled % EVENTS_PER_POLL == 0 => Some(Duration::ZERO),
+                Some(_) if handled_events % EVENTS_PER_POLL == 0 => Some(Duration::ZERO),
                 Some(_) => continue,
             };
             let is_woken = self.wait(wake, timeout)?;
@@ -81,6 +76,30 @@ impl ProcessTree {
             }
         }
         Ok(self.exit.filter(|_| self.has_ended()))
+    }
+
+    /// Runs the event loop for distributed threads. Returns whether `wake` is readable or the job
+    /// has ended.
+    fn run_home(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<bool> {
+        match self.with_home(|home, tree| home.run(tree, host, wake)) {
+            // A later event reports the death of the thread.
+            Err(Error::Gone) => Ok(false),
+            result => result,
+        }
+    }
+
+    /// Decides at an event whether to poll for the next one, given the time of the previous one.
+    fn decide_on_polling(&mut self, last_event_at: Instant) {
+        let are_events_frequent = last_event_at.elapsed() < 4 * SPIN;
+        self.events.is_polling = are_events_frequent && last_event_at >= self.no_polling_until;
+    }
+
+    /// Yields the core. A slow return means that another thread needs it, which suspends polling.
+    fn yield_between_polls(&mut self, last_event_at: Instant) {
+        std::thread::yield_now();
+        if last_event_at.elapsed() > TIME_SLICE {
+            self.no_polling_until = Instant::now() + SPIN_PAUSE;
+        }
     }
 
     /// Warns once if descendants are still running [`ORPHAN_GRACE`] after the program's exit, so

@@ -25,16 +25,16 @@ pub(crate) struct Events {
     /// [`leave_handler`](Self::leave_handler) unless it knows that the handler has not made a call.
     pub(crate) emulated: BTreeSet<Pid>,
     /// The result of the latest [`complete_syscall`](Self::complete_syscall).
-    pub(super) completed: Option<i64>,
+    pub(super) completed_result: Option<i64>,
     /// Set if only the stops of this thread are received.
-    only: Option<Pid>,
+    only_thread: Option<Pid>,
 }
 
 impl Events {
     /// Creates a source that leaves the events of other threads, and the end of `tid`, to another.
     pub(super) fn of_thread(tid: Pid) -> Self {
         Self {
-            only: Some(tid),
+            only_thread: Some(tid),
             ..Self::default()
         }
     }
@@ -62,37 +62,41 @@ impl Events {
 
     /// Takes the next ptrace event from the kernel. Returns `None` if there is none and `wait`
     /// forbids blocking.
-    ///
-    /// A thread that has stopped inside the fast path's handler, which is code that the tracer has
-    /// injected, is moved back to the program's own code, so that callers never see the handler.
     fn receive(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
         const ACTION: &str = "wait for the program";
-        // This source is restricted to one thread, and leaves all other events in the kernel.
-        if let Some(tid) = self.only {
+        // A temporary `Events` for one thread leaves all other events to the main event loop.
+        if let Some(tid) = self.only_thread {
             return Self::poll_thread(tid).context(ACTION);
         }
-
-        // `mapped` keeps the files open that processes have mapped, and with them their `flock`
-        // locks. Close those of an exiting process before its parent learns of the exit.
-        let event = if self.mapped.is_empty() {
-            ptrace::wait(wait)
-        } else {
-            ptrace::wait_with(wait, |pid| self.mapped.release_all(pid))
-        };
-        let Some((tid, stop)) = event.context(ACTION)? else {
+        let Some((tid, stop)) = self.wait_and_close_mapped_files(wait).context(ACTION)? else {
             return Ok(None);
         };
-        if let Stop::Executed | Stop::Exited(_) | Stop::Killed(_) = stop {
+
+        // Callers must not find a thread inside the fast path's injected code (the *handler*), so
+        // move it back to the program's own. The code for the two stops below does that itself,
+        // because it reads the call's address anyway.
+        let caller_leaves_handler =
+            stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
+        if caller_leaves_handler {
+            return Ok(Some((tid, stop)));
+        }
+        Ok(Some((tid, self.leave_handler(tid, stop))))
+    }
+
+    /// Collects the next ptrace event. If it ends an address space, also closes the descriptors
+    /// that the tracer keeps (in `mapped`) for the files that were mapped there.
+    fn wait_and_close_mapped_files(&mut self, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
+        let event = if self.mapped.is_empty() {
+            ptrace::wait(wait)?
+        } else {
+            // Our descriptors keep the process's `flock` locks held, so close them before its
+            // parent learns of the exit.
+            ptrace::wait_with_exit_hook(wait, |pid| self.mapped.release_all(pid))?
+        };
+        if let Some((tid, Stop::Executed | Stop::Exited(_) | Stop::Killed(_))) = event {
             self.mapped.release_all(tid);
         }
-        let stop = match stop {
-            // The code for these two stops reads the call's address anyway and leaves the
-            // handler itself, which saves reading the registers here.
-            Stop::Seccomp => stop,
-            Stop::Syscall if self.emulated.contains(&tid) => stop,
-            _ => self.leave_handler(tid, stop),
-        };
-        Ok(Some((tid, stop)))
+        Ok(event)
     }
 
     /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
@@ -141,6 +145,7 @@ impl Events {
     /// Fails with `Error::Gone` if the thread has ended or has executed another program. That event
     /// also stays queued, so that the event loop still handles it.
     pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
+        // Scan the queue, and extend it with a new event whenever the scan reaches its end.
         let mut position = 0;
         loop {
             match self.deferred.get(position) {
@@ -152,8 +157,8 @@ impl Events {
                     return Ok(stop);
                 }
                 Some(_) => position += 1,
-                // Waiting only for `tid` could deadlock, because the exit of a main thread is
-                // reported after all other threads have been reaped.
+                // Accept any thread's event. Waiting only for `tid` could deadlock, because the
+                // exit of a main thread is reported after all other threads have been reaped.
                 None => {
                     let event = self.receive(Wait::ForEvent)?;
                     self.deferred.extend(event);
@@ -188,7 +193,7 @@ impl Events {
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
         // No further stop will report this return, so leave the result for the dispatcher.
-        self.completed = Some(result);
+        self.completed_result = Some(result);
         Ok(result)
     }
 }

@@ -16,21 +16,21 @@ use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, Thread}
 use crate::sys::ptrace::Syscall;
 
 /// Converts `error` to the result of a system call.
-fn error_code(error: std::io::Error) -> i64 {
+fn negative_errno(error: std::io::Error) -> i64 {
     -i64::from(error.raw_os_error().unwrap_or(EIO))
 }
 
 impl ProcessTree {
-    /// Runs `record` on an I/O thread, so that the tracer does not wait for a disk while the undo
+    /// Runs `action` on an I/O thread, so that the tracer does not wait for a disk while the undo
     /// log saves what `call` is about to change. `tracee` stays stopped until then.
     ///
-    /// `record` gets a description of the calling thread, through which the undo log can let the
+    /// `action` gets a description of the calling thread, through which the undo log can let the
     /// thread execute its call.
-    fn record(
+    fn record_on_io_thread(
         &mut self,
         tracee: Tracee,
         call: &Syscall,
-        record: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
+        action: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
     ) -> Result<Outcome> {
         let recorder = Arc::clone(&self.files.recorder);
         // Calls that write have their descriptor first. For other calls, this value is unused or
@@ -52,9 +52,9 @@ impl ProcessTree {
                 same_rights,
                 execute,
             };
-            record(&recorder, &mut thread)
+            action(&recorder, &mut thread)
         });
-        self.serve(tracee, call.number, work)
+        self.run_on_io_thread(tracee, call.number, work)
     }
 
     /// Handles a system call that may change a file other than by writing to it, such as `rename`,
@@ -63,41 +63,19 @@ impl ProcessTree {
         let Some(request) = files::Request::decode(tracee, &call) else {
             return Ok(Outcome::Proceed);
         };
-        if let Some(argument) = request.destination() {
-            let path = || files::translate(tracee, argument.directory, argument.address);
-            // Note where a socket is bound now, because the working directory may change later.
-            if call.number == SYS_bind
-                && let Some(path) = path()
-            {
-                self.file_calls.sockets.on_bind(&path);
-            }
-            // A checkpoint may still be reading from a fork of the program. If the destination is
-            // that fork's executable, end the fork, or the call could fail with `ETXTBSY`.
-            self.snapshot_forks
-                .release_executable(&mut self.events, path);
-        }
+        self.prepare_destination(tracee, &call, &request);
+        self.count_stop_for_mailbox(tracee, &call);
 
-        // If such calls are frequent, the mailbox in shared memory takes them over without stops.
-        // Its server neither checks nor translates paths, and trusts every process of the job.
-        if let Some(shared) = &mut self.events.fast_path
-            && syscall_table::policy(call.number).has_fast_path
-            && !self.file_calls.has_changed_rights
-            && !self.files.checks_paths()
-            && !super::translation::translates_ids()
-        {
-            shared.mailbox.on_stop(tracee.tid);
-        }
-
-        // In the job's user namespace, a `chown` to a supplementary group fails. If the file has
-        // that owner already, the call succeeds without being executed, as it would natively.
-        let has_unmapped_groups = self.namespaces.is_unprivileged;
-        self.record(tracee, &call, move |recorder, thread| {
+        let is_in_user_namespace = self.namespaces.is_unprivileged;
+        self.record_on_io_thread(tracee, &call, move |recorder, thread| {
             let Some(operation) = request.resolve(tracee, None)? else {
                 return Ok(Outcome::Proceed);
             };
-            if let (Operation::SetAttributes(file), Some(owner)) =
-                (&operation, files::chown::new_owner(&call))
-                && has_unmapped_groups
+            // In the job's user namespace, a `chown` to a supplementary group fails. If the file
+            // has that owner already, skip the call and report success, as it would natively.
+            if let Operation::SetAttributes(file) = &operation
+                && let Some(owner) = files::chown::new_owner(&call)
+                && is_in_user_namespace
                 && thread.has_same_rights()
                 && files::chown::is_redundant(recorder, file, owner)
             {
@@ -105,6 +83,43 @@ impl ProcessTree {
             }
             Ok(recorder.perform(thread, &operation)?)
         })
+    }
+
+    /// Prepares for a `call` that is about to create, truncate or delete a path, its *destination*.
+    /// `request` is the decoded call. Does nothing for other calls.
+    fn prepare_destination(&mut self, tracee: Tracee, call: &Syscall, request: &files::Request) {
+        let Some(destination) = request.destination() else {
+            return;
+        };
+        let path = || files::reachable_path(tracee, destination.directory, destination.address);
+
+        // Note where a socket is bound now, because the working directory may change later.
+        if call.number == SYS_bind
+            && let Some(path) = path()
+        {
+            self.file_calls.sockets.on_bind(&path);
+        }
+        // A checkpoint may still be reading memory from a fork of the program. If the destination
+        // is that fork's executable, end the fork, or the call could fail with `ETXTBSY`.
+        self.snapshot_forks
+            .release_executable(&mut self.events, path);
+    }
+
+    /// Reports the ptrace stop for `call` to the mailbox, the shared memory through which frequent
+    /// changes to directories are recorded without stops. Enough such reports open the mailbox.
+    fn count_stop_for_mailbox(&mut self, tracee: Tracee, call: &Syscall) {
+        let Some(fast_path) = &mut self.events.fast_path else {
+            return;
+        };
+        // The mailbox trusts every process of the job, so none may have given up access to files.
+        // It also does not correct the paths and process ids that a restore has changed.
+        let may_use_mailbox = syscall_table::policy(call.number).has_fast_path
+            && !self.file_calls.has_changed_rights
+            && !self.files.checks_paths()
+            && !super::translation::translates_ids();
+        if may_use_mailbox {
+            fast_path.mailbox.on_stop(tracee.tid);
+        }
     }
 
     /// Handles a call of `write` or one of its variants. A write to a regular file is recorded in
@@ -131,7 +146,7 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         };
         if stat.is_file() {
-            return self.record(tracee, call, |recorder, thread| {
+            return self.record_on_io_thread(tracee, call, |recorder, thread| {
                 Ok(recorder.perform(thread, &Operation::Write(write))?)
             });
         }
@@ -191,7 +206,7 @@ impl ProcessTree {
             self.files.on_protected_mapping(stat.id);
             return Ok(Outcome::Proceed);
         }
-        self.record(tracee, &call, |recorder, thread| {
+        self.record_on_io_thread(tracee, &call, |recorder, thread| {
             Ok(recorder.perform(thread, &Operation::Map(file))?)
         })
     }
@@ -208,7 +223,7 @@ impl ProcessTree {
         if mappings.is_empty() {
             return Ok(Outcome::Proceed);
         }
-        self.record(tracee, call, move |recorder, thread| {
+        self.record_on_io_thread(tracee, call, move |recorder, thread| {
             let mapped_files = mappings
                 .iter()
                 .filter_map(|mapping| files::open_mapped(recorder, tracee, mapping));
@@ -238,16 +253,16 @@ impl ProcessTree {
         let listings = Arc::clone(&self.file_calls.listings);
         let recorder = Arc::clone(&self.files.recorder);
         // Now and then, discard the listings that none of the job's processes still uses.
-        let listed_at = Instant::now();
-        let processes = listings.is_due_for_pruning().then(|| self.processes.ids());
-        let work: Work = Box::new(move |_| {
-            if let Some(processes) = processes {
-                listings.prune(&processes, listed_at);
+        let snapshot_at = Instant::now();
+        let processes_if_pruning = listings.is_due_for_pruning().then(|| self.processes.ids());
+        let work: Work = Box::new(move |_execute| {
+            if let Some(processes) = processes_if_pruning {
+                listings.prune(&processes, snapshot_at);
             }
             let read = listings.read(tracee, &call, layout, directory, recorder);
-            Ok(Outcome::Return(to_result(read)))
+            Ok(Outcome::Return(syscall_result(read)))
         });
-        self.serve(tracee, call.number, work)
+        self.run_on_io_thread(tracee, call.number, work)
     }
 
     /// Handles `sendfile`, `splice` or `copy_file_range`, which copy between two descriptors. A
@@ -270,24 +285,28 @@ impl ProcessTree {
         if stream.is_none() && !target.is_file() {
             return Ok(Outcome::Proceed);
         }
+        // Relaying reads the source on the tracer's main thread, which deadlocks if the job itself
+        // serves that file through FUSE. A thread with its own mounts has an obstacle to
+        // checkpoints, so make such threads fall back to `read` and `write`.
         if stream.is_some() && self.tasks.get(tracee.tid).obstacle.is_some() {
-            // A thread with an obstacle to checkpoints may have its own mounts. If the source is on
-            // a FUSE server of the job, the tracer would deadlock reading it. `EINVAL` makes the
-            // program fall back to `read` and `write`.
             return Ok(Outcome::Return(-i64::from(EINVAL)));
         }
-        match (Splice::decode(tracee, call), stream) {
-            (Some(splice), Some(stream)) => self.splice_to_stream(host, splice, stream),
-            (Some(splice), None) => self.record(tracee, call, move |recorder, thread| {
+
+        let Some(splice) = Splice::decode(tracee, call) else {
+            if *super::HAS_PIDFD_GETFD {
+                // The tracer can reach every valid descriptor, so the kernel will fail the call.
+                return Ok(Outcome::Proceed);
+            }
+            // The descriptors may be valid but out of reach. The copy must not go unrecorded, so
+            // make the program fall back to `read` and `write`.
+            return Ok(Outcome::Return(-i64::from(ENOSYS)));
+        };
+        match stream {
+            Some(stream) => self.splice_to_stream(host, splice, stream),
+            None => self.record_on_io_thread(tracee, call, move |recorder, thread| {
                 thread.descriptor = target_descriptor;
                 splice_to_file(recorder, thread, splice)
             }),
-            // The tracer can reach every descriptor, so the call is invalid and the kernel fails
-            // it.
-            (None, _) if *super::HAS_PIDFD_GETFD => Ok(Outcome::Proceed),
-            // The descriptors may be valid but out of reach. The copy must not go unrecorded, so
-            // make the program fall back to `read` and `write`.
-            (None, _) => Ok(Outcome::Return(-i64::from(ENOSYS))),
         }
     }
 
@@ -306,7 +325,7 @@ impl ProcessTree {
             Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
             // The call is empty or invalid, so the kernel can answer it.
             Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
-            Err(error) => return Ok(Outcome::Return(error_code(error))),
+            Err(error) => return Ok(Outcome::Return(negative_errno(error))),
         }
         let mut done = 0;
         loop {
@@ -316,7 +335,7 @@ impl ProcessTree {
                     done += bytes.len();
                 }
                 // Like the kernel, report an error only if nothing has been copied.
-                Err(error) if done == 0 => return Ok(Outcome::Return(error_code(error))),
+                Err(error) if done == 0 => return Ok(Outcome::Return(negative_errno(error))),
                 _ => return Ok(Outcome::Return(done as i64)),
             }
         }
@@ -337,7 +356,7 @@ fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) 
     };
     let write = match write {
         Ok(write) => write,
-        Err(error) => return Ok(Outcome::Return(error_code(error))),
+        Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     };
 
     // Describe the same thread, but with an `execute` that makes the copy in the companion.
@@ -346,12 +365,12 @@ fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) 
         descriptor: thread.descriptor,
         is_alone: thread.is_alone,
         same_rights: Arc::clone(&thread.same_rights),
-        execute: &mut || Some(to_result(splice.execute())),
+        execute: &mut || Some(syscall_result(splice.execute())),
     };
     Ok(recorder.perform(&mut caller, &Operation::Write(write))?)
 }
 
 /// Converts a number of bytes, or an error, to the result of a system call.
-fn to_result(count: std::io::Result<usize>) -> i64 {
-    count.map_or_else(error_code, |bytes| bytes as i64)
+fn syscall_result(count: std::io::Result<usize>) -> i64 {
+    count.map_or_else(negative_errno, |bytes| bytes as i64)
 }

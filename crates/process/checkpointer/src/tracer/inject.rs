@@ -154,18 +154,18 @@ impl Events {
         }
 
         // The batch exceeds the memory that is always mapped.
-        let mut map = Batch::default();
-        map.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
-        let mut unmap = Batch::default();
-        unmap.call(
+        let mut extend = Batch::default();
+        extend.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
+        let mut shrink = Batch::default();
+        shrink.call(
             ACTION,
             libc::SYS_munmap,
             &[OVERFLOW.start, end - OVERFLOW.start],
         );
-        run(&mut map)?;
+        run(&mut extend)?;
         let result = run(batch);
         // Unmap the extension even if the batch has failed.
-        result.and(run(&mut unmap))
+        result.and(run(&mut shrink))
     }
 
     /// Makes a stopped thread execute the system calls of `batch`, with the injected stub whose
@@ -210,14 +210,14 @@ impl Events {
         ptrace::set_signal_mask(tid, u64::MAX).context(RUN)?;
         ptrace::set_registers(tid, registers).context(RUN)?;
 
-        let was_suspended = self.run_until_stub_ends(tid, code + stub::END)?;
+        let has_discarded_sigstop = self.run_until_stub_ends(tid, code + stub::END)?;
 
-        // The stub ends in a signal-delivery stop. When the thread leaves such a stop, the kernel
-        // restarts any call that the saved registers show as interrupted, so none is lost.
+        // The thread may have been in a blocking call. The stub ends in a signal-delivery stop,
+        // so the kernel restarts that call from the restored registers.
         ptrace::set_registers(tid, saved).context(RUN)?;
         ptrace::set_signal_mask(tid, mask).context(RUN)?;
         // A SIGSTOP for the program was discarded while the stub ran, so send it again.
-        if was_suspended {
+        if has_discarded_sigstop {
             sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
         }
         Ok(())
@@ -232,19 +232,19 @@ impl Events {
         let is_at_end = || -> Result<bool> {
             Ok(ptrace::registers(tid).context(RUN)?.instruction_pointer() == end)
         };
-        let mut was_suspended = false;
+        let mut has_discarded_sigstop = false;
         loop {
             ptrace::resume(tid, 0).context(RUN)?;
             match self.wait_for(tid)? {
-                Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(was_suspended),
-                Stop::Signal(libc::SIGSTOP) => was_suspended = true,
+                Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(has_discarded_sigstop),
+                Stop::Signal(libc::SIGSTOP) => has_discarded_sigstop = true,
                 // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
                 // gone, waiting for it would never end.
                 Stop::Interrupted if is_at_end()? => {
                     let pending =
                         ptrace::pending_signals(tid, ptrace::Queue::Thread).context(RUN)?;
                     if pending.iter().all(|info| info.signal != libc::SIGSTOP) {
-                        return Ok(was_suspended);
+                        return Ok(has_discarded_sigstop);
                     }
                 }
                 // All other signals are blocked, so the stub has faulted.

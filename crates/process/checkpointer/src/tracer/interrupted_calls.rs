@@ -29,18 +29,19 @@ impl Task {
     /// cgroup freezer does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
         // The thread is either about to enter `restart_syscall`, or was interrupted inside it.
-        let is_imminent = registers.next_syscall_number() == SYS_restart_syscall;
-        let is_current =
+        let is_about_to_restart = registers.next_syscall_number() == SYS_restart_syscall;
+        let is_inside_restart =
             registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
-        let return_address = if is_imminent {
+        let return_address = if is_about_to_restart {
             registers.instruction_pointer() + SYSCALL_BYTES
-        } else if is_current {
+        } else if is_inside_restart {
             registers.instruction_pointer()
         } else {
             return;
         };
 
-        // The recorded call may be an older one, so it must match in address and arguments.
+        // `interrupted_call` has the registers of the latest interruption that the tracer has seen.
+        // That may be an older call, so it must match in address and arguments.
         let original = self.interrupted_call.filter(|call| {
             call.instruction_pointer() == return_address
                 && call.arguments() == registers.arguments()
@@ -49,9 +50,10 @@ impl Task {
             registers.set_syscall_number(original.syscall_number());
             registers.set_result(original.result());
             registers.set_instruction_pointer(return_address);
-        } else if !is_imminent {
-            // The original is unknown, so fail the call. An imminent `restart_syscall` needs no
-            // change, because the kernel fails it with `EINTR` when it has nothing to restart.
+        } else if !is_about_to_restart {
+            // The original is unknown, so fail the call. A `restart_syscall` that has yet to start
+            // needs no change, because the kernel fails it with `EINTR` when it has nothing to
+            // restart.
             registers.finish_syscall(-i64::from(EINTR));
         }
     }
@@ -59,11 +61,11 @@ impl Task {
     /// Makes the thread continue a blocking system call that a ptrace stop has ended with `EINTR`,
     /// so that the program does not notice the stop. If a signal handler runs next, the call still
     /// fails with `EINTR`, as it would natively.
-    pub(super) fn restart_syscall(&mut self) -> Result<()> {
+    pub(super) fn restart_blocking_call(&mut self) -> Result<()> {
         const ACTION: &str = "restart a system call";
         let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
-        // If the kernel will continue the call as `restart_syscall`, a checkpoint needs the
-        // original.
+        // The kernel restarts some calls itself, as `restart_syscall`. Remember the original call,
+        // which a checkpoint must save instead.
         self.note_interruption(registers);
         if registers.result() != -i64::from(EINTR) {
             return Ok(());
@@ -74,6 +76,7 @@ impl Task {
             return Ok(());
         };
 
+        // Measure the timeout from the first interruption, across all restarts.
         let wait = self.timed_wait.get_or_insert(TimedWait {
             number: call.number,
             since: Instant::now(),
@@ -84,7 +87,7 @@ impl Task {
         } else {
             // Each restart begins the timeout again, so with frequent checkpoints it would never
             // expire. Report the expiry here instead.
-            registers.set_result(limit.result);
+            registers.set_result(limit.result_on_timeout);
             self.timed_wait = None;
         }
         ptrace::set_registers(self.id.tid, registers).context(ACTION)
@@ -117,7 +120,7 @@ struct TimeLimit {
     /// [`Duration::MAX`] if the call waits forever.
     timeout: Duration,
     /// The result of the call when the timeout expires.
-    result: i64,
+    result_on_timeout: i64,
 }
 
 impl TimeLimit {
@@ -130,7 +133,7 @@ impl TimeLimit {
         let Syscall {
             number, arguments, ..
         } = arch::to_portable(call);
-        let in_timespec = |index: usize| match tracee.read::<Time>(arguments[index]) {
+        let timespec_argument = |index: usize| match tracee.read::<Time>(arguments[index]) {
             Ok(time) => Duration::new(time.seconds as u64, time.fraction as u32),
             // A null pointer, which cannot be read, means no timeout.
             Err(_) => Duration::MAX,
@@ -150,16 +153,19 @@ impl TimeLimit {
                 Ok(milliseconds) => Duration::from_millis(milliseconds),
                 Err(_) => Duration::MAX,
             },
-            SYS_epoll_pwait2 | SYS_semtimedop => in_timespec(3),
-            SYS_rt_sigtimedwait => in_timespec(2),
+            SYS_epoll_pwait2 | SYS_semtimedop => timespec_argument(3),
+            SYS_rt_sigtimedwait => timespec_argument(2),
             SYS_semop => Duration::MAX,
             _ => return None,
         };
-        let result = match number {
+        let result_on_timeout = match number {
             SYS_epoll_pwait | SYS_epoll_pwait2 => 0,
             _ => -i64::from(EAGAIN),
         };
-        Some(Self { timeout, result })
+        Some(Self {
+            timeout,
+            result_on_timeout,
+        })
     }
 }
 

@@ -50,7 +50,7 @@ enum Stage {
     Executing,
     AtExit,
     /// The thread has died.
-    Abandoned,
+    Dead,
 }
 
 #[derive(Debug)]
@@ -64,16 +64,16 @@ struct Call {
 impl Call {
     /// Returns whether the living thread `tid` waits for this call.
     fn parks(&self, tid: Pid) -> bool {
-        self.tracee.tid == tid && self.stage != Stage::Abandoned
+        self.tracee.tid == tid && self.stage != Stage::Dead
     }
 }
 
 /// The I/O threads. There are as many as there have been concurrent calls.
 #[derive(Debug)]
 pub(super) struct IoThreads {
-    threads: Vec<Sender<Command>>,
+    command_senders: Vec<Sender<Command>>,
     /// The calls in progress, by the indexes of their I/O threads.
-    calls: BTreeMap<usize, Call>,
+    calls_by_index: BTreeMap<usize, Call>,
     sender: Sender<(usize, Reply)>,
     replies: Receiver<(usize, Reply)>,
     /// Becomes readable with each reply.
@@ -90,8 +90,8 @@ impl IoThreads {
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .context("create an eventfd")?;
         Ok(Self {
-            threads: Vec::new(),
-            calls: BTreeMap::new(),
+            command_senders: Vec::new(),
+            calls_by_index: BTreeMap::new(),
             sender,
             replies,
             wake: wake.into(),
@@ -99,12 +99,17 @@ impl IoThreads {
     }
 
     /// Returns when the oldest call in progress has started.
-    pub(super) fn oldest(&self) -> Option<Instant> {
-        self.calls.values().map(|it| it.since).min()
+    pub(super) fn oldest_call_start(&self) -> Option<Instant> {
+        self.calls_by_index.values().map(|it| it.since).min()
+    }
+
+    /// Returns whether no call is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.calls_by_index.is_empty()
     }
 
     pub(super) fn is_parked(&self, tid: Pid) -> bool {
-        self.calls.values().any(|call| call.parks(tid))
+        self.calls_by_index.values().any(|call| call.parks(tid))
     }
 
     pub(super) fn poll_fd(&self) -> PollFd<'_> {
@@ -121,11 +126,11 @@ impl IoThreads {
     /// Returns the index of an I/O thread that serves no call, and starts a new thread if all are
     /// busy. Fails if that is impossible.
     fn find_or_start_idle(&mut self) -> std::io::Result<usize> {
-        // `calls` is keyed by the indexes of the busy threads.
-        let index = (0..)
-            .find(|it| !self.calls.contains_key(it))
-            .unwrap_or_default();
-        if index == self.threads.len() {
+        let mut index = 0;
+        while self.calls_by_index.contains_key(&index) {
+            index += 1;
+        }
+        if index == self.command_senders.len() {
             let (commands, receiver) = channel();
             let sender = self.sender.clone();
             let wake = Arc::clone(&self.wake);
@@ -138,7 +143,7 @@ impl IoThreads {
             std::thread::Builder::new()
                 .name("plurix-files".to_owned())
                 .spawn(move || serve(&receiver, &reply))?;
-            self.threads.push(commands);
+            self.command_senders.push(commands);
         }
         Ok(index)
     }
@@ -149,12 +154,12 @@ impl IoThreads {
     /// Returns `true` if the thread must stay stopped until the I/O thread has finished. After
     /// `false`, the caller handles the event as usual.
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> bool {
-        let mut calls = self.calls.iter_mut();
+        let mut calls = self.calls_by_index.iter_mut();
         let Some((index, call)) = calls.find(|(_, call)| call.parks(tid)) else {
             return false;
         };
         let has_returned = stop == Stop::Syscall;
-        // The I/O thread is waiting for the call's result. `None` means that the thread has died.
+        // The I/O thread is waiting for the call's result. `None` means that `tid` has died.
         if call.stage == Stage::Executing {
             let result = if has_returned {
                 ptrace::syscall(tid).ok().map(|exit| exit.result())
@@ -162,12 +167,12 @@ impl IoThreads {
                 None
             };
             // This fails only if the I/O thread has ended.
-            let _ = self.threads[*index].send(Command::Executed(result));
+            let _ = self.command_senders[*index].send(Command::Executed(result));
         }
         call.stage = if has_returned {
             Stage::AtExit
         } else {
-            Stage::Abandoned
+            Stage::Dead
         };
         has_returned
     }
@@ -205,25 +210,31 @@ impl ProcessTree {
     /// applies the real outcome.
     ///
     /// If no I/O thread can be used, runs `work` immediately and returns its outcome.
-    pub(super) fn serve(&mut self, tracee: Tracee, number: i64, work: Work) -> Result<Outcome> {
+    pub(super) fn run_on_io_thread(
+        &mut self,
+        tracee: Tracee,
+        number: i64,
+        work: Work,
+    ) -> Result<Outcome> {
         assert!(
             !self.io_threads.is_parked(tracee.tid),
             "T1: {tracee:?} is parked already"
         );
         // The event loops for distributed threads expect each event to be handled completely, so
         // they cannot leave a thread parked.
-        let thread = if self.may_distribute {
+        let io_thread = if self.may_distribute {
             None
         } else {
             self.io_threads.find_or_start_idle().ok()
         };
-        let Some(index) = thread else {
+        let Some(index) = io_thread else {
             // Running the work here could deadlock: it may wait for another call in progress, which
             // in turn waits for the tracer.
-            if !self.io_threads.calls.is_empty() {
+            if !self.io_threads.is_idle() {
                 return Ok(Outcome::Retry);
             }
-            return work(&mut || self.events.complete_syscall(tracee.tid).ok());
+            let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
+            return work(&mut execute_call);
         };
         let call = Call {
             tracee,
@@ -231,8 +242,8 @@ impl ProcessTree {
             stage: Stage::AtEntry,
             since: Instant::now(),
         };
-        self.io_threads.calls.insert(index, call);
-        self.io_threads.threads[index]
+        self.io_threads.calls_by_index.insert(index, call);
+        self.io_threads.command_senders[index]
             .send(Command::Serve(work))
             // Sending fails only if the I/O thread has ended.
             .map_err(|_| Error::Gone)?;
@@ -246,7 +257,7 @@ impl ProcessTree {
         let mut has_reply = false;
         while let Ok((index, reply)) = self.io_threads.replies.try_recv() {
             has_reply = true;
-            let Some(mut call) = self.io_threads.calls.remove(&index) else {
+            let Some(mut call) = self.io_threads.calls_by_index.remove(&index) else {
                 continue;
             };
             match reply {
@@ -257,10 +268,11 @@ impl ProcessTree {
                     {
                         call.stage = Stage::Executing;
                     } else {
-                        // The thread has died, so tell the I/O thread that no result will come.
-                        let _ = self.io_threads.threads[index].send(Command::Executed(None));
+                        // The parked thread has died, so no result will come.
+                        let _ =
+                            self.io_threads.command_senders[index].send(Command::Executed(None));
                     }
-                    self.io_threads.calls.insert(index, call);
+                    self.io_threads.calls_by_index.insert(index, call);
                 }
                 Reply::Done(outcome) => {
                     let resumed = outcome.and_then(|outcome| self.unpark(&call, outcome));
@@ -271,7 +283,7 @@ impl ProcessTree {
 
         // The host's watchdog reports long waits for a file system, so keep it up to date.
         if has_reply {
-            host.set_waiting(!self.io_threads.calls.is_empty());
+            host.set_waiting(!self.io_threads.is_idle());
         }
         Ok(has_reply)
     }
@@ -280,8 +292,7 @@ impl ProcessTree {
     /// `outcome` decides whether the thread proceeds, gets a given result, or repeats the call.
     fn unpark(&mut self, call: &Call, outcome: Outcome) -> Result<()> {
         let tid = call.tracee.tid;
-        // The thread has died meanwhile.
-        if call.stage == Stage::Abandoned {
+        if call.stage == Stage::Dead {
             return Ok(());
         }
         match outcome {
@@ -295,7 +306,7 @@ impl ProcessTree {
             return self.on_syscall_stop(call.tracee);
         }
         self.tasks.resume(tid, 0)?;
-        if self.tasks.get(tid).is_interrupting {
+        if self.tasks.get(tid).has_pending_interrupt {
             // The tracer wants this thread to stop, but the seccomp stop may have canceled that
             // request, so repeat it.
             ptrace::interrupt(tid).context(ACTION)?;

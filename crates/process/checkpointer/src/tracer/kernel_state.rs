@@ -40,7 +40,7 @@ pub(crate) struct Observed {
     #[serde(skip)]
     pub(super) credentials: String,
     #[serde(skip)]
-    objects: BTreeSet<Object>,
+    unrestorable_objects: BTreeSet<Object>,
 }
 
 /// The part of [`Observed`] that `execve(2)` resets.
@@ -155,8 +155,7 @@ impl Observed {
     /// Returns `true` if the effect depends on the call's result, in which case the caller must
     /// pass a successful result to `on_return`.
     pub(super) fn on_entry(&mut self, call: &Syscall) -> bool {
-        let [first, second, third, ..] = call.arguments;
-        // After such a request (as with `PR_SET_PDEATHSIG`), a SIGKILL need not be a failure.
+        // A program that asks for a SIGKILL, as with `PR_SET_PDEATHSIG`, has not failed if it dies.
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
@@ -164,23 +163,29 @@ impl Observed {
             self.settings.insert(setting);
             return false;
         }
-        match call.number {
-            SYS_madvise if third as c_int == abi::MADV_GUARD_INSTALL => {
-                let guard = whole_pages(first..first.saturating_add(second));
+        match (call.number, call.arguments) {
+            (SYS_madvise, [address, length, advice, ..])
+                if advice as c_int == abi::MADV_GUARD_INSTALL =>
+            {
+                let guard = whole_pages(address..address.saturating_add(length));
                 self.memory.guards.insert(guard);
             }
-            SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal => {
+            (SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal, _) => {
                 self.memory.has_flags = true;
             }
-            SYS_prctl if first as c_int == PR_SET_PTRACER => self.permitted_tracer = Some(second),
-            SYS_prctl if matches!(first as c_int, PR_CAPBSET_DROP | PR_CAP_AMBIENT) => {
+            (SYS_prctl, [option, tracer, ..]) if option as c_int == PR_SET_PTRACER => {
+                self.permitted_tracer = Some(tracer);
+            }
+            (SYS_prctl, [option, ..])
+                if matches!(option as c_int, PR_CAPBSET_DROP | PR_CAP_AMBIENT) =>
+            {
                 self.note_changed_credentials();
             }
             // The seccomp filter selects this call only with `EFD_SEMAPHORE`.
-            SYS_eventfd2 => self.has_semaphores = true,
-            SYS_mbind => self.memory.has_policies = true,
+            (SYS_eventfd2, _) => self.has_semaphores = true,
+            (SYS_mbind, _) => self.memory.has_policies = true,
             // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
-            SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat if system_v::is_isolated() => {}
+            (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _) if system_v::is_isolated() => {}
             _ => return true,
         }
         false
@@ -198,7 +203,7 @@ impl Observed {
         result: u64,
     ) {
         let Some(obstacle) = Obstacle::created_by(call) else {
-            return self.on_success(tracee, call, result);
+            return self.record_effect(tracee, call, result);
         };
         for tid in tasks.threads(tracee.pid) {
             if obstacle.affects_all_threads || tid == tracee.tid {
@@ -216,7 +221,11 @@ impl Observed {
             let text = format!("uses a priority-inheritance mutex{NAMESPACE_REMEDY}");
             return unsupported(text);
         }
-        match self.objects.iter().find(|object| object.may_exist(pid)) {
+        match self
+            .unrestorable_objects
+            .iter()
+            .find(|object| object.may_exist(pid))
+        {
             Some(object) => unsupported(object.describe()),
             None => Ok(()),
         }
@@ -227,7 +236,8 @@ impl Observed {
     /// descriptor table and one working directory.
     pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
         // Forget the kernel objects that are gone, so that later checks need not look for them.
-        self.objects.retain(|object| object.may_exist(pid));
+        self.unrestorable_objects
+            .retain(|object| object.may_exist(pid));
         for &tid in threads {
             if self.has_set_credentials && credentials(tid)? != self.credentials {
                 return unsupported("has changed its user id, groups or capabilities");
@@ -246,46 +256,59 @@ impl Observed {
         Ok(())
     }
 
-    /// Records the effect of a successful system `call` for later checkpoints. Changes to the
-    /// memory's settings are saved with them. Kernel objects that cannot be restored go into
-    /// `objects`, and prevent checkpoints until they are removed.
-    fn on_success(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let [first, second, third, ..] = call.arguments;
-        // These describe the object that the call refers to. Each is valid only for its own calls.
-        let queue = || Object::MessageQueue(tracee.read_path(first).unwrap_or_default().into());
-        let watch = || Object::Watch {
-            descriptor: first as c_int,
-            inode: inode_of(tracee.pid, first as c_int),
+    /// Records the effect of a successful system `call`: a setting of the memory, which checkpoints
+    /// then save, or the creation or removal of a kernel object that prevents checkpoints.
+    fn record_effect(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        let memory = &mut self.memory;
+        match (call.number, call.arguments) {
+            (SYS_mlockall, [flags, ..]) => {
+                memory.has_flags = true;
+                memory.lock_flags = flags as c_int;
+            }
+            (SYS_munlockall, _) => memory.lock_flags = 0,
+            (SYS_membarrier, [command, ..]) => _ = memory.barriers.insert(command),
+            (SYS_pkey_alloc, _) => {
+                memory.has_flags = true;
+                memory.keys.insert(result);
+            }
+            (SYS_pkey_free, [key, ..]) => _ = memory.keys.remove(&key),
+            _ => self.update_unrestorable_objects(tracee, call, result),
+        }
+    }
+
+    /// Tracks the kernel objects that a restore could not re-create, and that therefore prevent
+    /// checkpoints while they exist. Adds or removes the one that `call` has created or deleted.
+    fn update_unrestorable_objects(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        let queue = |name: u64| {
+            let name = tracee.read_path(name).unwrap_or_default();
+            Object::MessageQueue(name.into())
         };
         let system_v = |table, description| Object::SystemV {
             table,
             description,
             id: result,
         };
-        let Self {
-            memory, objects, ..
-        } = self;
-        match call.number {
-            SYS_mlockall => {
-                memory.has_flags = true;
-                memory.lock_flags = first as c_int;
+        let objects = &mut self.unrestorable_objects;
+        match (call.number, call.arguments) {
+            (SYS_semget, _) => _ = objects.insert(system_v("sem", "semaphore set")),
+            (SYS_msgget, _) => _ = objects.insert(system_v("msg", "message queue")),
+            (SYS_shmget, _) => _ = objects.insert(system_v("shm", "shared memory segment")),
+            (SYS_add_key | SYS_keyctl, _) => _ = objects.insert(Object::Key(result)),
+            (SYS_mq_open, [name, flags, ..]) if flags as c_int & O_CREAT != 0 => {
+                objects.insert(queue(name));
             }
-            SYS_munlockall => memory.lock_flags = 0,
-            SYS_membarrier => _ = memory.barriers.insert(first),
-            SYS_pkey_alloc => {
-                memory.has_flags = true;
-                memory.keys.insert(result);
-            }
-            SYS_pkey_free => _ = memory.keys.remove(&first),
-            SYS_semget => _ = objects.insert(system_v("sem", "semaphore set")),
-            SYS_msgget => _ = objects.insert(system_v("msg", "message queue")),
-            SYS_shmget => _ = objects.insert(system_v("shm", "shared memory segment")),
-            SYS_add_key | SYS_keyctl => _ = objects.insert(Object::Key(result)),
-            SYS_mq_open if second as c_int & O_CREAT != 0 => _ = objects.insert(queue()),
-            SYS_mq_unlink => _ = objects.remove(&queue()),
+            (SYS_mq_unlink, [name, ..]) => _ = objects.remove(&queue(name)),
             // The only command that gets here is `F_NOTIFY`. An empty set of events ends the watch.
-            SYS_fcntl if third as c_int != 0 => _ = objects.insert(watch()),
-            SYS_fcntl => _ = objects.remove(&watch()),
+            (SYS_fcntl, [descriptor, _, events, ..]) => {
+                let descriptor = descriptor as c_int;
+                let inode = inode_of(tracee.pid, descriptor);
+                let watch = Object::Watch { descriptor, inode };
+                if events as c_int == 0 {
+                    objects.remove(&watch);
+                } else {
+                    objects.insert(watch);
+                }
+            }
             _ => {}
         }
     }
@@ -345,7 +368,7 @@ impl Obstacle {
             (SYS_seccomp, mode) if mode as c_uint > SECCOMP_SET_MODE_FILTER => return None,
             (SYS_seccomp, _) if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 => Self::of_process(FILTER),
             (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP) => Self::of_thread(FILTER),
-            // Harmless and supported options never get here, so this one cannot be restored.
+            // Harmless options do not stop, and `on_entry` has handled the supported ones.
             (SYS_prctl, option) => Self::of_process(format!("has used prctl option {option}")),
             // A flag may extend the restriction to all threads.
             (SYS_landlock_restrict_self, _) if flags as c_int != 0 => Self::of_process(LANDLOCK),

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::{
-    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Tracee, kernel_state,
-    seccomp,
+    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Target, Tracee,
+    kernel_state, seccomp,
 };
 use crate::arch::HOST_LAYOUT;
 use crate::error::{Context as _, Error, Result};
@@ -112,7 +112,7 @@ impl ProcessTree {
             clock_shifts: None,
         };
         let mut tree = Self::spawn(namespaces, launch, files, &skeleton)?;
-        let pid = tree.pid;
+        let pid = tree.first_pid;
 
         // Prepare the first process while it is still stopped.
         tree.first().find_loader()?;
@@ -121,7 +121,7 @@ impl ProcessTree {
         tree.name_first_process(Path::new(&launch.name))?;
         tree.confine(launch, Start::Fresh, pid)?;
         // Recognize script interpreters and MPI launchers, which need special handling.
-        tree.tasks.get(pid).examine_command();
+        tree.tasks.get(pid).detect_script_or_mpi_launch();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
     }
@@ -132,7 +132,7 @@ impl ProcessTree {
         let mut batch = Batch::default();
         let address = batch.put(name.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, address]);
-        self.target(self.pid).run(&mut batch)
+        self.target(self.first_pid).run(&mut batch)
     }
 
     /// Creates the first process of a job, and the tracer's state for it. The process is stopped
@@ -152,11 +152,11 @@ impl ProcessTree {
 
         let [_, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
         let mut tree = Self {
-            pid,
+            first_pid: pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
             start_times: StartTimes::new(boot_clock_shift),
-            paused: Vec::new(),
+            paused_processes: Vec::new(),
             was_refused: false,
             restored: Default::default(),
             snapshot_forks: Default::default(),
@@ -175,7 +175,7 @@ impl ProcessTree {
             stop_signals: StopSignals::new(pid),
             exit: None,
             report_orphans_at: None,
-            spin_after: Instant::now(),
+            no_polling_until: Instant::now(),
         };
         tree.wait_for_execution(&launch.path)?;
         // Use this first stop to find out whether the kernel can describe system calls.
@@ -205,7 +205,7 @@ impl ProcessTree {
                     return Err(io::Error::from_raw_os_error(error)).context(action);
                 }
                 Some((_, Stop::Killed(_))) => return Err(Error::Gone),
-                _ => self.tasks.resume(self.pid, 0)?,
+                _ => self.tasks.resume(self.first_pid, 0)?,
             }
         }
     }
@@ -215,8 +215,8 @@ impl ProcessTree {
     /// capabilities, and starts the undo log's flusher. New threads and processes get ids above
     /// `last_pid`.
     pub(crate) fn confine(&mut self, launch: &Launch, start: Start, last_pid: Pid) -> Result<()> {
-        // `numbers` has the original inode numbers of re-created files. A job with distributed
-        // threads sees the real ones instead.
+        // A job normally sees the former inode numbers of files that a restore has re-created. A
+        // job with distributed threads sees the real ones, so discard that mapping.
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
@@ -226,18 +226,7 @@ impl ProcessTree {
                 self.tasks.update_stat_watch(pid);
             }
         }
-        self.for_each(|process| {
-            // Add this CPU's register layout before compiling the filter. With several layouts, it
-            // must select returns from signal handlers, whose frames may need converting.
-            let layouts = &mut process.state.executable.register_layouts;
-            if !layouts.contains(&HOST_LAYOUT) {
-                layouts.push(HOST_LAYOUT.clone());
-            }
-            let filter = seccomp::Filter::new(process, launch, start).compile();
-            // Checkpoints compare against these to detect a change of the credentials.
-            process.state.observed.credentials = kernel_state::credentials(process.pid)?;
-            install_filter(process.events, process.pid, &filter)
-        })?;
+        self.for_each(|process| confine_process(process, launch, start))?;
 
         namespaces::set_last_pid(last_pid).context("write /proc/sys/kernel/ns_last_pid")?;
         // The companion changes files on the program's behalf, so it must have the same rights.
@@ -246,6 +235,20 @@ impl ProcessTree {
         }
         Ok(self.files.recorder.start_flusher()?)
     }
+}
+
+/// Compiles and installs the seccomp filter of one stopped `process`, and records the credentials
+/// with which it starts, so that checkpoints can detect a change.
+fn confine_process(process: &mut Target<'_>, launch: &Launch, start: Start) -> Result<()> {
+    // List this CPU's register layout first, because the filter depends on the list: a process that
+    // has run on several layouts must stop at `sigreturn`, whose frame may need converting.
+    let layouts = &mut process.state.executable.register_layouts;
+    if !layouts.contains(&HOST_LAYOUT) {
+        layouts.push(HOST_LAYOUT.clone());
+    }
+    let filter = seccomp::Filter::new(process, launch, start).compile();
+    process.state.observed.credentials = kernel_state::credentials(process.pid)?;
+    install_filter(process.events, process.pid, &filter)
 }
 
 /// Makes the stopped process `pid` install the seccomp `filter` in all its threads, by injecting
@@ -298,6 +301,7 @@ impl Events {
             has_fixed_layout: sys::can_fix_layout(),
         };
         let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
+        // Let the child continue to its `execve`, and leave it stopped there.
         drop(start_pipe);
         while self.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
             ptrace::resume(pid, 0).context(ACTION)?;
@@ -346,16 +350,19 @@ fn create_child(
 /// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
 /// until the returned pipe is closed.
 fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::PipeWriter)> {
-    // A separate thread creates the time namespace, because some kernels then forbid it to create
-    // threads. A new process gets one too, so that an unsuitable host is found before a failure.
     let start = || {
         if namespaces::is_isolated() {
+            // Create a time namespace even for zero shifts, so that a host on which a restore
+            // would fail is noticed when the job starts.
             namespaces::shift_clocks(clock_shifts)?;
         } else {
+            // Without namespaces, the tracer converts the times in the program's calls.
             super::translation::shift_clocks(clock_shifts);
         }
         spawn.start()
     };
+    // Use a temporary thread, because on some kernels a thread that has created a time namespace
+    // can no longer create threads.
     let started = std::thread::scope(|scope| scope.spawn(start).join());
     let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let (pid, start_pipe) = started.context("create the program's process")?;
@@ -375,7 +382,8 @@ fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::P
 /// Fails if that would shrink the stack, because the program may already depend on its size.
 pub(crate) fn set_limits(pid: Pid, limits: &[Limit]) -> Result<()> {
     const ACTION: &str = "set the program's resource limits";
-    for ((resource, wanted), own) in (0..).zip(limits).zip(sys::limits().context(ACTION)?) {
+    let own_limits = sys::limits().context(ACTION)?;
+    for ((resource, wanted), own) in (0..).zip(limits).zip(own_limits) {
         let limit = Limit {
             soft: wanted.soft.min(own.hard),
             hard: wanted.hard.min(own.hard),

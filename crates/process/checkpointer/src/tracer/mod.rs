@@ -86,12 +86,12 @@ pub enum Exit {
 #[derive(Debug)]
 pub struct ProcessTree {
     /// The first process, whose exit status is that of the job.
-    pid: Pid,
+    first_pid: Pid,
     pub(crate) processes: Processes,
     hot_sites: HotSites,
     pub(crate) start_times: StartTimes,
     /// The processes at the latest pause.
-    paused: Vec<Pid>,
+    paused_processes: Vec<Pid>,
     /// Whether the last capture has failed.
     pub(crate) was_refused: bool,
     pub(crate) code: CodeFiles,
@@ -118,7 +118,7 @@ pub struct ProcessTree {
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
     /// The companion does not poll for events before this time, because all cores are busy.
-    spin_after: Instant,
+    no_polling_until: Instant,
 }
 
 impl ProcessTree {
@@ -142,7 +142,7 @@ impl ProcessTree {
     /// Sends `signal` to the program.
     pub fn signal(&self, signal: i32) {
         // The program may have exited.
-        let _ = sys::kill(self.pid, signal);
+        let _ = sys::kill(self.first_pid, signal);
     }
 
     /// Returns the program's changes to files.
@@ -161,7 +161,7 @@ impl ProcessTree {
     /// Returns the program's process id, as the companion sees it.
     #[must_use]
     pub fn id(&self) -> i32 {
-        self.pid
+        self.first_pid
     }
 
     /// Returns the ids of all running processes, as the companion sees them.
@@ -172,7 +172,7 @@ impl ProcessTree {
 
     /// Returns the state of the first process, which must be running.
     pub(crate) fn first(&mut self) -> &mut Process {
-        self.processes.get(self.pid)
+        self.processes.get(self.first_pid)
     }
 
     /// Looks for a stop signal that causes no event, because the program blocks it. Call this
@@ -193,8 +193,8 @@ impl ProcessTree {
     /// Calls `action` for each process of the job, and returns the results by process id. Stops at
     /// the first error.
     ///
-    /// `Error::Unsupported` has a reason that continues "the program". For any process but the
-    /// first, the reason is reworded to name that process.
+    /// The user sees `Error::Unsupported(reason)` as "the program {reason}". If the error concerns
+    /// a descendant of the program, the reason is therefore reworded to name that process.
     pub(crate) fn for_each<T>(
         &mut self,
         mut action: impl FnMut(&mut Target<'_>) -> Result<T>,
@@ -202,7 +202,7 @@ impl ProcessTree {
         let mut results = BTreeMap::new();
         for pid in self.ids() {
             match action(&mut self.target(pid)) {
-                Err(Error::Unsupported(reason)) if pid != self.pid => {
+                Err(Error::Unsupported(reason)) if pid != self.first_pid => {
                     let name = procfs::name(pid);
                     return unsupported(format!("has a process ({name}, id {pid}) that {reason}"));
                 }

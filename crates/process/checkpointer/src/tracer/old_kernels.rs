@@ -55,7 +55,8 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
     if is_companion_itself {
         return descriptors::duplicate(number);
     }
-    // A filter that the program has installed could kill it for the injected calls.
+    // The fast path is disabled in a process that may have its own seccomp filter. Such a filter
+    // could also kill the process for the calls that are injected here.
     if super::fast_path::is_disabled(tracee) {
         return Err(refusal("has used a seccomp filter of its own"));
     }
@@ -63,24 +64,7 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
     // Any user can send to this socket, so empty its queue to make room for the descriptor.
     while receive(socket, tracee.pid).is_ok() {}
 
-    // The thread needs a free descriptor for its sending socket. If it has none, raise its soft
-    // limit for a second attempt.
-    let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
-    let mut sent = preserving_stop(tracee, |events| send(events, tracee, number, address));
-    if matches!(&sent, Err(Error::System { source, .. }) if source.raw_os_error() == Some(EMFILE)) {
-        let soft = limit.hard;
-        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
-        sent = preserving_stop(tracee, |events| send(events, tracee, number, address));
-        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
-    }
-    sent.map_err(|error| match error {
-        Error::System { source, .. } if source.raw_os_error() == Some(EMFILE) => {
-            refusal("has reached its limit on open files")
-        }
-        Error::System { source, .. } => source,
-        // Any other error is reported as the death of the thread.
-        _ => io::Error::from_raw_os_error(ESRCH),
-    })?;
+    make_thread_send(tracee, number, address)?;
 
     // The datagram is queued by now, but datagrams from other senders may precede it.
     loop {
@@ -88,6 +72,32 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
             return Ok(file.into());
         }
     }
+}
+
+/// Makes a stopped thread send its descriptor `number` to the Unix socket at `address`, and leaves
+/// it at an equivalent ptrace stop. Works even if the process has reached its soft limit on open
+/// files, although the thread needs a descriptor for the sending socket.
+fn make_thread_send(tracee: Tracee, number: c_int, address: &[u8]) -> io::Result<()> {
+    let attempt = || preserving_stop(tracee, |events| send(events, tracee, number, address));
+    let lacks_descriptor = |error: &io::Error| error.raw_os_error() == Some(EMFILE);
+
+    let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
+    let mut sent = attempt();
+    if matches!(&sent, Err(Error::System { source, .. }) if lacks_descriptor(source)) {
+        // Raise the soft limit for a second attempt only.
+        let soft = limit.hard;
+        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
+        sent = attempt();
+        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
+    }
+    sent.map_err(|error| match error {
+        Error::System { source, .. } if lacks_descriptor(&source) => {
+            refusal("has reached its limit on open files")
+        }
+        Error::System { source, .. } => source,
+        // Any other error is reported as the death of the thread.
+        _ => io::Error::from_raw_os_error(ESRCH),
+    })
 }
 
 /// Returns whether the stopped process `pid` has added its descriptor `number` to the epoll
@@ -202,7 +212,7 @@ fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) 
     tracee.repeat_syscall(number)?;
 
     // SIGSTOP cannot be blocked. If one arrives, it is discarded here and sent again at the end.
-    let mut was_suspended = false;
+    let mut has_discarded_sigstop = false;
     loop {
         match stop {
             Stop::Syscall => ptrace::resume_to_syscall(tid, 0).context(ACTION)?,
@@ -212,10 +222,10 @@ fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) 
         if next == stop {
             break;
         }
-        was_suspended |= next == Stop::Signal(SIGSTOP);
+        has_discarded_sigstop |= next == Stop::Signal(SIGSTOP);
     }
     ptrace::set_signal_mask(tid, mask).context(ACTION)?;
-    if was_suspended {
+    if has_discarded_sigstop {
         sys::kill(tracee.pid, SIGSTOP).context(ACTION)?;
     }
     Ok(())

@@ -29,7 +29,7 @@ const FILE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "stop the program";
 
 /// Marks an error as fatal: it has left a thread at an event that was not handled.
-fn unhandled(error: Error) -> Error {
+fn make_fatal(error: Error) -> Error {
     Error::Unhandled(error.into())
 }
 
@@ -92,26 +92,35 @@ impl ProcessTree {
         // If threads run on other hosts, the *home*, which coordinates them, pauses those.
         self.with_home(|home, process| home.pause(process, host))?;
 
-        // Let the file I/O that is in progress finish while the other threads still run, so that a
-        // slow file system does not lengthen the pause.
-        let start = Instant::now();
-        let has_earlier_io =
-            |tree: &Self| tree.io_threads.oldest().is_some_and(|since| since < start);
-        self.run_while(host, FILE_CALL_TIMEOUT, has_earlier_io)?;
-        if has_earlier_io(self) {
-            return unsupported("is waiting for a file system");
-        }
+        self.wait_for_earlier_file_io(host)?;
 
         self.pause_locally(host)?;
-        self.leave_transactions(host)?;
+        // A checkpoint should not fall inside one of the program's database transactions.
+        self.wait_out_transactions(host)?;
         self.tasks.assert_paused();
-        assert!(self.io_threads.oldest().is_none(), "T4: a thread is parked");
-        self.paused = self.processes.ids();
+        assert!(self.io_threads.is_idle(), "T4: a thread is parked");
+        self.paused_processes = self.processes.ids();
 
         // Collect what the program has done without stops, so that the checkpoint covers it: its
         // buffered output, and its writes under grants (permissions to write to a file directly).
         self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.recorder.revoke_grants()?)
+    }
+
+    /// Lets the job run until the I/O threads have finished the calls that are in progress now, so
+    /// that a slow file system does not lengthen the pause that follows. Fails with
+    /// `Error::Unsupported` after a timeout, which skips this checkpoint.
+    fn wait_for_earlier_file_io(&mut self, host: &mut dyn Host) -> Result<()> {
+        let start = Instant::now();
+        let has_earlier_io = |tree: &Self| {
+            let oldest_call_start = tree.io_threads.oldest_call_start();
+            oldest_call_start.is_some_and(|since| since < start)
+        };
+        self.run_while(host, FILE_CALL_TIMEOUT, has_earlier_io)?;
+        if has_earlier_io(self) {
+            return unsupported("is waiting for a file system");
+        }
+        Ok(())
     }
 
     /// Returns the most critical transaction of the paused job. A lock file protects one too,
@@ -131,7 +140,7 @@ impl ProcessTree {
     /// A checkpoint inside a transaction is risky: after a failure, other processes would abort the
     /// transaction, and the restored program would not notice. The job is running again after an
     /// `Unsupported` error.
-    fn leave_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
+    fn wait_out_transactions(&mut self, host: &mut dyn Host) -> Result<()> {
         // The loop below pauses only local threads, so it cannot serve a distributed job.
         if self.may_distribute {
             return Ok(());
@@ -158,8 +167,7 @@ impl ProcessTree {
     /// Lets the job run and handles its events, until `condition` is false, `timeout` has passed,
     /// or the job has ended.
     ///
-    /// An error in handling an event is marked as fatal (`unhandled`), because it leaves a thread
-    /// stopped at that event.
+    /// An error in handling an event is fatal, because it leaves a thread stopped at that event.
     fn run_while(
         &mut self,
         host: &mut dyn Host,
@@ -171,10 +179,10 @@ impl ProcessTree {
             && !self.has_ended()
             && let Some(time_left) = timeout.checked_sub(start.elapsed())
         {
-            let has_reply = self.handle_replies(host).map_err(unhandled)?;
+            let has_reply = self.handle_replies(host).map_err(make_fatal)?;
             match self.events.try_next()? {
                 Some((tid, stop)) => {
-                    ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?
+                    ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)?
                 }
                 // An I/O thread's reply may have changed `condition`, so check it before sleeping.
                 None if has_reply => {}
@@ -205,7 +213,7 @@ impl ProcessTree {
     /// Checks that no paused process has been killed. Otherwise, memory that was read during the
     /// pause may be incomplete.
     pub fn check_paused(&self) -> Result<()> {
-        for &pid in &self.paused {
+        for &pid in &self.paused_processes {
             ptrace::registers(pid).context("inspect the program")?;
         }
         Ok(())
@@ -246,16 +254,16 @@ impl ProcessTree {
         let checked = self.for_each(|process| {
             let state = &process.state;
             // The child of a `vfork` normally executes a program soon, so tolerate it briefly.
-            if let Some(since) = state.borrows_memory_since
+            if let Some(since) = state.vfork_child_since
                 && since.elapsed() >= VFORK_TIMEOUT
             {
                 return unsupported("shares its address space with another process");
             }
-            if let Some(obstacle) = &state.obstacle {
-                return unsupported(obstacle);
+            if let Some(reason) = &state.unprepared_reason {
+                return unsupported(reason);
             }
             state.observed.check_objects(process.pid)?;
-            process.tasks.check(process.pid)
+            process.tasks.check_obstacles(process.pid)
         });
         checked.map(drop)
     }
@@ -264,17 +272,17 @@ impl ProcessTree {
     /// the checks to `check_obstacles` that are reliable only while all threads are stopped.
     fn check_stopped(&mut self) -> Result<()> {
         self.check_obstacles()?;
-        let all = self.processes.ids();
+        let all_pids = self.processes.ids();
         let checked = self.for_each(|process| {
             let pid = process.pid;
             let state = &mut *process.state;
-            let shares_with = |other: &Pid| {
+            let shares_files_with = |other: &Pid| {
                 let shares =
                     |kind| super::old_kernels::threads_share(pid, *other, kind).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
             // A restore gives each process its own descriptor table and working directory.
-            if state.may_share_files && all.iter().any(shares_with) {
+            if state.may_share_files && all_pids.iter().any(shares_files_with) {
                 return unsupported("shares its descriptor table or working directory");
             }
 
@@ -300,15 +308,14 @@ impl ProcessTree {
         let started_at = Instant::now();
         let mut checked_at = started_at;
         while !self.has_ended() {
-            self.handle_replies(host).map_err(unhandled)?;
+            self.handle_replies(host).map_err(make_fatal)?;
             if let Some((tid, stop)) = self.events.try_next()? {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
             } else if self.is_mailbox_busy() {
-                // The mailbox's server is still recording the call of a stopped thread. Its end
-                // causes no event, so check again soon.
+                // A call that a stopped thread has posted in shared memory is still being recorded.
+                // No event announces the end of that, so check again soon.
                 self.wait_for_event(super::SPIN);
-            } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.oldest().is_none()
-            {
+            } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.is_idle() {
                 // No thread can be missing, because a thread reports the threads that it has
                 // created before it stops.
                 return Ok(());
@@ -321,15 +328,21 @@ impl ProcessTree {
             if checked_at.elapsed() >= VFORK_TIMEOUT {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
-                if started_at.elapsed() >= STOP_TIMEOUT
-                    && let Some(task) = self.tasks.iter().find(|task| !task.is_paused)
-                {
-                    let name = procfs::name(task.id.tid);
-                    return unsupported(format!("has a thread ({name}) that does not stop"));
+                if started_at.elapsed() >= STOP_TIMEOUT {
+                    self.check_all_paused()?;
                 }
             }
         }
         Err(Error::Gone)
+    }
+
+    /// Fails with `Error::Unsupported`, naming the thread, if any thread is still running.
+    fn check_all_paused(&self) -> Result<()> {
+        let Some(running) = self.tasks.iter().find(|task| !task.is_paused) else {
+            return Ok(());
+        };
+        let name = procfs::name(running.id.tid);
+        unsupported(format!("has a thread ({name}) that does not stop"))
     }
 
     /// Returns whether the mailbox is still recording the call of a thread that has stopped.
@@ -344,7 +357,7 @@ impl ProcessTree {
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
         // A system call, a signal or a similar event needs its usual handling first.
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
-            return self.interrupt_after(host, tid, stop, Duration::ZERO);
+            return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }
         let tracee = self.on_stop(tid, stop)?;
         let process = self.processes.get(tracee.pid);
@@ -358,8 +371,8 @@ impl ProcessTree {
         }
         // The child of a `vfork` must run on, because its parent cannot stop until the child has
         // executed a program or exited.
-        if process.borrows_memory_since.is_some() {
-            return self.interrupt_after(host, tid, stop, Duration::ZERO);
+        if process.vfork_child_since.is_some() {
+            return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }
         self.tasks.get(tid).is_paused = true;
         // Make a system call that the interrupt has ended restart when the thread is resumed.
@@ -386,18 +399,18 @@ impl ProcessTree {
         // Otherwise let the thread run briefly, in the hope that the next interrupt finds it
         // outside.
         let run_time = self.tasks.get(tracee.tid).vdso_backoff.next(registers);
-        self.interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
+        self.handle_and_interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
     }
 
     /// Handles `stop` as usual, and interrupts the thread when it has run for `run_time`.
-    fn interrupt_after(
+    fn handle_and_interrupt_after(
         &mut self,
         host: &mut dyn Host,
         tid: Pid,
         stop: Stop,
         run_time: Duration,
     ) -> Result<()> {
-        ignore_gone(self.handle(host, tid, stop)).map_err(unhandled)?;
+        ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)?;
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.processes, tid)
     }

@@ -24,7 +24,7 @@ use crate::sys::abi::Buffer;
 use crate::sys::ptrace::{self, Syscall};
 
 /// Positions among the fields of a `stat` file that follow the name. See `proc_pid_stat(5)`.
-const IDS: [usize; 4] = [1, 2, 3, 5];
+const ID_FIELDS: [usize; 4] = [1, 2, 3, 5];
 const CPU_TIMES: usize = 11;
 const START_TIME: usize = 19;
 const ACTION: &str = "correct the times in /proc";
@@ -75,7 +75,7 @@ fn is_corrected(path: &Path) -> bool {
 }
 
 /// Converts the real id in `text` to the visible one.
-fn translate(text: &str) -> String {
+fn visible_id_text(text: &str) -> String {
     let visible = text.parse().map(translation::visible);
     visible.map_or_else(|_| text.to_owned(), |it| it.to_string())
 }
@@ -84,7 +84,7 @@ fn translate(text: &str) -> String {
 fn status_text(text: &str) -> String {
     const IDS: [&str; 7] = ["Tgid", "Pid", "PPid", "NStgid", "NSpid", "NSpgid", "NSsid"];
     let convert = |line: &str| match line.split_once(":\t") {
-        Some((name, id)) if IDS.contains(&name) => format!("{name}:\t{}\n", translate(id)),
+        Some((name, id)) if IDS.contains(&name) => format!("{name}:\t{}\n", visible_id_text(id)),
         _ => format!("{line}\n"),
     };
     text.lines().map(convert).collect()
@@ -139,25 +139,13 @@ impl StartTimes {
         tracee: Tracee,
     ) -> Result<()> {
         let Tracee { tid, pid } = tracee;
-        let has_opened = std::mem::take(&mut tasks.get(tid).is_opening_stat);
-        if tasks.stat_files.contains_key(&pid) {
-            let mut registers = ptrace::registers(tid).context(ACTION)?;
-            let call = Syscall::new(registers.syscall_number(), registers.arguments());
-            match arch::to_portable(&call).number {
-                SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.result() >= 0 => {
-                    // The kernel's result stands if the descriptor is another file, or if the
-                    // process that the file describes has just been reaped.
-                    let result = self.read_stat(tasks, processes, tracee, &registers);
-                    registers.set_result(result.unwrap_or(registers.result()));
-                    ptrace::set_registers(tid, registers).context(ACTION)?;
-                }
-                // These calls may have closed the file.
-                SYS_close | SYS_close_range | SYS_dup3 | SYS_execve => {
-                    tasks.update_stat_watch(pid);
-                }
-                _ => {}
-            }
-        } else if has_opened {
+        let was_opening_stat = std::mem::take(&mut tasks.get(tid).is_opening_stat);
+        let is_watched = tasks.stat_files.contains_key(&pid);
+        if is_watched {
+            return self.after_watched_call(tasks, processes, tracee);
+        }
+        if was_opening_stat {
+            // This starts the watch, if the call has succeeded.
             tasks.update_stat_watch(pid);
             // A thread is watched only from its next stop, so force one in the other threads.
             for other in tasks.threads(pid) {
@@ -170,22 +158,50 @@ impl StartTimes {
         Ok(())
     }
 
+    /// Handles the return of a system call in a process that has a `/proc/PID/stat` file open.
+    /// Corrects what a read of that file has returned, so that it does not reveal a restore, and
+    /// notices when the file is closed.
+    fn after_watched_call(
+        &self,
+        tasks: &mut Tasks,
+        processes: &Processes,
+        tracee: Tracee,
+    ) -> Result<()> {
+        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        let call = Syscall::new(registers.syscall_number(), registers.arguments());
+        match arch::to_portable(&call).number {
+            SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.result() >= 0 => {
+                // The kernel's result stands if the descriptor is another file, or if the process
+                // that the file describes has just been reaped.
+                let corrected = self.redo_read(tasks, processes, tracee, &registers);
+                registers.set_result(corrected.unwrap_or(registers.result()));
+                ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+            }
+            // These calls may have closed the file.
+            SYS_close | SYS_close_range | SYS_dup3 | SYS_execve => {
+                tasks.update_stat_watch(tracee.pid);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Redoes a completed read of a `/proc/PID/stat` file with the corrected text, in which a
     /// restore is not visible. Overwrites the program's buffers, adjusts the file offset, and
     /// returns the new number of bytes.
     ///
     /// `registers` describe the completed call. Returns `None` if it has read another file, or if
     /// the text cannot be corrected.
-    fn read_stat(
+    fn redo_read(
         &self,
         tasks: &mut Tasks,
         processes: &Processes,
         tracee: Tracee,
         registers: &Registers,
     ) -> Option<i64> {
-        let [number, address, count, offset, ..] = registers.arguments();
-        let path = stat_path(tracee.tid, number as i32)?;
-        let mut file = tracee.descriptor(number as i32).ok()?;
+        let [descriptor, _, _, offset, ..] = registers.arguments();
+        let path = stat_path(tracee.tid, descriptor as i32)?;
+        let mut file = tracee.descriptor(descriptor as i32).ok()?;
         let is_sequential = matches!(registers.syscall_number(), SYS_read | SYS_readv);
         let kernel_bytes = registers.result() as u64;
         // Find the offset at which the read began. A sequential read has advanced the offset.
@@ -199,37 +215,21 @@ impl StartTimes {
         // that same text, so that the parts fit together.
         let text = match tasks.get(tracee.pid).stat_text.take() {
             Some(previous) if start > 0 && previous.path == path => previous.text,
-            _ => self.stat_text(tasks, processes, &path)?,
+            _ => self.corrected_text(tasks, processes, &path)?,
         };
-        let buffers = match registers.syscall_number() {
-            SYS_read | SYS_pread64 => vec![Buffer {
-                address,
-                length: count,
-            }],
-            _ => Vec::from_iter(tracee.read_buffers(address, count)),
-        };
-
-        // Copy the corrected text from `start` on over what the kernel has written.
-        let mut rest = text.get(start as usize..).unwrap_or_default().to_vec();
-        let capacity = buffers.iter().map(|buffer| buffer.length).sum();
-        let result = (rest.len() as u64).min(capacity);
-        // Zeros replace the end of the kernel's text if that was longer.
-        rest.resize(result.max(kernel_bytes) as usize, 0);
-        for Buffer { address, length } in buffers {
-            let bytes = rest.drain(..rest.len().min(length as usize));
-            tracee.write(address, bytes.as_slice()).ok()?;
-        }
+        let unread = text.get(start as usize..).unwrap_or_default();
+        let corrected_bytes = overwrite_read_buffers(tracee, registers, unread)?;
         if is_sequential {
-            file.seek(SeekFrom::Start(start + result)).ok()?;
+            file.seek(SeekFrom::Start(start + corrected_bytes)).ok()?;
         }
         tasks.get(tracee.pid).stat_text = Some(StatText { path, text });
-        Some(result as i64)
+        Some(corrected_bytes as i64)
     }
 
     /// Returns the contents that the `/proc/PID/stat` or `status` file at `path` would have if the
     /// job had never been restored: with the ids that the job knows and, in `stat`, the original
     /// start time and the CPU time from before the restore.
-    fn stat_text(&self, tasks: &Tasks, processes: &Processes, path: &Path) -> Option<Vec<u8>> {
+    fn corrected_text(&self, tasks: &Tasks, processes: &Processes, path: &Path) -> Option<Vec<u8>> {
         let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
         let line = fs::read(path).ok()?;
         if path.ends_with("status") {
@@ -237,8 +237,8 @@ impl StartTimes {
         }
 
         // The line is `ID (NAME) FIELDS`. The name may contain any byte, so find the last `)`.
-        let name_start = line.iter().position(|it| *it == b' ')?;
-        let fields_start = line.iter().rposition(|it| *it == b')')? + 2;
+        let name_start = line.iter().position(|byte| *byte == b' ')?;
+        let fields_start = line.iter().rposition(|byte| *byte == b')')? + ") ".len();
         let name = line.get(name_start..fields_start)?;
         let tail = &line[fields_start..];
 
@@ -246,30 +246,68 @@ impl StartTimes {
         // see `t` in its own file. All other fields are numbers.
         let tail = str::from_utf8(tail).ok()?.replace('t', "R");
         let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
-        for index in IDS {
-            fields[index] = translate(fields.get(index)?);
+        for index in ID_FIELDS {
+            fields[index] = visible_id_text(fields.get(index)?);
         }
-        let start = fields.get_mut(START_TIME)?;
-        *start = self.get(id, start.parse().ok()?).to_string();
-
-        // For a thread of the job, add the CPU time that the kernel does not know. The four fields
-        // are its own user and system time, and those of its children.
+        let start_time = fields.get_mut(START_TIME)?;
+        let original_start_time = self.get(id, start_time.parse().ok()?);
+        *start_time = original_start_time.to_string();
         if let Some(task) = tasks.by_id.get(&id) {
-            let process = processes.by_id.get(&task.id.pid)?;
-            let is_of_thread = path.iter().any(|it| it == "task");
-            let own = if is_of_thread {
-                task.cpu_time
-            } else {
-                process.cpu_time
-            };
-            let earlier = [own, process.children_cpu_time]
-                .into_iter()
-                .flat_map(CpuTime::ticks);
-            for (field, ticks) in fields[CPU_TIMES..].iter_mut().zip(earlier) {
-                *field = (field.parse::<i64>().ok()? + ticks).to_string();
-            }
+            add_earlier_cpu_time(&mut fields, task, processes, path)?;
         }
-        let id = translation::visible(id).to_string();
-        Some([id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
+        let visible_id = translation::visible(id).to_string();
+        Some([visible_id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
+}
+
+/// Replaces the bytes that a completed `read`, `readv` or similar call has stored in the program's
+/// buffers with as much of `text` as fits. `registers` describe the call. Returns the new number of
+/// bytes, or `None` if a buffer cannot be written.
+fn overwrite_read_buffers(tracee: Tracee, registers: &Registers, text: &[u8]) -> Option<u64> {
+    let [_, address, count, ..] = registers.arguments();
+    let buffers = match registers.syscall_number() {
+        SYS_read | SYS_pread64 => vec![Buffer {
+            address,
+            length: count,
+        }],
+        _ => Vec::from_iter(tracee.read_buffers(address, count)),
+    };
+    let capacity: u64 = buffers.iter().map(|buffer| buffer.length).sum();
+    let new_length = (text.len() as u64).min(capacity);
+
+    // If the kernel has stored more bytes than that, pad with zeros to erase them.
+    let old_length = registers.result() as u64;
+    let mut unwritten = text.to_vec();
+    unwritten.resize(new_length.max(old_length) as usize, 0);
+    for Buffer { address, length } in buffers {
+        let bytes = unwritten.drain(..unwritten.len().min(length as usize));
+        tracee.write(address, bytes.as_slice()).ok()?;
+    }
+    Some(new_length)
+}
+
+/// Adds the CPU time from before a restore, which the kernel does not know, to the `fields` of the
+/// `stat` file at `path`, which describes `task` or its whole process. Returns `None` if the
+/// process is unknown, or a field is not a number.
+fn add_earlier_cpu_time(
+    fields: &mut [String],
+    task: &Task,
+    processes: &Processes,
+    path: &Path,
+) -> Option<()> {
+    let process = processes.by_id.get(&task.id.pid)?;
+    let is_of_thread = path.iter().any(|name| name == "task");
+    let own_time = if is_of_thread {
+        task.cpu_time
+    } else {
+        process.cpu_time
+    };
+    // Each time has a user and a system part, which gives `utime`, `stime`, `cutime` and `cstime`.
+    let earlier_ticks = [own_time, process.children_cpu_time]
+        .into_iter()
+        .flat_map(CpuTime::ticks);
+    for (field, ticks) in fields[CPU_TIMES..].iter_mut().zip(earlier_ticks) {
+        *field = (field.parse::<i64>().ok()? + ticks).to_string();
+    }
+    Some(())
 }

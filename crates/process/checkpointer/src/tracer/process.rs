@@ -35,13 +35,13 @@ pub(crate) struct Process {
     /// Changes whenever another process may have received a copy of the address space.
     pub(crate) forks: u64,
     /// Why the address space has no stub, phrased to follow "the program".
-    pub(super) obstacle: Option<String>,
+    pub(super) unprepared_reason: Option<String>,
     /// Set while the process uses the address space of its parent, as after `vfork`.
-    pub(super) borrows_memory_since: Option<Instant>,
+    pub(super) vfork_child_since: Option<Instant>,
     /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
     pub(super) may_share_files: bool,
     /// Number of stops at each call site that the [fast path](super::fast_path) could serve.
-    pub(super) stops: BTreeMap<u64, u64>,
+    pub(super) stops_by_site: BTreeMap<u64, u64>,
     /// Whether the job has sent SIGKILL to the process.
     pub(super) expects_kill: bool,
     /// Whether the latest signal that stops a process has come from outside the job.
@@ -94,13 +94,18 @@ impl Process {
         Self {
             executable,
             observed,
-            obstacle: self.obstacle.clone(),
+            unprepared_reason: self.unprepared_reason.clone(),
             // A SIGKILL that the job has sent to a process group also reaches a child that is being
             // created.
             expects_kill: self.expects_kill,
             kernel_code: self.kernel_code.clone(),
             ..Self::default()
         }
+    }
+
+    /// Returns whether the tracer could prepare the process for checkpoints after its `execve`.
+    pub(super) fn has_injected_code(&self) -> bool {
+        self.unprepared_reason.is_none()
     }
 
     /// Records the address range of the dynamic loader in a new process, so that the tracer can
@@ -130,9 +135,9 @@ impl Process {
         let former = std::mem::take(&mut self.executable);
         self.observed.memory = Default::default();
         self.mapping_flags = None;
-        self.stops.clear();
+        self.stops_by_site.clear();
         self.space = space;
-        self.borrows_memory_since = None;
+        self.vfork_child_since = None;
 
         let main = Tracee::main(self.pid);
         events.install_stub(main)?;
@@ -148,13 +153,14 @@ impl Process {
 
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
-        let mut ends = maps.iter().map(|it| it.range.end);
+        // The kernel places new mappings downward from a base, which is the end of the highest
+        // mapping below the stack.
+        let mut mapping_ends = maps.iter().map(|vma| vma.range.end);
+        let mmap_base = mapping_ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end));
         self.executable = Executable {
             stack_end,
-            // The kernel places mappings downward from here, so take the highest below the stack.
-            mmap_base: ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end)),
-            // Processes that are forked from this one keep this number, which marks them as
-            // related.
+            mmap_base,
+            // Forks inherit this number, so it identifies the processes that may share pages.
             family: space,
             path: executed_path(self.pid, former.path),
             vdso,
@@ -174,7 +180,8 @@ impl Process {
         const ACTION: &str = "handle the exit of a thread";
         let threads = procfs::status(self.pid)?.threads;
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-        if tracee.tid == self.pid && threads > 1 {
+        let is_main_thread = tracee.tid == self.pid;
+        if is_main_thread && threads > 1 {
             wake_joiner(events, tracee)?;
             // With all signals blocked, the thread sleeps forever at the end of the injected stub.
             ptrace::set_signal_mask(tracee.tid, u64::MAX).context(ACTION)?;
@@ -203,11 +210,11 @@ fn executed_path(pid: Pid, former: OsString) -> OsString {
 /// really exit. As the kernel would, this clears the word that was registered with
 /// `set_tid_address(2)`, and wakes one waiter on that futex.
 fn wake_joiner(events: &mut Events, tracee: Tracee) -> Result<()> {
-    let mut query = Batch::default();
+    let mut batch = Batch::default();
     // The call stores the word's address through its argument 1.
-    let answer = query.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
-    events.run(tracee, &mut query)?;
-    let futex = query.get(answer);
+    let answer_address = batch.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
+    events.run(tracee, &mut batch)?;
+    let futex = batch.get(answer_address);
     // If the thread has registered no word, the write fails and there is no waiter to wake.
     if tracee.write(futex, &0_u32).is_ok() {
         let mut wake = Batch::default();

@@ -45,51 +45,53 @@ impl Processes {
             // The parent is gone, so the child's state is unknown, which prevents checkpoints. A
             // SIGKILL that has ended the parent may still reach the child.
             None => Process {
-                obstacle: Some("has lost its parent during its creation".to_owned()),
+                unprepared_reason: Some("has lost its parent during its creation".to_owned()),
                 expects_kill: true,
                 ..Process::default()
             },
         };
-        // The fast path's cached process id is still the parent's. Zero marks it as unknown.
-        super::fast_path::set_pid(Tracee::main(pid), 0);
+        // The injected code has cached the parent's id in the child's memory. Zero clears that.
+        super::fast_path::set_cached_pid(Tracee::main(pid), 0);
         let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
-        child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
+        child.vfork_child_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
-        self.last_space += 1;
         child.pid = pid;
         child.parent = parent;
+        // Give the child's address space a unique number.
+        self.last_space += 1;
         child.space = self.last_space;
 
-        // The *family* is all processes that descend from one `execve`. Count the fork in each of
-        // them, because their pages may now be shared with the child.
-        let family = child.executable.family;
-        let is_copy = child.borrows_memory_since.is_none();
         // Count a fork only once, unless the first call had the wrong creator, as happens with
         // `CLONE_PARENT`.
-        let is_uncounted = self
-            .by_id
-            .get(&pid)
-            .is_none_or(|known| known.parent != parent);
-        if is_copy && is_uncounted {
-            for process in self.by_id.values_mut() {
-                if process.executable.family == family {
-                    process.forks += 1;
-                }
-            }
+        let registered = self.by_id.get(&pid);
+        let is_counted = registered.is_some_and(|known| known.parent == parent);
+        let has_copied_memory = child.vfork_child_since.is_none();
+        if has_copied_memory && !is_counted {
+            self.count_fork(child.executable.family);
         }
         self.by_id.entry(pid).or_insert(child);
+    }
+
+    /// Counts a fork in all processes of a `family`, which are those that descend from one
+    /// `execve`. The pages of any of them may now be shared with the new child.
+    fn count_fork(&mut self, family: u64) {
+        for process in self.by_id.values_mut() {
+            if process.executable.family == family {
+                process.forks += 1;
+            }
+        }
     }
 
     /// Prepares process `pid` for checkpoints after it has executed a program, which has given it a
     /// new, uniquely numbered address space.
     ///
-    /// If the preparation fails, the program still runs. The reason is stored as the process's
-    /// `obstacle`, which prevents checkpoints.
+    /// If the preparation fails, the program still runs. The stored reason then prevents
+    /// checkpoints.
     pub(super) fn on_executed(&mut self, pid: Pid, events: &mut Events) -> Result<()> {
         self.last_space += 1;
         let space = self.last_space;
         let process = self.get(pid);
-        process.obstacle = match process.on_executed(events, space) {
+        process.unprepared_reason = match process.on_executed(events, space) {
             Ok(()) => None,
             Err(Error::Unsupported(reason)) => Some(reason),
             Err(error @ Error::System { .. }) => Some(format!("cannot be examined ({error})")),
@@ -105,21 +107,19 @@ impl Processes {
     /// before a restore. The parent's record takes over that part.
     pub(super) fn on_exit(&mut self, pid: Pid) -> Option<Process> {
         let process = self.by_id.remove(&pid)?;
-        let time = process.cpu_time + process.children_cpu_time;
+        let earlier_time = process.cpu_time + process.children_cpu_time;
         if let Some(parent) = self.by_id.get_mut(&process.parent)
-            && time != Default::default()
+            && earlier_time != Default::default()
         {
-            parent.children_cpu_time = parent.children_cpu_time + time;
-            parent.exited_children.insert(pid, time);
+            parent.children_cpu_time = parent.children_cpu_time + earlier_time;
+            parent.exited_children.insert(pid, earlier_time);
         }
         Some(process)
     }
 
     /// Returns whether any process uses the address space of its parent, as after `vfork`.
-    pub(super) fn is_any_borrowing_memory(&self) -> bool {
-        self.by_id
-            .values()
-            .any(|it| it.borrows_memory_since.is_some())
+    pub(super) fn has_vfork_child(&self) -> bool {
+        self.by_id.values().any(|it| it.vfork_child_since.is_some())
     }
 
     /// Emulates a `readlink` call for `/proc/PID/exe`, so that it returns the original path of the
@@ -145,11 +145,8 @@ impl Processes {
     /// Returns the process of the job that `link` names, if the link is `/proc/PID/exe`, or
     /// `/proc/self/exe` as thread `reader` sees it.
     fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
-        let pid = match link
-            .to_str()?
-            .strip_prefix("/proc/")?
-            .strip_suffix("/exe")?
-        {
+        let below_proc = link.to_str()?.strip_prefix("/proc/")?;
+        let pid = match below_proc.strip_suffix("/exe")? {
             "self" => reader.pid,
             id => id.parse().ok()?,
         };
@@ -157,7 +154,7 @@ impl Processes {
         // The executable's path is unknown for a process that the tracer could not prepare.
         self.by_id
             .get(&pid)
-            .filter(|process| process.obstacle.is_none())
+            .filter(|process| process.has_injected_code())
     }
 
     /// Marks the processes to which `sender` is about to send SIGKILL with `call`. Their deaths

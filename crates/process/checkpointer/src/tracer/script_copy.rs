@@ -55,7 +55,7 @@ impl Script {
     pub(super) fn for_command(name: &str, arguments: &[&str]) -> Option<Self> {
         // With `-c` or `-s`, a shell takes its commands from elsewhere, so later arguments are not
         // scripts.
-        let is_inline = |word: &str| {
+        let is_inline_option = |word: &str| {
             word.starts_with('-') && !word.starts_with("--") && word.contains(['c', 's'])
         };
         let arguments = arguments.iter().copied();
@@ -63,7 +63,9 @@ impl Script {
             "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
             // Only the first argument other than `-w` counts. Any other option rules out a copy.
             "perl" => arguments.filter(|it| *it != "-w").take(1).collect(),
-            _ if SHELLS.contains(&name) => arguments.take_while(|it| !is_inline(it)).collect(),
+            _ if SHELLS.contains(&name) => {
+                arguments.take_while(|it| !is_inline_option(it)).collect()
+            }
             _ => return None,
         };
         paths.retain(|it| !it.starts_with('-'));
@@ -85,10 +87,12 @@ impl Task {
         self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
+                    // After a restore, the path may have to be repaired before it is copied.
                     files::check_paths(files, tracee, &call)?;
                     open_copy(host, tracee, &call, &path)?
                 }
-                // Count each other call once, at its return, and give up after `CALLS_MAX`.
+                // Any other call is only counted, at its return. After too many, give up the
+                // search.
                 _ if !call.has_returned() => Some(Script::Expected { paths, calls }),
                 _ if calls + 1 < CALLS_MAX => Some(Script::Expected {
                     paths,
@@ -158,7 +162,7 @@ fn open_copy(
 /// Copies the file whose path is at `address` in the memory of `tracee` to a new memfd. Returns
 /// `None` unless that is a readable regular file of at most `SCRIPT_BYTES_MAX`.
 fn copy_to_memory(tracee: Tracee, address: u64) -> Option<File> {
-    let path = files::translate(tracee, libc::AT_FDCWD, address)?;
+    let path = files::reachable_path(tracee, libc::AT_FDCWD, address)?;
     let metadata = path.metadata().ok()?;
     if !metadata.is_file() || metadata.len() > SCRIPT_BYTES_MAX {
         return None;

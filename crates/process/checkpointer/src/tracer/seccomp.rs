@@ -28,7 +28,7 @@ const SKIPPED_CALL: u32 = u32::MAX;
 /// Offsets in `struct seccomp_data`. Each selects the lower half of a 64-bit field.
 const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
 const ARCHITECTURE: u32 = offset_of!(seccomp_data, arch) as u32;
-const INSTRUCTION: u32 = offset_of!(seccomp_data, instruction_pointer) as u32;
+const INSTRUCTION_POINTER: u32 = offset_of!(seccomp_data, instruction_pointer) as u32;
 const fn argument(index: u32) -> u32 {
     offset_of!(seccomp_data, args) as u32 + 8 * index
 }
@@ -108,14 +108,13 @@ impl Filter {
         }
         code.extend(self.compile_rules(policy.translations));
 
-        // The exemption tests the instruction pointer, which keeps the kernel from caching the
-        // filter's verdict. Prepend it only if the call could otherwise stop or fail.
-        if !code.is_empty()
-            && let Some(exempt) = self.exempt_code(policy)
-        {
+        // The kernel skips the filter for a call that it allows unconditionally. A needless
+        // exemption would prevent that, because it tests the instruction pointer.
+        let may_stop_or_fail = !code.is_empty();
+        if may_stop_or_fail && let Some(exempt) = self.exempt_code(policy) {
             let clauses = clauses_for_caller_in(exempt).into_iter();
             let exemption = clauses.flat_map(|clause| compile_clause(&clause, Action::Allow));
-            code.splice(0..0, exemption);
+            code = exemption.chain(code).collect();
         }
         code.extend(compile_clause(&[], Action::Allow));
         code
@@ -142,7 +141,7 @@ impl Filter {
     fn compile_rules(&self, rules: &[Rule]) -> Vec<BpfInstruction> {
         let mut code = Vec::new();
         for rule in rules.iter().filter(|rule| self.modes.contains(&rule.mode)) {
-            for clause in self.all_of(rule.tests) {
+            for clause in self.clauses_for_all(rule.tests) {
                 code.extend(compile_clause(&clause, rule.action));
             }
         }
@@ -151,12 +150,13 @@ impl Filter {
 
     /// Returns clauses of which at least one holds exactly if a system call passes all `tests`. A
     /// clause is a list of comparisons that must all hold, so this is the disjunctive normal form.
-    fn all_of(&self, tests: &[Test]) -> Vec<Clause> {
-        // Start with the empty clause, which always holds, and multiply out one test at a time.
+    fn clauses_for_all(&self, tests: &[Test]) -> Vec<Clause> {
+        // Start with the empty clause, which always holds. Each test then multiplies out as in
+        // `(a || b) && (c || d)` = `a && c || b && c || a && d || b && d`.
         let mut clauses = vec![Clause::new()];
         for test in tests {
             let mut product = Vec::new();
-            for alternative in self.alternatives(*test) {
+            for alternative in self.clauses_for(*test) {
                 for clause in &clauses {
                     product.push([&clause[..], &alternative[..]].concat());
                 }
@@ -169,7 +169,7 @@ impl Filter {
     /// Expresses `test`, a condition on a system call, as clauses for the seccomp filter. The test
     /// passes if any clause (outer vector) holds, and a clause holds if all its comparisons (inner
     /// vector) do. `index` selects an argument of the call.
-    fn alternatives(&self, test: Test) -> Vec<Clause> {
+    fn clauses_for(&self, test: Test) -> Vec<Clause> {
         let equals = |index, value: u32| Comparison::equals(argument(index), value);
         let has_any_bit =
             |index, bits: c_int| Comparison::new(argument(index), BPF_JSET, bits as u32);
@@ -242,14 +242,15 @@ impl Comparison {
 /// BPF compares only 32 bits at a time. Each clause therefore fixes the upper half of the address,
 /// and tests the lower half against the part of `code` in that aligned 4 GiB block.
 fn clauses_for_caller_in(code: Range<u64>) -> Vec<Clause> {
+    const BLOCK_BYTES: u64 = 1 << 32;
     let mut clauses = Vec::new();
-    for part in code.start >> 32..code.end.div_ceil(1 << 32) {
-        let first = code.start.max(part << 32);
-        let last = code.end.min((part + 1) << 32) - 1;
+    for block in code.start / BLOCK_BYTES..code.end.div_ceil(BLOCK_BYTES) {
+        let first = code.start.max(block * BLOCK_BYTES);
+        let last = code.end.min((block + 1) * BLOCK_BYTES) - 1;
         clauses.push(vec![
-            Comparison::equals(INSTRUCTION + UPPER_HALF, part as u32),
-            Comparison::new(INSTRUCTION, BPF_JGE, first as u32),
-            Comparison::new(INSTRUCTION, BPF_JGT, last as u32).negated(),
+            Comparison::equals(INSTRUCTION_POINTER + UPPER_HALF, block as u32),
+            Comparison::new(INSTRUCTION_POINTER, BPF_JGE, first as u32),
+            Comparison::new(INSTRUCTION_POINTER, BPF_JGT, last as u32).negated(),
         ]);
     }
     clauses

@@ -23,33 +23,36 @@ const ACTION: &str = "continue an interrupted transfer";
 
 /// The program's registers, while its thread makes another call for the next part of the data.
 #[derive(Debug)]
-pub(super) struct Transfer(Registers);
+pub(super) struct Transfer {
+    original: Registers,
+}
 
 impl Transfer {
     /// Makes a thread that is stopped in signal delivery continue its transfer, if it has one.
-    pub(super) fn resume(tracee: Tracee) -> Result<Option<Self>> {
+    pub(super) fn set_up_continuation(tracee: Tracee) -> Result<Option<Self>> {
         let original = ptrace::registers(tracee.tid).context(ACTION)?;
         let Some(next) = next_call(tracee, original) else {
             return Ok(None);
         };
         ptrace::set_registers(tracee.tid, next).context(ACTION)?;
-        Ok(Some(Self(original)))
+        Ok(Some(Self { original }))
     }
 
     /// Returns whether `exit` reports a result. A call that the companion makes the thread repeat
     /// also has an exit, at its own instruction, and with its number instead of the result.
     pub(super) fn is_result(&self, exit: &Syscall) -> bool {
-        exit.instruction == self.0.instruction_pointer()
+        exit.instruction == self.original.instruction_pointer()
     }
 
     /// Ends the extra system call with which a thread continues a read or write that a ptrace stop
-    /// has cut short. The thread gets its own registers (`self.0`) back, with the bytes of the
+    /// has cut short. The thread gets its `original` registers back, with the bytes of the
     /// extra call added to the result.
     ///
     /// `result` is that of the extra call, or `None` if the thread has not made it.
     pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
         let transferred = result.unwrap_or(0).max(0);
-        self.0.set_result(self.0.result() + transferred);
+        self.original
+            .set_result(self.original.result() + transferred);
 
         // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.
         let was_interrupted =
@@ -62,9 +65,9 @@ impl Transfer {
             }
             // After an error or the end of the data, the short count is final. Clear the call's
             // number, so that no later stop tries to continue it.
-            Some(_) => self.0.cancel_syscall(),
+            Some(_) => self.original.cancel_syscall(),
         }
-        ptrace::set_registers(tracee.tid, self.0).context(ACTION)
+        ptrace::set_registers(tracee.tid, self.original).context(ACTION)
     }
 }
 
@@ -79,33 +82,8 @@ fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
     }
     let done = registers.result() as u64;
 
-    // Find the unfinished part of a single buffer, of an `iovec` array, or of a `msghdr`.
-    let [descriptor, second, third, fourth, ..] = registers.arguments();
-    let in_buffer = || {
-        first_remaining(
-            [Buffer {
-                address: second,
-                length: third,
-            }],
-            done,
-        )
-    };
-    let in_array = |address, count| first_remaining(tracee.read_buffers(address, count), done);
-    let in_message = || {
-        let [address, count] = tracee
-            .read(second + offset_of!(msghdr, msg_iov) as u64)
-            .ok()?;
-        in_array(address, count)
-    };
-    // A vectored call continues as its counterpart for a single buffer.
-    let (number, flags, rest) = match registers.syscall_number() {
-        SYS_write => (SYS_write, 0, in_buffer()?),
-        SYS_writev => (SYS_write, 0, in_array(second, third)?),
-        number @ (SYS_sendto | SYS_recvfrom) => (number, fourth as c_int, in_buffer()?),
-        SYS_sendmsg => (SYS_sendto, third as c_int, in_message()?),
-        SYS_recvmsg => (SYS_recvfrom, third as c_int, in_message()?),
-        _ => return None,
-    };
+    let (number, flags, rest) = remaining_part(tracee, &registers, done)?;
+    let descriptor = registers.argument(0);
     let file = tracee.descriptor(descriptor as c_int).ok()?;
     if !blocks_until_complete(&file, number, flags) {
         return None;
@@ -118,6 +96,38 @@ fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
     // This result makes the kernel "restart" the call, with the new number and arguments.
     registers.set_result(-ERESTARTNOHAND);
     Some(registers)
+}
+
+/// Determines what remains of the read or write in `registers` after its first `done` bytes.
+///
+/// Returns the number and the flags of a call that continues it, and the rest of the buffer in
+/// which it has stopped. A vectored call thus continues as its counterpart for a single buffer.
+/// Returns `None` if nothing remains, or for any other call.
+fn remaining_part(
+    tracee: Tracee,
+    registers: &Registers,
+    done: u64,
+) -> Option<(c_long, c_int, Buffer)> {
+    let in_buffer = |address, length| first_remaining([Buffer { address, length }], done);
+    let in_iovecs = |address, count| first_remaining(tracee.read_buffers(address, count), done);
+    let in_message = |header: u64| {
+        let iovecs_field = header + offset_of!(msghdr, msg_iov) as u64;
+        let [address, count]: [u64; 2] = tracee.read(iovecs_field).ok()?;
+        in_iovecs(address, count)
+    };
+    let number = registers.syscall_number();
+    Some(match (number, registers.arguments()) {
+        (SYS_write, [_, address, length, ..]) => (SYS_write, 0, in_buffer(address, length)?),
+        (SYS_writev, [_, address, count, ..]) => (SYS_write, 0, in_iovecs(address, count)?),
+        (SYS_sendto | SYS_recvfrom, [_, address, length, flags, ..]) => {
+            (number, flags as c_int, in_buffer(address, length)?)
+        }
+        (SYS_sendmsg, [_, header, flags, ..]) => (SYS_sendto, flags as c_int, in_message(header)?),
+        (SYS_recvmsg, [_, header, flags, ..]) => {
+            (SYS_recvfrom, flags as c_int, in_message(header)?)
+        }
+        _ => return None,
+    })
 }
 
 /// Skips the first `done` bytes of `buffers`, and returns the rest of the buffer in which that

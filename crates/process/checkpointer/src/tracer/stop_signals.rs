@@ -14,7 +14,7 @@ use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::stop_signals::{MASK, intercept, is_external, set_accepted};
+use crate::sys::stop_signals::{STOP_SIGNALS, intercept, is_external, set_signalfd_mask};
 use crate::sys::{Pid, signal_bit};
 
 const ACTION: &str = "examine a signal";
@@ -82,16 +82,17 @@ impl StopSignals {
         if !*HAS_PIDFD_GETFD {
             return Ok(());
         }
-        let mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
+        let requested_mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
         let status = procfs::status(tracee.tid)?;
-        self.signalfds.insert((tracee.pid, number), mask);
-        // `MASK` is the set of stop signals. Those that are pending already are not removed.
+        self.signalfds.insert((tracee.pid, number), requested_mask);
+        // Stop signals that are pending already, for the process or the thread, stay in the mask.
         let pending = status.shdpnd | status.sigpnd;
-        let accepted = mask & (!MASK | pending);
+        let hidden = STOP_SIGNALS & !pending;
+        let accepted = requested_mask & !hidden;
         // A failure is harmless: another thread may have closed the descriptor.
         let _ = tracee
             .descriptor(number)
-            .and_then(|it| set_accepted(&it, accepted));
+            .and_then(|it| set_signalfd_mask(&it, accepted));
         Ok(())
     }
 
@@ -105,16 +106,18 @@ impl StopSignals {
         if !matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP) || !*HAS_PIDFD_GETFD {
             return;
         }
-        for (&(creator, number), mask) in &self.signalfds {
+        for (&(creator, descriptor), requested_mask) in &self.signalfds {
             // If the recipient is no known thread, as for a group, assume that it includes the
             // creator of the signalfd.
-            let pid = tasks.by_id.get(&recipient).map_or(creator, |it| it.id.pid);
-            // Another process may have inherited the signalfd, unless it has its own under that
-            // number.
-            if pid == creator || !self.signalfds.contains_key(&(pid, number)) {
+            let thread = tasks.by_id.get(&recipient);
+            let recipient_pid = thread.map_or(creator, |task| task.id.pid);
+            // The recipient may have inherited this signalfd, unless its descriptor is another one.
+            let has_other_signalfd = recipient_pid != creator
+                && self.signalfds.contains_key(&(recipient_pid, descriptor));
+            if !has_other_signalfd {
                 // This fails harmlessly if the process has no such signalfd.
-                let file = Tracee::main(pid).descriptor(number);
-                let _ = file.and_then(|it| set_accepted(&it, *mask));
+                let file = Tracee::main(recipient_pid).descriptor(descriptor);
+                let _ = file.and_then(|file| set_signalfd_mask(&file, *requested_mask));
             }
         }
     }
@@ -125,7 +128,7 @@ impl StopSignals {
     ///
     /// If one is newly pending, interrupts the program. `examine_pending` continues at that stop.
     pub(super) fn poll_blocked(&mut self) {
-        let is_pending = procfs::status(self.pid).is_ok_and(|it| it.shdpnd & MASK != 0);
+        let is_pending = procfs::status(self.pid).is_ok_and(|it| it.shdpnd & STOP_SIGNALS != 0);
         self.blocked = if !is_pending {
             BlockedSignal::Absent
         } else if self.blocked == BlockedSignal::Examined {
@@ -167,10 +170,9 @@ pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Proc
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    // Prefer the data area of the tracer's injected stub, which ends in an array of such buffers.
+    // Prefer the tracer's memory in the process, which has such buffers just below `OVERFLOW`.
     // The stack is a last resort, because a distributed thread's may be on another host.
-    let has_stub = process.obstacle.is_none();
-    let buffer = if has_stub {
+    let buffer = if process.has_injected_code() {
         let slot = tracee.tid as u64 % INFO_SLOTS;
         OVERFLOW.start - (slot + 1) * INFO_BYTES
     } else {
@@ -189,7 +191,10 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
     let info_address = registers.argument(1);
     registers.set_argument(1, call.arguments[1]);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-    if result > 0 && intercept(&tracee.read(info_address).context(ACTION)?) {
+    let has_received_signal = result > 0;
+    let was_from_outside =
+        has_received_signal && intercept(&tracee.read(info_address).context(ACTION)?);
+    if was_from_outside {
         tracee.repeat_syscall(call.number)?;
     }
     Ok(())

@@ -16,8 +16,8 @@ impl ProcessTree {
         // Output that the program has buffered precedes this event, so deliver it first.
         self.events.drain_output(host, &self.tasks)?;
 
-        // A parked thread waits for an I/O thread that records its call. If that call has returned,
-        // only the search for an interpreter's script needs to see the stop now.
+        // A thread stays stopped (*parked*) at the return of a call that an I/O thread is still
+        // recording. The stop is handled later, except by `follow_script`, which must see each one.
         let stays_parked = self.io_threads.on_event(tid, stop);
         if stays_parked {
             return self.tasks.get(tid).follow_script(host, &self.files);
@@ -54,21 +54,23 @@ impl ProcessTree {
         let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
 
-        // The thread was set up to continue a short read or write (a *transfer*), but has stopped
-        // first. Restore its own registers, because a signal handler or a checkpoint may see them.
+        // The tracer may have changed the registers to continue a short read or write. If the
+        // thread has stopped before doing so, undo that: a signal handler or a checkpoint may see
+        // them.
         if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
-            && let Some(transfer) = task.transfer.take()
+            && let Some(transfer) = task.short_transfer.take()
         {
             transfer.end(task.id, None)?;
         }
         if let Stop::Interrupted | Stop::Suspended = stop {
-            // Either stop answers a pending interrupt, and either can be the first of a new thread.
-            task.is_interrupting = false;
+            // Either stop answers a `PTRACE_INTERRUPT`.
+            task.has_pending_interrupt = false;
+            // In a restored job, a new thread may need its id translated before it runs.
             translation::correct_new_thread(task.id)?;
         }
 
         // Track signal handlers that have interrupted the vDSO, which checkpoints must wait for.
-        task.follow_vdso_signal(stop, &self.processes.get(task.id.pid).kernel_code)?;
+        task.update_vdso_signal(stop, &self.processes.get(task.id.pid).kernel_code)?;
         Ok(task.id)
     }
 
@@ -79,8 +81,8 @@ impl ProcessTree {
         // Handling the call can block on a file server, which the host's watchdog reports. The wait
         // continues afterwards if an I/O thread is busy.
         host.set_waiting(true);
-        let handled = self.on_selected_syscall(host, tracee);
-        host.set_waiting(self.io_threads.oldest().is_some());
+        let handled = self.dispatch_syscall(host, tracee);
+        host.set_waiting(!self.io_threads.is_idle());
         handled?;
         if self.io_threads.is_parked(tracee.tid) {
             return Ok(());
@@ -89,7 +91,7 @@ impl ProcessTree {
     }
 
     /// Handles the entry or the exit of a system call, for a thread that the tracer
-    /// [watches](super::task::Task::is_watched) at every call, and resumes the thread.
+    /// stops at every call, and resumes the thread.
     ///
     /// While a restore is still loading memory, a call that could touch a missing page is held at
     /// its entry instead, until all pages are loaded.
@@ -124,17 +126,22 @@ impl ProcessTree {
         if let Some(translated) = &translated {
             translated.restore_arguments()?;
         }
-        if let Some(transfer) = task.transfer.take_if(|transfer| transfer.is_result(exit)) {
+        if let Some(transfer) = task
+            .short_transfer
+            .take_if(|transfer| transfer.is_result(exit))
+        {
             transfer.end(tracee, Some(result))?;
         }
 
-        // The kernel will continue this call as `restart_syscall`. A checkpoint needs the original.
+        // The kernel will continue this call as `restart_syscall`, which a checkpoint cannot save.
+        // Remember the original call.
         if result == -ptrace::ERESTART_RESTARTBLOCK {
             task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
         }
-        // This stop has canceled any pending interrupt. Request one again if the tracer wants the
-        // thread to stop, or may have to restart the call, which it does at an interrupt stop.
-        if task.is_interrupting || task.timed_wait.is_some() || result == -i64::from(libc::EINTR) {
+        // This stop has canceled any pending `PTRACE_INTERRUPT`, so request it again. The tracer
+        // also needs one to restart a blocking call, which it does at the resulting stop.
+        let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
+        if task.has_pending_interrupt || may_need_restart {
             ptrace::interrupt(tracee.tid).context("stop the program")?;
         }
 
@@ -143,7 +150,7 @@ impl ProcessTree {
             .follow_stat_file(&mut self.tasks, &mut self.processes, tracee)?;
         self.on_syscall_return(tracee, result)?;
         if let Some(translated) = &translated {
-            translated.finish(result)?;
+            translated.convert_results(result)?;
         }
         Ok(())
     }
@@ -186,17 +193,17 @@ impl ProcessTree {
         let caller = ptrace::child(pid).context("find the thread that has called execve")?;
         self.tasks.on_executed(pid, caller);
         // The profile covers only the first process, whose memory has just been replaced.
-        if pid == self.pid {
+        if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
         match self.tasks.get(pid).obstacle.clone() {
             None => self.processes.on_executed(pid, &mut self.events)?,
             // The preparation injects system calls. An obstacle to checkpoints may be the program's
             // own seccomp filter, which could kill it for them, so the process stays unprepared.
-            Some(obstacle) => self.processes.get(pid).obstacle = Some(obstacle),
+            Some(obstacle) => self.processes.get(pid).unprepared_reason = Some(obstacle),
         }
         // Recognize script interpreters and MPI launchers, which need special handling.
-        self.tasks.get(pid).examine_command();
+        self.tasks.get(pid).detect_script_or_mpi_launch();
         self.tasks.resume(pid, 0)
     }
 
@@ -228,13 +235,13 @@ impl ProcessTree {
         };
         self.tasks.stat_files.remove(&tid);
 
-        // An obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
-        let is_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
+        // Any obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
+        let may_be_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
         let ended = EndedProcess {
-            // Once the job has a status, a process with this id must not replace it.
-            is_first: tid == self.pid && self.exit.is_none(),
+            // Once the job has a status, a process that reuses the first id must not replace it.
+            is_first: tid == self.first_pid && self.exit.is_none(),
             is_killed_by_job: process.expects_kill,
-            may_be_killed_by_kernel: process.observed.has_requested_kill || is_sandboxed,
+            may_be_killed_by_kernel: process.observed.has_requested_kill || may_be_sandboxed,
         };
         if let Some(exit) = ended.exit_of_job(stop) {
             self.exit = Some(exit);
@@ -245,7 +252,7 @@ impl ProcessTree {
     /// Handles a stop that the program must not notice.
     pub(crate) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
         self.stop_signals.examine_pending(tracee)?;
-        self.tasks.get(tracee.tid).restart_syscall()
+        self.tasks.get(tracee.tid).restart_blocking_call()
     }
 }
 
@@ -267,7 +274,8 @@ impl EndedProcess {
     fn exit_of_job(self, stop: Stop) -> Option<Exit> {
         // A SIGKILL is intended if the job has sent it, or if a descendant may have asked the
         // kernel for it, as with `PR_SET_PDEATHSIG`.
-        let is_intended = self.is_killed_by_job || (self.may_be_killed_by_kernel && !self.is_first);
+        let may_have_requested_kill = self.may_be_killed_by_kernel && !self.is_first;
+        let is_intended = self.is_killed_by_job || may_have_requested_kill;
         match stop {
             // The other processes must not react to the loss, so the whole job rolls back.
             Stop::Killed(libc::SIGKILL) if !is_intended => Some(Exit::Killed(libc::SIGKILL)),

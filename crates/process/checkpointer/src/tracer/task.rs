@@ -46,11 +46,11 @@ pub(crate) struct Task {
     /// Whether the thread is stopped for a checkpoint.
     pub(crate) is_paused: bool,
     /// Whether an interrupt has not been reported yet. Any other stop cancels it.
-    pub(super) is_interrupting: bool,
+    pub(super) has_pending_interrupt: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.
     pub(crate) is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
-    pub(super) pending: Option<Syscall>,
+    pub(super) awaited_call: Option<Syscall>,
     /// A system call that runs with translated arguments.
     pub(super) translated: Option<Translated>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
@@ -63,7 +63,7 @@ pub(crate) struct Task {
     pub(super) stat_text: Option<StatText>,
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
     pub(super) obstacle: Option<String>,
-    pub(super) transfer: Option<Transfer>,
+    pub(super) short_transfer: Option<Transfer>,
     pub(super) script: Option<Script>,
     pub(crate) timed_wait: Option<TimedWait>,
     /// The registers of the latest known system call that `restart_syscall` would continue.
@@ -75,10 +75,10 @@ pub(crate) struct Task {
 impl Task {
     /// Returns whether the thread must stop at its next system call, or at the end of the current
     /// one.
-    pub(super) fn is_watched(&self) -> bool {
-        self.pending.is_some()
+    pub(super) fn needs_syscall_stops(&self) -> bool {
+        self.awaited_call.is_some()
             || self.translated.is_some()
-            || self.transfer.is_some()
+            || self.short_transfer.is_some()
             || self.timed_wait.is_some()
             || self.vdso_signal.is_some()
             || self.script.is_some()
@@ -86,7 +86,7 @@ impl Task {
     }
 
     /// Recognizes interpreters and remote launches, after this thread has executed a program.
-    pub(super) fn examine_command(&mut self) {
+    pub(super) fn detect_script_or_mpi_launch(&mut self) {
         let line = procfs::read_text(self.id.pid, "cmdline").unwrap_or_default();
         let (path, arguments) = line.split_once('\0').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
@@ -104,16 +104,18 @@ impl Task {
     /// Tracks whether the thread is in a signal handler that has interrupted code in the `vdso`. A
     /// checkpoint must wait for such a handler, because it returns to code that differs between
     /// kernels. Call this at each `stop`.
-    pub(super) fn follow_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {
+    pub(super) fn update_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {
         const ACTION: &str = "follow a signal handler";
-        // A signal is blocked while its handler runs, so the handler has ended once it is
-        // unblocked.
+        // `vdso_signal` is the signal of that handler. A signal is blocked while its handler runs,
+        // so the handler has ended once the signal is unblocked.
         if let Some(signal) = self.vdso_signal
             && ptrace::signal_mask(self.id.tid).context(ACTION)? & signal_bit(signal) == 0
         {
             self.vdso_signal = None;
         }
-        if let (None, Stop::Signal(signal)) = (self.vdso_signal, stop) {
+        if self.vdso_signal.is_none()
+            && let Stop::Signal(signal) = stop
+        {
             let registers = ptrace::registers(self.id.tid).context(ACTION)?;
             if vdso.contains(&registers.instruction_pointer()) {
                 self.vdso_signal = Some(signal);
@@ -134,7 +136,7 @@ impl Task {
         }
 
         // Refresh `vdso_signal`, because its handler may have ended since the previous stop.
-        self.follow_vdso_signal(Stop::Interrupted, vdso)?;
+        self.update_vdso_signal(Stop::Interrupted, vdso)?;
         if self.vdso_signal.is_some() {
             let text = "is in a signal handler that has interrupted the reading of a clock";
             return unsupported(text);

@@ -67,10 +67,10 @@ impl Tasks {
         };
         // The child of a `vfork` must keep running, because its parent cannot stop until the child
         // has executed a program or exited.
-        if processes.get(task.id.pid).borrows_memory_since.is_some() {
+        if processes.get(task.id.pid).vfork_child_since.is_some() {
             return Ok(());
         }
-        task.is_interrupting = true;
+        task.has_pending_interrupt = true;
         ignore_gone(ptrace::interrupt(tid).context("stop the program"))
     }
 
@@ -83,7 +83,8 @@ impl Tasks {
 
     /// Resumes a stopped thread, and delivers `signal` unless it is zero.
     pub(crate) fn resume(&self, tid: Pid, signal: i32) -> Result<()> {
-        let is_watched = |it: &Task| it.is_watched() || self.stat_files.contains_key(&it.id.pid);
+        let is_watched =
+            |it: &Task| it.needs_syscall_stops() || self.stat_files.contains_key(&it.id.pid);
         let resumed = if self.loading.is_some() || self.by_id.get(&tid).is_some_and(is_watched) {
             ptrace::resume_to_syscall(tid, signal)
         } else {
@@ -102,14 +103,14 @@ impl Tasks {
         if task.is_suspended {
             // This makes the thread report its group stop again before it executes an instruction.
             ptrace::interrupt(tid).context("suspend the program")?;
-        } else if let Some(transfer) = Transfer::resume(task.id)? {
+        } else if let Some(transfer) = Transfer::set_up_continuation(task.id)? {
             // Natively, only a signal with a handler cuts a transfer short. In that case, cancel
             // the continuation, so that the program gets its short count.
             let has_handler = signal != 0 && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
             if has_handler {
                 transfer.end(task.id, None)?;
             } else {
-                let previous = task.transfer.replace(transfer);
+                let previous = task.short_transfer.replace(transfer);
                 assert!(previous.is_none(), "T2: thread {tid} has two transfers");
             }
         }
@@ -128,7 +129,7 @@ impl Tasks {
 
     /// Resumes the *held* threads once a restore has loaded all pages. Those threads have stayed
     /// stopped because their system call or signal could have touched a missing page.
-    pub(super) fn release_held(&mut self) -> Result<()> {
+    pub(super) fn resume_held_if_loaded(&mut self) -> Result<()> {
         let has_just_completed = self
             .loading
             .take_if(|progress| progress.is_complete())
@@ -148,7 +149,7 @@ impl Tasks {
 
     /// Asserts that the threads are ready for a checkpoint: all are paused, none is held for pages
     /// that a restore has yet to load, and none has the tracer's registers for continuing a short
-    /// read or write (a *transfer*). T2 and T4 are invariants of the `task` module.
+    /// read or write (a *transfer*). The messages name invariants that the `task` module lists.
     pub(super) fn assert_paused(&self) {
         assert!(
             self.held.is_empty(),
@@ -157,7 +158,11 @@ impl Tasks {
         );
         for task in self.iter() {
             assert!(task.is_paused, "T4: {:?} is not paused", task.id);
-            assert!(task.transfer.is_none(), "T2: {:?} has a transfer", task.id);
+            assert!(
+                task.short_transfer.is_none(),
+                "T2: {:?} has a transfer",
+                task.id
+            );
         }
     }
 
@@ -195,7 +200,7 @@ impl Tasks {
     }
 
     /// Fails if a thread prevents a checkpoint of process `pid`.
-    pub(super) fn check(&self, pid: Pid) -> Result<()> {
+    pub(super) fn check_obstacles(&self, pid: Pid) -> Result<()> {
         match self.of_process(pid).find_map(|it| it.obstacle.as_ref()) {
             Some(obstacle) => unsupported(obstacle),
             None => Ok(()),
@@ -207,16 +212,16 @@ impl Tasks {
     /// SIGSTOP of its own, which would interfere with that transition.
     pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
         let status = procfs::status(pid)?;
-        let suspended = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;
-        let stop = signal_bit(libc::SIGSTOP);
-        let resume = signal_bit(libc::SIGCONT);
-        let is_changing = if suspended == 0 {
+        let suspended_threads = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;
+        let sigstop = signal_bit(libc::SIGSTOP);
+        let sigcont = signal_bit(libc::SIGCONT);
+        let is_changing = if suspended_threads == 0 {
             // The process runs, but one of the two signals is pending (`shdpnd`) and not blocked.
             let deliverable = status.shdpnd & !status.sigblk;
-            deliverable & (stop | resume) != 0
+            deliverable & (sigstop | sigcont) != 0
         } else {
             // Only some threads have stopped so far, or a SIGCONT is about to continue them.
-            suspended < status.threads || status.shdpnd & resume != 0
+            suspended_threads < status.threads || status.shdpnd & sigcont != 0
         };
         if is_changing {
             return unsupported("is being stopped or continued by a signal");
@@ -239,11 +244,12 @@ mod tests {
             tasks.get(tid).id.pid = pid;
         }
         assert_eq!(tasks.threads(pid), [pid, parent, child]);
-        assert!(tasks.check(pid).is_ok());
+        assert!(tasks.check_obstacles(pid).is_ok());
         tasks.get(parent).obstacle = Some("has a filter".to_owned());
         tasks.on_spawned(parent, child);
         tasks.on_executed(pid, child);
         assert_eq!(tasks.threads(pid), [pid]);
-        assert!(matches!(tasks.check(pid), Err(Error::Unsupported(it)) if it == "has a filter"));
+        let checked = tasks.check_obstacles(pid);
+        assert!(matches!(checked, Err(Error::Unsupported(it)) if it == "has a filter"));
     }
 }

@@ -52,7 +52,7 @@ impl Tracee {
     /// Fills `buffer` from the program's memory at `address`. Unlike
     /// [`read_bytes`](Self::read_bytes), this fails with `EFAULT` on every host if the program
     /// itself could not read a page.
-    pub(crate) fn read_unprotected(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read_if_permitted(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         // The substitute for `process_vm_readv` ignores page protections, so check them here.
         if !*sys::HAS_PROCESS_VM && !buffer.is_empty() {
             let end = address.saturating_add(buffer.len() as u64);

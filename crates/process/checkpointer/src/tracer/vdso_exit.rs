@@ -66,12 +66,12 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
     ptrace::set_signal_mask(tid, !TRAP).context(ACTION)?;
     let mut steps = 0;
     let mut has_left = false;
-    let mut was_suspended = false;
+    let mut has_discarded_sigstop = false;
     while steps < STEPS_MAX && !has_left {
         ptrace::step(tid).context(ACTION)?;
         match events.wait_for(tid)? {
             // SIGSTOP cannot be blocked, so it is discarded here and sent again at the end.
-            Stop::Signal(libc::SIGSTOP) => was_suspended = true,
+            Stop::Signal(libc::SIGSTOP) => has_discarded_sigstop = true,
             // This is the SIGTRAP of a completed step.
             Stop::Signal(_) => {
                 steps += 1;
@@ -82,7 +82,7 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
         }
     }
     ptrace::set_signal_mask(tid, mask).context(ACTION)?;
-    if was_suspended {
+    if has_discarded_sigstop {
         sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
     }
     Ok(has_left)

@@ -119,25 +119,34 @@ impl BeforeImage {
     /// Returns the unsaved bytes to save before `range` is overwritten. Each save costs a sync, so
     /// `range` is widened to aligned blocks, in the hope that later writes hit them.
     ///
-    /// The block size is the largest power of two for which the earlier saves in and just before
-    /// the block have cost as much as copying it whole, as in the ski rental problem. The blocks of
-    /// a sequential overwrite therefore double in size, while scattered writes copy little.
-    pub(crate) fn to_save(&self, range: Range<u64>) -> RangeSet {
+    /// A block is used once the earlier saves near it have cost as much as copying it whole, as
+    /// in the ski rental problem. The blocks of a sequential overwrite therefore double in size,
+    /// while scattered writes copy little.
+    pub(crate) fn ranges_to_save(&self, range: Range<u64>) -> RangeSet {
         if self.unsaved(range.clone()).is_empty() {
             return RangeSet::default();
         }
-        let aligned_to =
+        let widened_to =
             |size: u64| range.start / size * size..range.end.div_ceil(size).saturating_mul(size);
-        let is_paid_for = |&size: &u64| {
-            let block = aligned_to(size);
-            let nearby = self.within(block.start.saturating_sub(size)..block.end);
-            // Costs are in copied bytes. `EXTENT_COST_BYTES` stands for the syncs of one save.
-            let cost: u64 = nearby.map(|extent| extent.len() + EXTENT_COST_BYTES).sum();
-            cost >= size
-        };
-        let mut sizes = (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).map(|bits| 1 << bits);
-        let size = sizes.rfind(is_paid_for).unwrap_or(BLOCK_BYTES_MIN);
-        self.unsaved(aligned_to(size))
+
+        // Try the powers of two as block sizes, from the largest down.
+        for bits in (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).rev() {
+            let block_size: u64 = 1 << bits;
+            let widened = widened_to(block_size);
+            let nearby = widened.start.saturating_sub(block_size)..widened.end;
+            if self.cost_of_saves(nearby) >= block_size {
+                return self.unsaved(widened);
+            }
+        }
+        self.unsaved(widened_to(BLOCK_BYTES_MIN))
+    }
+
+    /// Returns what the saves within `range` have cost, as a number of copied bytes.
+    /// `EXTENT_COST_BYTES` stands for the syncs of one save.
+    fn cost_of_saves(&self, range: Range<u64>) -> u64 {
+        self.within(range)
+            .map(|extent| extent.len() + EXTENT_COST_BYTES)
+            .sum()
     }
 
     /// Compares the current contents of `file` with these saved ones, within the byte ranges
@@ -232,7 +241,7 @@ mod tests {
     fn cost(size: u64, pages: impl Iterator<Item = u64>) -> (u64, u64) {
         let (mut image, mut syncs, mut bytes) = (BeforeImage::new(size), 0, 0);
         for offset in pages.map(|it| it * PAGE_BYTES % size) {
-            let ranges = image.to_save(offset..offset + PAGE_BYTES);
+            let ranges = image.ranges_to_save(offset..offset + PAGE_BYTES);
             (syncs, bytes) = (syncs + u64::from(!ranges.is_empty()), bytes + ranges.len());
             ranges.iter().for_each(|range| {
                 image.insert(Extent {

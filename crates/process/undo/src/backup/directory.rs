@@ -26,6 +26,9 @@ use crate::{BACKUP_PREFIX, FileId, Location, Result, Root, Stat, lock, procfs, r
 const DELETING_THREADS_MAX: usize = 4;
 const DELETED_PER_BATCH: usize = 256;
 
+/// The prefix that every file name has.
+const ANY_PREFIX: &str = "";
+
 /// The name of a deleted object's backup. It identifies the object and its former entry, so a
 /// deletion needs no durable record.
 #[derive(Debug, PartialEq, Eq)]
@@ -132,8 +135,13 @@ impl BackupDirectory {
         procfs::path_of(&self.handle).join(name)
     }
 
+    /// Returns a path of the directory itself, which remains valid if it is renamed.
+    fn own_path(&self) -> PathBuf {
+        self.path("".as_ref())
+    }
+
     /// Accounts for an object that has been moved or linked here.
-    pub(crate) fn add(&self, stat: &Stat) {
+    pub(crate) fn account_for(&self, stat: &Stat) {
         self.bytes.fetch_add(stat.allocated_bytes, Relaxed);
         self.count.fetch_add(1, Relaxed);
         *lock(&self.links)
@@ -147,14 +155,14 @@ impl BackupDirectory {
 pub(crate) struct Backups {
     directories: Mutex<Vec<Arc<BackupDirectory>>>,
     /// The position at which the epoch has started. The lock is held while a directory is created.
-    epoch: Mutex<u64>,
+    epoch_start: Mutex<u64>,
     /// The directories that were due for deletion. On NFS, one remains while it has an open file.
     expired: Mutex<Vec<PathBuf>>,
 }
 
 impl Backups {
     pub(crate) fn begin_epoch(&self, position: u64) {
-        *lock(&self.epoch) = position;
+        *lock(&self.epoch_start) = position;
     }
 
     /// Takes over a backup directory of an earlier execution of the job, so that its space is
@@ -164,9 +172,9 @@ impl Backups {
         let Ok(directory) = BackupDirectory::open(root, location, position) else {
             return;
         };
-        for entry in readable_entries(directory.path("".as_ref())) {
+        for entry in readable_entries(directory.own_path()) {
             if let Ok(Some(stat)) = Stat::at(&directory.handle, entry.file_name()) {
-                directory.add(&stat);
+                directory.account_for(&stat);
             }
         }
         lock(&self.directories).push(directory.into());
@@ -194,7 +202,7 @@ impl Backups {
 
         // The link counts in memory tell which backup directory to list.
         let directory = self.all().into_iter().find(has_link)?;
-        let backup = readable_entries(directory.path("".as_ref())).find(is_backup)?;
+        let backup = readable_entries(directory.own_path()).find(is_backup)?;
         Some(backup.path())
     }
 
@@ -232,52 +240,68 @@ impl Backups {
     ) -> Result<io::Result<T>> {
         let mut tried = 0;
         loop {
-            // `epoch` is the log position at which this epoch has started. Its lock also keeps two
-            // threads from creating a directory concurrently.
-            let epoch = lock(&self.epoch);
+            // This lock also keeps two threads from creating a directory concurrently.
+            let epoch_start = lock(&self.epoch_start);
+
+            // The candidates are the directories of the current epoch on the file's device.
             let mut existing = self.all();
-            existing.retain(|it| it.position >= *epoch && it.device == device);
+            existing.retain(|it| it.position >= *epoch_start && it.device == device);
+
             if let Some(directory) = existing.get(tried) {
-                drop(epoch);
+                drop(epoch_start);
                 match store(directory) {
                     Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
                     result => return Ok(result),
                 }
-                continue;
-            }
-
-            // All of this epoch's directories have been tried. Create one in a parent that has none
-            // yet, for the next iteration to try.
-            let is_unused = |parent: &Location| {
-                existing
-                    .iter()
-                    .all(|it| it.location.parent().path() != parent.path())
-            };
-            let Some(parent) = parents(root, file, device).find(is_unused) else {
-                return Ok(Err(ErrorKind::CrossesDevices.into()));
-            };
-            let name = root.history.hidden_name(format_args!("{:x}", random()));
-            let location = parent.child(name.as_ref());
-            // Without a durable record, the directory could never be found and deleted.
-            journal.append(&Record::BackupDirectory(location.clone()));
-            journal.sync()?;
-            match create(root, location, *epoch) {
-                Ok(directory) => lock(&self.directories).push(directory.into()),
-                Err(error) => return Ok(Err(error)),
+            } else {
+                // All candidates have been tried. Create another for the next iteration.
+                let Some(parent) = unused_parent(root, file, device, &existing) else {
+                    return Ok(Err(ErrorKind::CrossesDevices.into()));
+                };
+                let location = record_new_directory(root, journal, &parent)?;
+                match create(root, location, *epoch_start) {
+                    Ok(directory) => lock(&self.directories).push(directory.into()),
+                    Err(error) => return Ok(Err(error)),
+                }
             }
         }
     }
 }
 
+/// Returns the best place for another backup directory for `file`, which is on `device`. Skips the
+/// places that already contain one of the `existing` backup directories.
+fn unused_parent(
+    root: &Root,
+    file: &Location,
+    device: u64,
+    existing: &[Arc<BackupDirectory>],
+) -> Option<Location> {
+    candidate_parents(root, file, device).find(|parent| {
+        existing
+            .iter()
+            .all(|directory| directory.location.parent().path() != parent.path())
+    })
+}
+
+/// Chooses the location of a new backup directory in `parent`, and logs it. Without a durable
+/// record, the directory could never be found and deleted.
+fn record_new_directory(root: &Root, journal: &Journal, parent: &Location) -> Result<Location> {
+    let name = root.history.hidden_name(format_args!("{:x}", random()));
+    let location = parent.child(name.as_ref());
+    journal.append(&Record::BackupDirectory(location.clone()));
+    journal.sync()?;
+    Ok(location)
+}
+
 /// Iterates over the directories in which a backup directory for `file` could be created, best
 /// first: the job's working directory, and then the ancestors of `file` from the top down, because
 /// the job is least likely to rename or delete the upper ones.
-fn parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
-    let mut above = Vec::from_iter(file.ancestors().skip(1));
-    above.reverse();
-    if file.path().has_root() && !above.is_empty() {
+fn candidate_parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
+    let mut top_down = Vec::from_iter(file.ancestors().skip(1));
+    top_down.reverse();
+    if file.path().has_root() && !top_down.is_empty() {
         // Move `/` to the end, because even the superuser's backups do not belong there.
-        above.rotate_left(1);
+        top_down.rotate_left(1);
     }
 
     // The directory must be on the file's `device`, not deleted, and writable.
@@ -286,9 +310,9 @@ fn parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Lo
             && access(root.resolve(directory), Access::WRITE_OK | Access::EXEC_OK).is_ok()
     };
 
-    // The default location is the working directory.
-    std::iter::once(Location::default())
-        .chain(above)
+    let working_directory = Location::default();
+    std::iter::once(working_directory)
+        .chain(top_down)
         .filter(is_usable)
 }
 
@@ -314,8 +338,7 @@ pub(crate) fn keeping_time<T>(
 /// Deletes the backup directory at `path` with all its backups. Failures are ignored, because they
 /// only waste space.
 pub(crate) fn delete(path: &Path) {
-    // The empty prefix matches all entries.
-    delete_entries(path, "");
+    delete_entries(path, ANY_PREFIX);
     // The program must not notice the deletion by the parent's modification time.
     let remove = || keeping_time(path, || fs::remove_dir(path));
 
@@ -349,8 +372,9 @@ fn delete_entries(path: &Path, prefix: &str) {
         }
     };
     std::thread::scope(|scope| {
+        let threads = DELETING_THREADS_MAX.min(entries.len() / DELETED_PER_BATCH);
         // The range starts at 1 because this thread works too.
-        for _ in 1..DELETING_THREADS_MAX.min(entries.len() / DELETED_PER_BATCH) {
+        for _ in 1..threads {
             // The other threads do the work of one that cannot be started.
             let _ = std::thread::Builder::new().spawn_scoped(scope, delete_all);
         }
@@ -366,9 +390,14 @@ fn delete_entry(directory: &File, entry: &fs::DirEntry) {
         return;
     }
 
-    // A backup name marks a directory that the job has deleted. Another process may have created
-    // files in it, so delete only Plurix's own. Any other directory is entirely Plurix's.
-    let was_visible = BackupName::decode(&name).is_some();
-    delete_entries(&entry.path(), if was_visible { BACKUP_PREFIX } else { "" });
+    // Another process may have created files in a directory that the job has deleted, so remove
+    // only Plurix's own from it, which have `BACKUP_PREFIX`. Any other directory is all Plurix's.
+    let is_deleted_by_job = BackupName::decode(&name).is_some();
+    let prefix = if is_deleted_by_job {
+        BACKUP_PREFIX
+    } else {
+        ANY_PREFIX
+    };
+    delete_entries(&entry.path(), prefix);
     let _ = unlinkat(directory, &name, AtFlags::REMOVEDIR);
 }

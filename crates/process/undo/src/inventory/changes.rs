@@ -35,7 +35,7 @@ struct QueuedEvent {
 pub(crate) struct Changes {
     events: Vec<QueuedEvent>,
     /// Number of the events outside scratch space. Only the latest are retained.
-    permanent_events: usize,
+    droppable_events: usize,
     /// The inodes whose link counts may include backups.
     backed_up: BTreeSet<u64>,
     written: FxHashMap<FileId, Written>,
@@ -84,23 +84,22 @@ impl Changes {
         });
     }
 
-    /// Queues a change for the next checkpoint's list of files. To bound memory, drops the oldest
-    /// events about permanent files, down to `CLOSED_FILES_MAX`, since a checkpoint lists only that
-    /// many closed ones. Events about scratch files, which checkpoints must contain, are never
-    /// dropped.
+    /// Queues a change for the next checkpoint's list of files, and bounds the queue by dropping
+    /// old events. Events about scratch files are never dropped, because checkpoints must contain
+    /// those files. Of the others, a checkpoint lists only the latest `CLOSED_FILES_MAX` anyway.
     fn push(&mut self, event: QueuedEvent) {
         if !event.is_scratch {
-            self.permanent_events += 1;
+            self.droppable_events += 1;
         }
         self.events.push(event);
         // `retain` visits the whole queue, so it runs only when it can drop a constant fraction of
         // it. That keeps the amortized cost per event constant.
         let limit = (2 * CLOSED_FILES_MAX).max(self.events.len() / 2);
-        if self.permanent_events > limit {
+        if self.droppable_events > limit {
             self.events.retain(|event| {
-                let is_dropped = !event.is_scratch && self.permanent_events > CLOSED_FILES_MAX;
+                let is_dropped = !event.is_scratch && self.droppable_events > CLOSED_FILES_MAX;
                 if is_dropped {
-                    self.permanent_events -= 1;
+                    self.droppable_events -= 1;
                 }
                 !is_dropped
             });
@@ -200,7 +199,7 @@ impl Files {
     /// is shared if other processes use the file too, and could thus invalidate a checkpoint taken
     /// now.
     fn transaction_of(&self, descriptor: &fs::DirEntry) -> Option<Transaction> {
-        let if_shared = match held_lock(descriptor) {
+        let kind_if_shared = match held_lock(descriptor) {
             RangeLock::None => return None,
             RangeLock::Read => Transaction::SharedRead,
             RangeLock::Write => Transaction::SharedWrite,
@@ -214,10 +213,10 @@ impl Files {
             || self
                 .recorder
                 .state()
-                .neighbors
+                .other_writers
                 .is_contended(FileId::of(&metadata));
         Some(if is_shared {
-            if_shared
+            kind_if_shared
         } else {
             Transaction::Private
         })
@@ -236,12 +235,30 @@ impl Files {
         mapped: impl Iterator<Item = &'a Location>,
         writable: impl Iterator<Item = &'a Location>,
     ) {
+        let used = self.collect_used_files(descriptors, mapped, writable);
+        let directories = directories
+            .filter_map(|link| self.locate_link(&link))
+            .collect();
+        let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
+        // The modified pages of these mapped files are reported later, by `end_survey`.
+        changes.tracked = self.surveys.tracked.clone();
+        self.inventory.lock().apply(changes, used, directories);
+    }
+
+    /// Returns how the paused program uses each file. `descriptors` are the entries of
+    /// `/proc/PID/fd`, `mapped` are all mapped files, and `writable` those mapped for writing.
+    fn collect_used_files<'a>(
+        &self,
+        descriptors: impl Iterator<Item = fs::DirEntry>,
+        mapped: impl Iterator<Item = &'a Location>,
+        writable: impl Iterator<Item = &'a Location>,
+    ) -> BTreeMap<Location, Used> {
         let mut used = BTreeMap::<Location, Used>::new();
         for descriptor in descriptors {
-            if let Some(file) = self.locate_link(&descriptor.path())
+            if let Some(location) = self.locate_link(&descriptor.path())
                 && let Ok(link) = descriptor.metadata()
             {
-                let file = used.entry(file).or_default();
+                let file = used.entry(location).or_default();
                 // The mode of the symbolic link shows the access mode of the descriptor.
                 file.add(Usage::Open, link.mode() & (S_IRUSR | S_IWUSR));
                 file.lock = file.lock.max(held_lock(&descriptor));
@@ -260,25 +277,20 @@ impl Files {
         // Add the files on standard output and standard error. In reverse order, standard output
         // prevails if both are the same file.
         for (stream, output) in self.root.outputs.iter().enumerate().rev() {
-            if let Some(file) = output.as_ref().and_then(|it| it.location(&self.root)) {
-                let file = used.entry(file).or_default();
+            if let Some(output) = output
+                && let Some(location) = output.location(&self.root)
+            {
+                let file = used.entry(location).or_default();
                 file.add(Usage::Open, S_IWUSR);
                 file.output = Some(stream);
             }
         }
         for (location, file) in &mut used {
             if file.access & S_IWUSR != 0 {
-                self.add_recorded_facts(location, file);
+                self.add_write_history(location, file);
             }
         }
-
-        let directories = directories
-            .filter_map(|link| self.locate_link(&link))
-            .collect();
-        let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
-        // For these mapped files, the modified pages are reported separately.
-        changes.tracked = self.surveys.tracked.clone();
-        self.inventory.lock().apply(changes, used, directories);
+        used
     }
 
     /// Returns a name of the file that a symbolic `link` in `/proc/PID` leads to.
@@ -294,15 +306,15 @@ impl Files {
     /// Completes `used`, the description of a file that is open for writing at `location`, with
     /// whether the program writes it under locks, and whether it has created or changed it since
     /// the last checkpoint. Does nothing if the file cannot be examined.
-    fn add_recorded_facts(&self, location: &Location, used: &mut Used) {
+    fn add_write_history(&self, location: &Location, used: &mut Used) {
         let Ok(Some(Stat { id, .. })) = self.root.stat(location) else {
             return;
         };
         let state = self.recorder.state();
-        used.uses_locks = state.neighbors.uses_locks(id);
+        used.uses_locks = state.other_writers.uses_locks(id);
         used.role = match state.changes.get(id) {
             Some(node) if node.is_new() => Role::Created,
-            Some(node) if node.is_tracked() => Role::Changed,
+            Some(node) if node.is_claimed_or_new() => Role::Changed,
             _ => Role::Input,
         };
     }
@@ -316,9 +328,9 @@ impl Entry {
         let id = self.status.id;
         let was_mapped = self.usage == Usage::MappedForWriting;
         let written = changes.written.get(&id);
-        if was_mapped && !changes.tracked.contains(&id) {
-            // Stores to a mapping are not intercepted, and no page tracking covers this file, so
-            // any byte may have changed.
+        let has_page_tracking = changes.tracked.contains(&id);
+        if was_mapped && !has_page_tracking {
+            // Stores to a mapping are not intercepted, so any byte may have changed.
             self.invalidate(&RangeSet::from(0..u64::MAX));
         } else if let Some(written) = written {
             self.invalidate(&written.bytes.iter().map(whole_pages).collect());
@@ -353,49 +365,63 @@ impl Inventory {
         &mut self,
         mut changes: Changes,
         used: BTreeMap<Location, Used>,
-        mut directories: Vec<Location>,
+        directories: Vec<Location>,
     ) {
         self.catalog.backed_up.extend(&changes.backed_up);
         for QueuedEvent { event, .. } in std::mem::take(&mut changes.events) {
-            match event {
-                Event::Changed(file, role) => self.touch(file, role),
-                Event::Renamed(from, to) => self.rename(&from, &to),
-                Event::Deleted(file) => {
-                    self.catalog.unlisted.remove(&file);
-                    self.catalog.entries.remove(&file);
-                }
-            }
+            self.apply_event(event);
         }
-        // List the temporary directories that the environment names, and the working directories in
-        // scratch space (local to this host), so that another host can re-create them.
-        let scratch_space = &self.catalog.scratch_space;
-        directories.retain(|directory| scratch_space.is_scratch(directory));
-        for directory in scratch_space.named.clone().into_iter().chain(directories) {
-            self.touch(directory, Role::Parent);
-        }
+        self.add_scratch_directories(directories);
 
         // Mark all entries as closed, and then those that are in use as open again.
         for entry in self.catalog.entries.values_mut() {
             entry.apply_writes_and_close(&changes);
         }
         for (file, used) in used {
-            self.catalog
-                .entries
-                .entry(file)
-                .or_default()
-                .apply_use(used);
+            let entry = self.catalog.entries.entry(file).or_default();
+            entry.apply_use(used);
         }
-        // Retain the files that are open, that the program has written, or that were in `TMPDIR` at
-        // its start (staged). Those in `/proc` and `/sys` have nothing to restore.
-        self.catalog.entries.retain(|file, entry| {
-            // Other programs may clear a cache at any time, so the job cannot depend on it.
-            let is_result = entry.role > Role::Input
-                && (!scratch_space::is_cache(file)
-                    || self.catalog.scratch_space.is_temporary(file));
-            let is_needed = entry.usage > Usage::Closed || is_result || entry.is_staged;
-            is_needed && !scratch_space::is_generated(file) && !file.is_root()
-        });
+        self.remove_unneeded_entries();
         self.written.push(changes.written);
+    }
+
+    /// Applies one of the program's operations to the list of files.
+    fn apply_event(&mut self, event: Event) {
+        match event {
+            Event::Changed(file, role) => self.note_change(file, role),
+            Event::Renamed(from, to) => self.rename(&from, &to),
+            Event::Deleted(file) => {
+                self.catalog.unlisted.remove(&file);
+                self.catalog.entries.remove(&file);
+            }
+        }
+    }
+
+    /// Lists the temporary directories that the environment names, and those `working_directories`
+    /// that are local to this host, so that another host can re-create them.
+    fn add_scratch_directories(&mut self, mut working_directories: Vec<Location>) {
+        let scratch_space = &self.catalog.scratch_space;
+        working_directories.retain(|directory| scratch_space.is_scratch(directory));
+        let temporary_directories = scratch_space.named.clone();
+        for directory in temporary_directories.into_iter().chain(working_directories) {
+            self.note_change(directory, Role::Parent);
+        }
+    }
+
+    /// Reduces the list to the files that a checkpoint depends on: those that are open, that the
+    /// program has written, or that were in `TMPDIR` at its start (staged).
+    fn remove_unneeded_entries(&mut self) {
+        self.catalog.entries.retain(|file, entry| {
+            // `/proc`, `/sys` and the job's directory itself have nothing to restore.
+            if scratch_space::is_generated(file) || file.is_root() {
+                return false;
+            }
+            // Other programs may clear a permanent cache at any time, so the job cannot rely on it.
+            let is_in_permanent_cache =
+                || scratch_space::is_cache(file) && !self.catalog.scratch_space.is_temporary(file);
+            let is_result = entry.role != Role::Input && !is_in_permanent_cache();
+            entry.usage != Usage::Closed || is_result || entry.is_staged
+        });
     }
 
     /// Notes that `bytes` of file `id` may have changed.
@@ -408,7 +434,7 @@ impl Inventory {
     }
 
     /// Adds or updates the entry of a `file` that the program has used in `role`.
-    fn touch(&mut self, file: Location, role: Role) {
+    fn note_change(&mut self, file: Location, role: Role) {
         let entry = self.catalog.entries.entry(file).or_default();
         if role == Role::Created {
             *entry = Entry::default();
@@ -424,12 +450,15 @@ impl Inventory {
     fn rename(&mut self, from: &Location, to: &Location) {
         self.catalog.unlisted.on_rename(from, to);
         let entries = &mut self.catalog.entries;
-        let mut moved = Vec::from_iter(entries.extract_if(from.descendants(), |_, _| true));
-        moved.push((from.clone(), entries.remove(from).unwrap_or_default()));
+        let entries_below = entries.extract_if(from.descendants(), |_, _| true);
+        let mut moved = Vec::from_iter(entries_below);
+        let own_entry = entries.remove(from).unwrap_or_default();
+        moved.push((from.clone(), own_entry));
         for (mut file, entry) in moved {
+            // Replace the prefix `from` of the path with `to`.
             file.on_rename(from, to);
             self.catalog.entries.insert(file.clone(), entry);
-            self.touch(file, Role::Changed);
+            self.note_change(file, Role::Changed);
         }
     }
 }

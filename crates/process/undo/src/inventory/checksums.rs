@@ -67,24 +67,27 @@ impl Checksums {
         !uncovered.overlaps(0..size)
     }
 
-    /// Adds the `written` bytes to `own`, the part of the file that the program has written. Each
-    /// block has separate checksums for that part and for the rest, so the blocks in which `own`
-    /// grows lose theirs.
+    /// Adds the `written` bytes to `own`, the part of the file that the program has written.
     pub(super) fn add_own(&mut self, written: &Written) {
         self.is_log |= written.is_log;
-        let mut own = self.own.union(&written.bytes);
-        // In a file that the program appends to, it also depends on all bytes before its appends.
+        let mut new_own = self.own.union(&written.bytes);
+        // A program that appends to a log also depends on all bytes before its appends.
         if written.is_log
-            && let Some(last) = written.bytes.iter().last()
+            && let Some(last_append) = written.bytes.iter().last()
         {
-            own.insert(0..last.end);
+            new_own.insert(0..last_append.end);
         }
         // To bound the size of the set, a file with too many ranges counts as written entirely.
-        if own.iter().nth(RANGES_MAX).is_some() {
-            own = (0..u64::MAX).into();
+        let has_too_many_ranges = new_own.iter().nth(RANGES_MAX).is_some();
+        if has_too_many_ranges {
+            new_own = (0..u64::MAX).into();
         }
-        self.invalidate(&own.difference(&self.own));
-        self.own = own;
+
+        // Each block has one checksum for its `own` bytes and one for the rest. Both are outdated
+        // where that division changes.
+        let added = new_own.difference(&self.own);
+        self.invalidate(&added);
+        self.own = new_own;
     }
 
     /// Computes the missing block checksums of a file with `size` bytes, and subtracts the bytes
@@ -96,16 +99,9 @@ impl Checksums {
         size: u64,
         budget: &mut u64,
     ) -> io::Result<()> {
-        let count = size.div_ceil(BLOCK_BYTES);
-        // Only every `stride`-th block of a huge file gets a checksum.
-        let stride = count.div_ceil(BLOCKS_MAX).next_power_of_two();
-        self.blocks.retain(|index, _| index % stride == 0);
-        let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
-        missing.retain(|index| !self.blocks.contains_key(index));
-        // The bit-reversed order spreads the checksums evenly over the file if the budget runs out.
-        missing.sort_unstable_by_key(|index| index.reverse_bits());
+        let missing = self.select_missing_blocks(size);
         // A large file gets one checksum even without budget, so that its replacement is noticed.
-        let needs_sample = count > 1 && self.blocks.is_empty();
+        let needs_sample = size > BLOCK_BYTES && self.blocks.is_empty();
         if missing.is_empty() || (*budget == 0 && !needs_sample) {
             return Ok(());
         }
@@ -114,13 +110,28 @@ impl Checksums {
             let range = block(index, size);
             let mut bytes = vec![0; (range.end - range.start) as usize];
             file.read_exact_at(&mut bytes, range.start)?;
-            self.blocks.insert(index, self.of_block(range, &bytes));
+            self.blocks
+                .insert(index, self.checksum_own_and_rest(range, &bytes));
             *budget = budget.saturating_sub(bytes.len() as u64);
             if *budget == 0 {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Returns the indices of the blocks that still need a checksum in a file of `size` bytes. In a
+    /// huge file, only every `stride`-th block gets one, and the other checksums are dropped.
+    fn select_missing_blocks(&mut self, size: u64) -> Vec<u64> {
+        let block_count = size.div_ceil(BLOCK_BYTES);
+        let stride = block_count.div_ceil(BLOCKS_MAX).next_power_of_two();
+        self.blocks.retain(|index, _| index % stride == 0);
+
+        let mut missing: Vec<_> = (0..block_count).step_by(stride as usize).collect();
+        missing.retain(|index| !self.blocks.contains_key(index));
+        // In bit-reversed order, the blocks are spread evenly even if the caller stops early.
+        missing.sort_unstable_by_key(|index| index.reverse_bits());
+        missing
     }
 
     /// Compares a file's present contents, which `read` returns by range, with these checksums from
@@ -139,7 +150,7 @@ impl Checksums {
         };
         for (&index, &[old_own, old_rest]) in &self.blocks {
             let range = block(index, size);
-            let [own, rest] = self.of_block(range.clone(), &read(range)?);
+            let [own, rest] = self.checksum_own_and_rest(range.clone(), &read(range)?);
             // A file that the program has not written is an input, and must be equal entirely.
             if own != old_own || (rest != old_rest && self.own.is_empty()) {
                 return Ok(Likeness::Different);
@@ -154,7 +165,7 @@ impl Checksums {
     }
 
     /// Returns the checksums of the program's own part of the `bytes` in `block`, and of the rest.
-    fn of_block(&self, block: Range<u64>, bytes: &[u8]) -> [u32; 2] {
+    fn checksum_own_and_rest(&self, block: Range<u64>, bytes: &[u8]) -> [u32; 2] {
         let own: RangeSet = self.own.within(block.clone()).collect();
         let rest = RangeSet::from(block.clone()).difference(&own);
         let index_of = |offset| (offset - block.start) as usize;

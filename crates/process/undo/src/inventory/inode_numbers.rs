@@ -26,21 +26,23 @@ impl InodeNumbers {
     /// such as SQLite use them to detect a replaced file. `saved` lists the files at the
     /// checkpoint, and `restored` the same names after they may have been re-created or copied.
     pub(super) fn new(saved: &Catalog, restored: &Catalog) -> Self {
-        let number = |id: FileId| [id.device, id.inode];
+        let device_and_inode = |id: FileId| [id.device, id.inode];
         let mut visible = BTreeMap::new();
-        for (file, entry) in &saved.entries {
-            let Some(present) = restored.entries.get(file).map(|it| it.status.id) else {
+        for (file, saved_entry) in &saved.entries {
+            let Some(restored_entry) = restored.entries.get(file) else {
                 continue;
             };
-            // The number that the program has seen, which an earlier restore may have translated
-            // already.
-            let seen @ [_, seen_inode] = saved.numbers.translate(number(entry.status.id));
-            // The inode number of a missing file is zero.
-            let has_other_inode = present.inode != 0 && present.inode != seen_inode;
-            // The host's system files and the files on standard output and standard error keep
-            // their real numbers.
-            if has_other_inode && !entry.is_system(file) && entry.output.is_none() {
-                visible.insert(number(present), seen);
+            let real_now = restored_entry.status.id;
+            let is_missing = real_now.inode == 0;
+            let is_standard_stream = saved_entry.output.is_some();
+            if is_missing || is_standard_stream || saved_entry.is_system(file) {
+                continue;
+            }
+            // An earlier restore may already have translated the number that the program has seen.
+            let real_at_checkpoint = device_and_inode(saved_entry.status.id);
+            let [seen_device, seen_inode] = saved.numbers.translate(real_at_checkpoint);
+            if real_now.inode != seen_inode {
+                visible.insert(device_and_inode(real_now), [seen_device, seen_inode]);
             }
         }
         let taken = visible.values().copied().collect();
@@ -61,7 +63,8 @@ impl InodeNumbers {
         // This file's real number may be the one that is shown for a re-created file. Shift its
         // inode number in that case, so that the two do not look like the same file.
         while self.taken.contains(&number) {
-            number[1] = number[1].wrapping_add(DISPLACEMENT);
+            let [device, inode] = number;
+            number = [device, inode.wrapping_add(DISPLACEMENT)];
         }
         number
     }

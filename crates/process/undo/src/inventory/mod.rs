@@ -8,6 +8,7 @@
 //! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
 //! latest changes are examined during the pause ([`Inventory::capture`]).
 
+mod abandoned_files;
 mod changes;
 mod checksums;
 mod inode_numbers;
@@ -157,8 +158,13 @@ impl Entry {
         }
     }
 
+    /// Returns whether the job has created or changed the file.
+    fn is_written_by_job(&self) -> bool {
+        matches!(self.role, Role::Changed | Role::Created)
+    }
+
     /// Returns whether the program has closed the file, which is outside scratch space.
-    fn is_closed_result(&self) -> bool {
+    fn is_closed_permanent_file(&self) -> bool {
         self.usage == Usage::Closed && !self.is_scratch
     }
 
@@ -168,8 +174,8 @@ impl Entry {
     }
 
     /// Reads the metadata of the file at `location` into this entry of the checkpoint's file list,
-    /// and classifies it again. Returns `false` if the entry should be removed, because the file is
-    /// gone or is of a kind that a restore neither checks nor re-creates.
+    /// and classifies it again. Returns whether the entry is still needed, which it is not if the
+    /// file is gone, is one of Plurix's hidden files, or is of a kind that a restore ignores.
     fn refresh(&mut self, root: &Root, scratch_space: &ScratchSpace, location: &Location) -> bool {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
@@ -189,15 +195,21 @@ impl Entry {
         if metadata.is_symlink() {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
+        metadata.is_file() || self.is_needed_non_file(location, &metadata)
+    }
 
-        // Regular files are always listed, and other objects only under the next three conditions.
+    /// Returns whether a checkpoint must list this object at `location`, which is not a regular
+    /// file, and has `metadata`.
+    fn is_needed_non_file(&self, location: &Location, metadata: &Metadata) -> bool {
         let can_be_recreated =
             metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
-        // Subdirectories of the job's directory are listed so that their inode numbers are
-        // preserved.
-        let is_relevant = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
-        let is_used = self.role > Role::Input || self.is_staged;
-        metadata.is_file() || (can_be_recreated && is_relevant && is_used)
+        let is_mere_input = self.role == Role::Input && !self.is_staged;
+        if !can_be_recreated || is_mere_input {
+            return false;
+        }
+        // Scratch objects must move with the job. Subdirectories of the job's directory, whose
+        // locations are relative, are listed so that their inode numbers are preserved.
+        self.is_scratch || (metadata.is_dir() && location.path().is_relative())
     }
 
     /// Replaces the file's metadata with `now`. Discards the checksums and stored pages that the
@@ -328,13 +340,15 @@ impl Inventory {
     /// concurrent changes make obsolete are discarded later, in [`crate::Files::update_inventory`].
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
-            // `capture` examines a suspect entry again during the pause.
-            entry.is_suspect = if entry.is_touched {
-                // A missing file is only marked, because the running program may be replacing it.
-                !entry.refresh(&self.root, &self.catalog.scratch_space, file)
+            let is_up_to_date = if entry.is_touched {
+                // The program has changed the file, so read its metadata again.
+                entry.refresh(&self.root, &self.catalog.scratch_space, file)
             } else {
-                Status::at(&self.root.resolve(file)) != Some(entry.status)
+                Status::at(&self.root.resolve(file)) == Some(entry.status)
             };
+            // The running program may just be replacing the file, so leave the decision to
+            // `capture`, which examines each suspect entry again during the pause.
+            entry.is_suspect = !is_up_to_date;
         }
         self.update_checksums(SURVEY_BYTES_MAX);
         self.pages.is_paused = false;
@@ -344,38 +358,47 @@ impl Inventory {
     /// Completes the list of files that a checkpoint depends on while the program is paused, and
     /// returns the copy that the checkpoint stores.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
-        let Catalog {
-            entries,
-            scratch_space,
-            ..
-        } = &mut self.catalog;
-        // Examine the files again that may have changed since `survey`, and drop those that are
-        // gone.
-        entries.retain(|file, entry| {
-            entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
-            let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
-            is_current || entry.refresh(&self.root, scratch_space, file)
-        });
-        // `backed_up` explains surplus hard links, so it is needed only for files with several
-        // links.
-        let linked = entries.values().filter(|entry| entry.status.links > 1);
-        let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
-        self.catalog
-            .backed_up
-            .retain(|inode| linked_inodes.contains(inode));
+        self.refresh_outdated_entries();
+        self.trim_backed_up_inodes();
         self.add_parents();
         // Forget the oldest closed files, to bound the size of the list.
-        let is_recent = self.recency_test();
-        self.catalog.entries.retain(|_, entry| is_recent(entry));
+        let is_retained = self.retention_filter();
+        self.catalog.entries.retain(|_, entry| is_retained(entry));
 
         self.update_checksums(PAUSE_BYTES_MAX);
         // The checksums now account for the written ranges. Free them without prolonging the pause.
-        let count = self.written.iter().map(|it| it.len()).sum();
+        let count = self.written.iter().map(|files| files.len()).sum();
         crate::checkpoint_files::discard(std::mem::take(&mut self.written), count);
+
         self.pages.is_paused = true;
         self.update_pages();
         self.pages.warn_if_incomplete(host);
         self.catalog.clone()
+    }
+
+    /// Reads the metadata of the listed files that may have changed since it was last read, and
+    /// removes the entries of those that are gone.
+    fn refresh_outdated_entries(&mut self) {
+        let scratch_space = &self.catalog.scratch_space;
+        self.catalog.entries.retain(|file, entry| {
+            // A staged file, which was in `TMPDIR` before the job, may be in use by other jobs.
+            entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
+            let is_open = entry.usage != Usage::Closed;
+            if entry.is_touched || entry.is_suspect || is_open {
+                entry.refresh(&self.root, scratch_space, file)
+            } else {
+                true
+            }
+        });
+    }
+
+    /// Forgets the inodes in `backed_up` that have no surplus hard link to explain.
+    fn trim_backed_up_inodes(&mut self) {
+        let entries = self.catalog.entries.values();
+        let linked = entries.filter(|entry| entry.status.links > 1);
+        let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
+        let backed_up = &mut self.catalog.backed_up;
+        backed_up.retain(|inode| linked_inodes.contains(inode));
     }
 
     /// Adds the directories above the scratch files, which are local to this host, to the
@@ -389,9 +412,10 @@ impl Inventory {
         let mut missing = BTreeSet::new();
         for (file, entry) in entries.iter() {
             if entry.is_scratch && !entry.is_system(file) {
-                // The ascent ends at a listed directory, and before `/` or the job's directory.
-                let is_missing = |parent: &Location| {
-                    parent.path().parent().is_some() && !entries.contains_key(parent)
+                // Ascend until a listed directory, `/` or the job's directory is reached.
+                let is_missing = |directory: &Location| {
+                    let is_top = directory.path().parent().is_none();
+                    !is_top && !entries.contains_key(directory)
                 };
                 missing.extend(file.ancestors().skip(1).take_while(is_missing));
             }
@@ -410,42 +434,42 @@ impl Inventory {
     /// Returns a predicate for the entries that stay in the checkpoint's list of files. Of the
     /// closed files outside scratch space, it accepts the [`CLOSED_FILES_MAX`] with the latest
     /// ctime. It accepts all open files and scratch files, because a restore needs them.
-    fn recency_test(&self) -> impl Fn(&Entry) -> bool + use<> {
-        // `None` for an entry that is always accepted.
-        let change_time = |entry: &Entry| entry.is_closed_result().then_some(entry.status.changed);
-        let mut times: Vec<_> = self
-            .catalog
-            .entries
-            .values()
-            .filter_map(change_time)
+    fn retention_filter(&self) -> impl Fn(&Entry) -> bool + use<> {
+        let entries = self.catalog.entries.values();
+        let mut ctimes: Vec<_> = entries
+            .filter(|entry| entry.is_closed_permanent_file())
+            .map(|entry| entry.status.changed)
             .collect();
         // `None` is less than every time, so all files are accepted if there are few enough.
         let mut oldest_retained = None;
-        if let Some(excess) = times.len().checked_sub(CLOSED_FILES_MAX) {
-            let (_, time, _) = times.select_nth_unstable(excess);
-            oldest_retained = *time;
+        if let Some(excess) = ctimes.len().checked_sub(CLOSED_FILES_MAX) {
+            let (_, ctime, _) = ctimes.select_nth_unstable(excess);
+            oldest_retained = *ctime;
         }
-        move |entry| change_time(entry).is_none_or(|time| time >= oldest_retained)
+        move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= oldest_retained
     }
 
     /// Computes the missing checksums by which a restore detects changes to the listed regular
     /// files. Reads about `budget` bytes, and starts with the smallest files so that most files are
     /// covered.
     fn update_checksums(&mut self, mut budget: u64) {
-        let is_recent = self.recency_test();
+        let is_retained = self.retention_filter();
         let mut files = Vec::from_iter(self.catalog.entries.iter_mut().filter(|(_, entry)| {
-            is_recent(entry) && entry.status.kind() == libc::S_IFREG && !entry.is_only_staged()
+            // A file that was merely in `TMPDIR` at the job's start (staged) is never compared.
+            is_retained(entry)
+                && entry.status.kind() == libc::S_IFREG
+                && !entry.is_unused_staged_file()
         }));
         files.sort_by_key(|(_, entry)| entry.status.size);
         for (file, entry) in files {
             let Status { id, size, .. } = entry.status;
             // The bytes that the program has written are checksummed separately from the rest.
-            for bytes in self.written.iter().filter_map(|it| it.get(&id)) {
+            for bytes in self.written.iter().filter_map(|by_file| by_file.get(&id)) {
                 entry.checksums.add_own(bytes);
             }
             // A change to a closed file outside scratch space causes only a warning at a restore,
             // so its metadata suffices.
-            if entry.is_closed_result() {
+            if entry.is_closed_permanent_file() {
                 continue;
             }
             // Errors are ignored, because a file without checksums is compared by its metadata.

@@ -31,9 +31,8 @@ impl Recovery {
                 continue;
             };
             let name = root.describe(&present.location);
-            // The job's hidden marker file is gone, so the job may have ended already, and this may
-            // be an old copy of it. The additional output would then be the final result.
-            if self.has_lost_marker && present.status.size > entry.status.size {
+            // If this is an old copy of a finished job, the additional output is its final result.
+            if self.job_may_have_ended && present.status.size > entry.status.size {
                 conflicts.push(format!("{name}: {OUTDATED}"));
             } else if is_intact(root, entry, &present)? {
                 continue;
@@ -59,7 +58,10 @@ impl Recovery {
             entry.load(source, |offset, bytes| {
                 former[offset as usize..][..bytes.len()].copy_from_slice(bytes);
             })?;
-            if let Some(output) = entry.output.and_then(|it| root.outputs[it].as_ref()) {
+            if let Some(output) = entry
+                .output
+                .and_then(|stream| root.outputs[stream].as_ref())
+            {
                 refill(output, &former).context(format_args!("refill {}", root.describe(file)))?;
             }
         }
@@ -73,15 +75,16 @@ fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present
     if entry.role == Role::Input {
         return None;
     }
-    let output = root.outputs[entry.output?].as_ref()?;
+    let stream = entry.output?;
+    let output = root.outputs[stream].as_ref()?;
     let location = output.location(root)?;
-    let node = scan.find(output.id);
+    let node = scan.find_by_identity(output.id);
     Some(Present {
         status: Status::at(&root.resolve(&location)).unwrap_or_default(),
-        // The saved old state, if the job has changed the file after the checkpoint.
-        claim: node.and_then(|id| scan.changes[id].claim.as_deref()),
+        // Set if the job has changed the file after the checkpoint.
+        restored_state: node.and_then(|id| scan.changes[id].claim.as_deref()),
         location,
-        is_recorded: true,
+        is_in_undo_log: true,
     })
 }
 

@@ -92,7 +92,7 @@ impl Marker {
     /// reached. Returns that position, or `None` if there is no readable marker.
     pub(crate) fn read(root: &Root) -> Result<Option<u64>> {
         let mut bytes = [0; 64];
-        let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
+        let read = Self::open(root).and_then(|file| file.read_at(&mut bytes, 0));
         if read.is_err() {
             return Ok(None);
         }
@@ -109,18 +109,22 @@ impl Marker {
     /// or full directory, is ignored, because it only weakens that detection.
     fn write(&self, root: &Root, position: u64) {
         let mut state = lock(&self.0);
-        // The position only grows, except in the first write of an execution: the user may have
-        // continued from an older log with `--on-conflict`.
-        let is_current = state.written_at.is_some() && state.position >= Some(position);
+        // The first write of an execution may lower the position, because the user may have
+        // continued from an older log with `--on-conflict`. Later writes only raise it.
+        let is_first_write = state.written_at.is_none();
+        let is_needed = is_first_write || state.position < Some(position);
         // The marker is frozen once the job has ended, so that it is not created again.
-        if state.is_frozen || is_current {
+        if state.is_frozen || !is_needed {
             return;
         }
+
         let path = root.resolve(&root.history.marker());
         let file = Self::open(root).or_else(|_| {
+            // Creating the marker must not change the modification time of the job's directory.
             keeping_time(&path, || create_private(&path)).and_then(|_| Self::open(root))
         });
-        let written = file.and_then(|it| it.write_all_at(&FORMAT.wrap(&position.to_le_bytes()), 0));
+        let contents = FORMAT.wrap(&position.to_le_bytes());
+        let written = file.and_then(|file| file.write_all_at(&contents, 0));
         state.position = written.is_ok().then_some(position);
         state.written_at = Some(Instant::now());
         state.is_unsynced = true;
@@ -158,7 +162,7 @@ impl Marker {
         }
         if std::mem::take(&mut lock(&self.0).is_unsynced) {
             // An error is ignored, because a marker that lags behind only weakens the detection.
-            let _ = Self::open(root).and_then(|it| it.sync_data());
+            let _ = Self::open(root).and_then(|file| file.sync_data());
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Re-creates files from a checkpoint, and removes the copies that the job has left on this host.
+//! Re-creates files from a checkpoint.
 //!
 //! Temporary directories are shared with other users and jobs. A file is therefore only removed if
 //! the job knows its inode, a name is only taken if it is free, and a directory that belonged to
@@ -14,19 +14,16 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use super::scratch_directories::provide_directory;
-use super::write_ahead_logs::AppliedLog;
+use super::scratch_directories::create_or_mount_directory;
+use super::write_ahead_logs::MergedLog;
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
 use crate::access::create_private;
 use crate::error::{Context as _, Error, Result};
 use crate::log::record::{Note, Record};
 use crate::rollback::Context;
-use crate::rollback::scan::Scan;
 use crate::warnings::name_first;
 use crate::{FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Root, Unsynced};
 
-/// Maximum number of files that are remembered from before the latest move.
-const ABANDONED_MAX: usize = 1 << 14;
 /// Number of files in one undo record.
 const BATCH_FILES: usize = 1024;
 
@@ -46,7 +43,7 @@ pub(crate) enum Relocation {
 impl Catalog {
     /// Updates this checkpoint's list of files with a `relocation`: the record that a restore from
     /// it has left scratch files behind on another host, re-created them, or rolled them back.
-    pub(super) fn relocate(&mut self, relocation: &Relocation) {
+    pub(super) fn apply_relocation(&mut self, relocation: &Relocation) {
         let (Relocation::Abandoned(files, _)
         | Relocation::Recreated(files)
         | Relocation::RolledBack(files)) = relocation;
@@ -80,23 +77,6 @@ impl Catalog {
         }
     }
 
-    /// Bounds the list of scratch files that the job has left behind on other hosts. Retains those
-    /// whose names the job still uses, and at most [`ABANDONED_MAX`] others. A forgotten file is
-    /// not deleted if the job returns to its host.
-    fn limit_abandoned(&mut self) {
-        let mut unused = 0;
-        self.abandoned.retain(|file, copies| {
-            if copies.is_empty() {
-                return false;
-            }
-            if self.entries.contains_key(file) {
-                return true;
-            }
-            unused += 1;
-            unused <= ABANDONED_MAX
-        });
-    }
-
     /// If the job has left `file` on this host, returns whether it is unchanged since.
     pub(super) fn compare_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
         let copies = self.abandoned.get(file)?;
@@ -112,18 +92,17 @@ impl Entry {
     }
 
     /// Returns whether the scratch directory that this entry describes exists at `location`. Fails
-    /// if another user may have planted it to read or replace the program's files: others can write
-    /// to its parent, and it is not a directory, or was the user's own at the checkpoint and no
-    /// longer is.
-    fn check_directory(&self, root: &Root, location: &Location) -> Result<bool> {
+    /// if another user may have planted something there to read or replace the program's files.
+    fn verify_directory(&self, root: &Root, location: &Location) -> Result<bool> {
         let path = root.resolve(location);
         let Some(now) = Status::at(&path) else {
             return Ok(false);
         };
         let parent = fs::metadata(root.resolve(&location.parent()));
-        let is_exposed =
+        let can_others_plant =
             parent.is_ok_and(|parent| parent.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
-        if is_exposed && (now.kind() != libc::S_IFDIR || (self.is_own && !is_own(&path))) {
+        let has_changed_owner = || self.is_own && !is_own(&path);
+        if can_others_plant && (now.kind() != libc::S_IFDIR || has_changed_owner()) {
             return Err(Error::Incompatible(format!(
                 "cannot restore the program's files in {}: it is not a directory that belongs to \
                  you; remove it, or resume the job on another host",
@@ -203,18 +182,19 @@ impl Recovery {
     }
 
     /// Checks before a rollback that no other user has planted one of the checkpoint's scratch
-    /// directories. Also creates the missing ones that the program has not made itself
-    /// (`Role::Parent`), such as `TMPDIR`. The others are re-created after the rollback.
+    /// directories. Also creates the missing ones that the program has not made itself, such as
+    /// `TMPDIR`. The others are re-created after the rollback.
     pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
         for (location, entry) in self.directories() {
             // The job has renamed or deleted it after the checkpoint, which the rollback must undo
             // first.
-            if self.is_moved(location) {
+            if self.is_renamed_or_deleted(location) {
                 continue;
             }
-            let exists = entry.check_directory(root, location)?;
-            if !exists && entry.role == Role::Parent && root.resolve(&location.parent()).exists() {
-                provide_directory(root, location)?;
+            let exists = entry.verify_directory(root, location)?;
+            let is_made_by_program = entry.role != Role::Parent;
+            if !exists && !is_made_by_program && root.resolve(&location.parent()).exists() {
+                create_or_mount_directory(root, location)?;
             }
         }
         Ok(())
@@ -253,112 +233,22 @@ impl Recovery {
 
     /// Records that a restore has abandoned, re-created or rolled back `files`, both in the list of
     /// files and durably in the undo log, so that another restore from the same checkpoint knows
-    /// it. `describe` builds the record for each batch of files.
-    fn log_relocation(
+    /// it. `make_record` builds the record for each batch of files.
+    pub(super) fn log_relocation(
         &mut self,
         context: &Context<'_>,
         files: &[(Location, FileId)],
-        describe: impl Fn(Vec<(Location, FileId)>) -> Relocation,
+        make_record: impl Fn(Vec<(Location, FileId)>) -> Relocation,
     ) -> Result<()> {
         for batch in files.chunks(BATCH_FILES) {
-            let relocation = describe(batch.to_vec());
-            self.catalog.relocate(&relocation);
+            let relocation = make_record(batch.to_vec());
+            self.catalog.apply_relocation(&relocation);
             context
                 .journal
                 .append(&Record::Note(Note::Relocated(relocation)));
             context.journal.sync()?;
         }
         Ok(())
-    }
-
-    /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
-    pub(crate) fn is_stale(&self, root: &Root, file: &Location) -> bool {
-        if !self.catalog.abandoned.contains_key(file) {
-            return false;
-        }
-        let path = root.resolve(file);
-        let is_unchanged = |now| self.catalog.compare_abandoned(file, &now) == Some(true);
-        Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
-    }
-
-    /// Returns the scratch files that the job has created or changed on a previous host, and that
-    /// this host does not see. The rollback cannot reach them, so the caller records them for
-    /// deletion in case the job returns to that host.
-    fn left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
-        let scratch_space = &self.catalog.scratch_space;
-        let mut files = Vec::new();
-        for (file, entry) in &self.catalog.entries {
-            // The job has created the file, or has changed it and the checkpoint has its contents.
-            let is_own = entry.role == Role::Created
-                || (entry.role == Role::Changed && entry.stored.is_some());
-            let is_on_this_host = || {
-                let location = scan.follow(file).location;
-                let present = location.and_then(|path| Status::at(&root.resolve(&path)));
-                present.is_some_and(|now| now.id.is_same_inode(entry.status.id))
-            };
-            if is_own
-                && entry.can_be_recreated()
-                && scratch_space.is_scratch(file)
-                && !is_on_this_host()
-            {
-                files.push((file.clone(), entry.status.id));
-            }
-        }
-        // If the job has renamed a file after the checkpoint, the other host may have either name.
-        let renamed = files
-            .iter()
-            .filter_map(|(file, id)| Some((new_name(scan, file)?, *id)));
-        files.extend(Vec::from_iter(renamed));
-
-        // Add the objects that the job has created after the checkpoint, and that are not found
-        // here.
-        for (id, node) in scan.changes.iter() {
-            if node.is_new()
-                && !scan.found.contains_key(&id)
-                && let Some(file_id) = node.id
-            {
-                let names = node
-                    .names
-                    .iter()
-                    .filter_map(|place| scan.changes.location_of(place));
-                files.extend(names.map(|name| (name, file_id)));
-            }
-        }
-        files.retain(|(file, _)| scratch_space.is_scratch(file));
-        files
-    }
-
-    /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
-    /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
-    /// on this host, and logs the files that now remain on the previous one.
-    pub(crate) fn change_host(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
-        // In reverse order, a directory is emptied before it is removed.
-        for file in self.catalog.abandoned.keys().rev() {
-            let path = context.root.resolve(file);
-            if self.is_stale(context.root, file) {
-                context.host.check_lease()?;
-                // The error is ignored, because a directory that has other files is meant to stay.
-                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
-            }
-        }
-        self.catalog.limit_abandoned();
-
-        // The rollback is about to change the ctime of the files that the undo log mentions. Log
-        // that, so that a later restore does not mistake it for a write by another process.
-        let mut rolled_back = Vec::new();
-        for (file, Entry { status, .. }) in &self.catalog.entries {
-            let is_recorded =
-                || scan.follow(file).node.is_some() || scan.changes.get(status.id).is_some();
-            if status.changed.is_some() && is_recorded() {
-                rolled_back.push((file.clone(), status.id));
-            }
-        }
-        self.log_relocation(context, &rolled_back, Relocation::RolledBack)?;
-
-        let abandoned = self.left_behind(context.root, scan);
-        self.log_relocation(context, &abandoned, |batch| {
-            Relocation::Abandoned(batch, SystemTime::now())
-        })
     }
 
     /// Re-creates the files and directories that are still missing after the rollback from the
@@ -372,14 +262,14 @@ impl Recovery {
         let root = context.root;
         let new_directories = self.recreate_directories(context)?;
         // Put back each SQLite write-ahead log that another process has merged and deleted.
-        for AppliedLog { log, backup, .. } in &self.applied_logs {
+        for MergedLog { log, backup, .. } in &self.merged_logs {
             let linked = fs::hard_link(backup, root.resolve(log));
             linked.context(format_args!("re-create {}", root.describe(log)))?;
         }
 
         // Drafts are the temporary names of re-created files, and are removed even after an error.
         let mut drafts = Vec::new();
-        let recreated = self.recreate(context, source, &mut drafts);
+        let recreated = self.recreate_files(context, source, &mut drafts);
         for draft in drafts {
             let _ = fs::remove_file(draft);
         }
@@ -402,23 +292,23 @@ impl Recovery {
     fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
         let root = context.root;
         let mut created = Vec::new();
-        let mut relocated = Vec::new();
+        let mut in_use_again = Vec::new();
         for (location, entry) in self.directories() {
-            let exists = entry.check_directory(root, location)?;
+            let exists = entry.verify_directory(root, location)?;
             if !exists {
-                provide_directory(root, location)?;
+                create_or_mount_directory(root, location)?;
                 created.push(location.clone());
             }
         }
-        // Log the present inodes of directories that were left behind on some host. One that is in
-        // use again must no longer be deleted as an outdated copy.
+        // A directory that the job has once left behind is deleted as an outdated copy when it is
+        // found. Log its present inode as re-created, so that the one in use is spared.
         for (location, _) in self.directories() {
             if self.catalog.abandoned.contains_key(location) {
                 let now = Status::at(&root.resolve(location)).unwrap_or_default();
-                relocated.push((location.clone(), now.id));
+                in_use_again.push((location.clone(), now.id));
             }
         }
-        self.log_relocation(context, &relocated, Relocation::Recreated)?;
+        self.log_relocation(context, &in_use_again, Relocation::Recreated)?;
         Ok(created)
     }
 
@@ -445,59 +335,72 @@ impl Recovery {
     /// the basis of the next checkpoint. `saved` is the unmodified list from the restored
     /// checkpoint.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
-        let root = &files.root;
-        for (file, entry) in &mut self.catalog.entries {
-            let now = Status::at(&root.resolve(file)).unwrap_or_default();
-            // The file is a database, and another process has written it meanwhile. Treat it as
-            // shared.
-            if entry.uses_locks && now.modified != entry.status.modified {
-                files.recorder.state().neighbors.mark_contended(now.id);
-            }
-            entry.status.id = now.id;
-            // The next checkpoint examines and stores the file again.
-            entry.stored = None;
-            entry.is_touched = true;
-        }
-        if !self.applied_logs.is_empty() {
+        self.refresh_identities(files);
+        if !self.merged_logs.is_empty() {
             // Another process has merged a write-ahead log into its database. A second rollback to
             // this checkpoint could no longer verify that database, so request a new checkpoint.
-            files.recorder.state().neighbors.needs_checkpoint = true;
+            files.recorder.state().other_writers.needs_checkpoint = true;
         }
-        if policy.on_conflict != OnConflict::Stop {
-            // Staged files are those that were in `TMPDIR` at the job's start. With
-            // `--on-conflict`, the user accepts their loss, so forget the missing ones.
-            self.catalog.unlisted.take_missing(root);
-        }
-        // The job stops only if the program looks for one of the lost files.
-        files.recorder.state().lost_staged_files = self.catalog.unlisted.clone().take_missing(root);
+        self.note_lost_staged_files(files, policy);
         // The program must continue to see the old inode numbers of re-created files.
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
     }
 
-    /// Re-creates the `missing` files from the checkpoint, whose pages `source` fetches. Each is
-    /// written under a hidden name, which is added to `drafts` for the caller to remove. It gets
-    /// its real name only once it is synced and its inode is logged, so that a restore after an
-    /// interruption finds no partial or unknown file.
-    fn recreate(
-        &mut self,
+    /// Gives each listed file the identity that it has after the restore, and makes the next
+    /// checkpoint examine and store it again.
+    fn refresh_identities(&mut self, files: &Files) {
+        for (file, entry) in &mut self.catalog.entries {
+            let now = Status::at(&files.root.resolve(file)).unwrap_or_default();
+            // A database that has changed while the job was down has other writers.
+            let is_database = entry.uses_locks;
+            if is_database && now.modified != entry.status.modified {
+                files.recorder.state().other_writers.mark_contended(now.id);
+            }
+            entry.status.id = now.id;
+            entry.stored = None;
+            entry.is_touched = true;
+        }
+    }
+
+    /// Informs the recorder of the files that were in `TMPDIR` at the job's start (staged) and are
+    /// now missing, so that it stops the job if the program looks for one.
+    fn note_lost_staged_files(&mut self, files: &Files, policy: &Policy) {
+        let staged = &mut self.catalog.unlisted;
+        if policy.on_conflict != OnConflict::Stop {
+            // With `--on-conflict`, the user accepts the loss, so forget the missing files.
+            staged.take_missing(&files.root);
+        }
+        files.recorder.state().lost_staged_files = staged.clone().take_missing(&files.root);
+    }
+
+    /// Returns one existing path of each listed file that has several hard links.
+    fn surviving_hard_links(&self, root: &Root) -> BTreeMap<FileId, PathBuf> {
+        let mut paths = BTreeMap::new();
+        for (file, entry) in &self.catalog.entries {
+            if entry.status.links > 1 && !self.missing.contains(file) {
+                paths.insert(entry.status.id, root.resolve(file));
+            }
+        }
+        paths
+    }
+
+    /// Writes each `missing` file from the checkpoint, whose pages `source` fetches, under a hidden
+    /// name next to its real one. Adds these drafts to `drafts` and to `unsynced`, and returns the
+    /// real name and the new identity of each file.
+    fn write_drafts(
+        &self,
         context: &Context<'_>,
         source: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
-    ) -> Result<()> {
+        unsynced: &mut Unsynced,
+    ) -> Result<Vec<(Location, FileId)>> {
         let root = context.root;
-        // One existing name of each file, to which the file's further names are linked.
-        let mut links = BTreeMap::<FileId, PathBuf>::new();
-        for (file, entry) in &self.catalog.entries {
-            if entry.status.links > 1 && !self.missing.contains(file) {
-                links.insert(entry.status.id, root.resolve(file));
-            }
-        }
-
-        let mut unsynced = Unsynced::default();
-        let mut inodes = Vec::new();
+        let mut existing_paths = self.surviving_hard_links(root);
+        let mut new_ids = Vec::new();
         for (index, file) in self.missing.iter().enumerate() {
+            // Fail if the job may be running on another host by now.
             context.host.check_lease()?;
             let entry = &self.catalog.entries[file];
             let name = root.describe(file);
@@ -505,20 +408,36 @@ impl Recovery {
             // An interrupted restore may have left the draft.
             let _ = fs::remove_file(&draft);
             drafts.push(draft.clone());
-            // If another name of the same file exists already, link to it instead of writing a
-            // copy.
-            match links.insert(entry.status.id, draft.clone()) {
-                Some(other) => {
-                    fs::hard_link(other, &draft).context(format_args!("re-create {name}"))?
-                }
-                None => entry.create(&draft, &name, source)?,
+
+            // Names that were hard links to one file must be so again.
+            let other_link = existing_paths.insert(entry.status.id, draft.clone());
+            if let Some(other_link) = other_link {
+                fs::hard_link(other_link, &draft).context(format_args!("re-create {name}"))?;
+            } else {
+                entry.create(&draft, &name, source)?;
             }
-            inodes.push((file.clone(), Status::at(&draft).unwrap_or_default().id));
+            new_ids.push((file.clone(), Status::at(&draft).unwrap_or_default().id));
             unsynced.add(&draft);
         }
+        Ok(new_ids)
+    }
+
+    /// Re-creates the `missing` files from the checkpoint, whose pages `source` fetches. Each is
+    /// written under a hidden name, which is added to `drafts` for the caller to remove. It gets
+    /// its real name only once it is synced and its inode is logged, so that a restore after an
+    /// interruption finds no partial or unknown file.
+    fn recreate_files(
+        &mut self,
+        context: &Context<'_>,
+        source: &mut LoadPages<'_>,
+        drafts: &mut Vec<PathBuf>,
+    ) -> Result<()> {
+        let root = context.root;
+        let mut unsynced = Unsynced::default();
+        let new_ids = self.write_drafts(context, source, drafts, &mut unsynced)?;
         self.warn_of_unshared_files(context);
         unsynced.sync()?;
-        self.log_relocation(context, &inodes, Relocation::Recreated)?;
+        self.log_relocation(context, &new_ids, Relocation::Recreated)?;
 
         for (file, draft) in self.missing.iter().zip(drafts) {
             // Unlike a rename, a link fails if another process has taken the name meanwhile.
@@ -534,7 +453,7 @@ impl Recovery {
     fn warn_of_unshared_files(&self, context: &Context<'_>) {
         // SQLite deletes its auxiliary files when another process merges the write-ahead log.
         let is_unexpected = |file: &&Location| {
-            !self.catalog.entries[*file].is_scratch && !self.is_part_of_applied(file)
+            !self.catalog.entries[*file].is_scratch && !self.belongs_to_merged_database(file)
         };
         let unexpected = self.missing.iter().filter(is_unexpected);
         let names = Vec::from_iter(unexpected.map(|file| context.root.describe(file)));
@@ -545,14 +464,4 @@ impl Recovery {
             ));
         }
     }
-}
-
-/// Returns the name that `file` has got since the checkpoint, if the job has renamed it or a
-/// directory above it.
-fn new_name(scan: &Scan, file: &Location) -> Option<Location> {
-    let with_node = |ancestor: Location| scan.follow(&ancestor).node.map(|node| (ancestor, node));
-    let (recorded_ancestor, node) = file.ancestors().find_map(with_node)?;
-    let mut latest = file.clone();
-    latest.on_rename(&recorded_ancestor, &scan.changes.location(node)?);
-    (latest != *file).then_some(latest)
 }

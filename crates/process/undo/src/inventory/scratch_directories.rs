@@ -15,7 +15,8 @@ fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
-/// Returns the places for the directories that [`provide_directory`] mounts, and their prefix.
+/// Returns the possible parents of the directories that are mounted as substitutes, and the prefix
+/// of their names.
 fn mount_sources(root: &Root) -> ([PathBuf; 3], String) {
     let parents = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
     (parents, format!("plurix-scratch-{:x}-", root.history.job))
@@ -53,7 +54,7 @@ pub(crate) fn remove_mounted_directories(root: &Root) {
 /// Re-creates the scratch directory `location`. The user may lack the permission, as for a `TMPDIR`
 /// that the batch scheduler had created for an earlier allocation. In that case, a new temporary
 /// directory is mounted at that path instead.
-pub(super) fn provide_directory(root: &Root, location: &Location) -> Result<()> {
+pub(super) fn create_or_mount_directory(root: &Root, location: &Location) -> Result<()> {
     let Err(error) = create_directory(&root.resolve(location)) else {
         return Ok(());
     };

@@ -40,6 +40,14 @@ pub fn is_on_file_server(path: &Path) -> bool {
     has_type(path, &NETWORK_TYPES)
 }
 
+/// Returns the value of `variable`, which has the form `NAME=VALUE`, if it names a temporary
+/// directory, as `TMPDIR` does.
+fn temporary_directory_in(variable: &OsStr) -> Option<&[u8]> {
+    let strip_name = |name: &&str| variable.as_bytes().strip_prefix(name.as_bytes());
+    let value = VARIABLES.iter().find_map(strip_name)?;
+    (!value.is_empty()).then_some(value)
+}
+
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ScratchSpace {
@@ -56,29 +64,31 @@ impl ScratchSpace {
     /// so that their files must move with the job. These are the standard ones such as `/tmp`, and
     /// those that `environment` names in variables such as `TMPDIR`.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
-        let here = root.resolve(&Location::default());
+        let job_directory = root.resolve(&Location::default());
         // A directory on a file server does not count, because other hosts see it too.
-        let locate = |path: &OsStr| {
-            let path = fs::canonicalize(here.join(path)).ok()?;
+        let locate_if_local = |path: &OsStr| {
+            let path = fs::canonicalize(job_directory.join(path)).ok()?;
             let is_local_directory = path.is_dir() && !is_on_file_server(&path);
             is_local_directory.then(|| root.locate(&path))
         };
-        let values = environment.iter().filter_map(|variable| {
-            let value = |name: &&str| variable.as_bytes().strip_prefix(name.as_bytes());
-            VARIABLES.iter().find_map(value).filter(|it| !it.is_empty())
-        });
+        let named_paths = environment
+            .iter()
+            .filter_map(|variable| temporary_directory_in(variable));
         // Create the named directories, because the launcher's `TMPDIR` may exist only on its own
         // host. An error is ignored here, since the program gets its own when it uses the
         // directory.
-        for path in values.clone().filter(|it| it.starts_with(b"/")) {
+        for path in named_paths.clone().filter(|path| path.starts_with(b"/")) {
             let path = OsStr::from_bytes(path);
             let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);
         }
         let standard = TEMPORARY.iter().map(OsStr::new);
         Self {
-            named: values.map(OsStr::from_bytes).filter_map(locate).collect(),
-            standard: standard.filter_map(locate).collect(),
-            is_root_remote: is_on_file_server(&here),
+            named: named_paths
+                .map(OsStr::from_bytes)
+                .filter_map(locate_if_local)
+                .collect(),
+            standard: standard.filter_map(locate_if_local).collect(),
+            is_root_remote: is_on_file_server(&job_directory),
         }
     }
 

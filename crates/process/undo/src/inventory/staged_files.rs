@@ -68,6 +68,15 @@ impl Names {
         }
     }
 
+    fn contains(&self, directory: &Location, file: &Path) -> bool {
+        let names = self.0.get(directory);
+        names.is_some_and(|names| names.contains(&checksum(file)))
+    }
+
+    fn has_files_in(&self, directory: &Location) -> bool {
+        self.0.contains_key(directory)
+    }
+
     /// Removes the files that no longer exist from this set, and returns them. The set has only
     /// checksums of the names, so each directory is listed and its names are checksummed.
     pub(super) fn take_missing(&mut self, root: &Root) -> Self {
@@ -91,12 +100,12 @@ impl Files {
     pub(crate) fn add_staged(&mut self) -> Result<()> {
         let mut inventory = self.inventory.lock();
         let lost = self.recorder.state().lost_staged_files.clone();
-        // `unlisted` has the names that an earlier start has logged. Only the lost ones must stay
-        // in it, because the existing ones are found again below.
-        let logged = replace(&mut inventory.catalog.unlisted, lost);
+        // Of the names that an earlier start has logged, only the lost ones must be remembered,
+        // because the existing ones are found again below.
+        let logged_earlier = replace(&mut inventory.catalog.unlisted, lost);
         let names = inventory.add_staged(&*self.recorder.host);
         drop(inventory);
-        if logged.is_empty() && !names.is_empty() {
+        if logged_earlier.is_empty() && !names.is_empty() {
             self.recorder
                 .journal
                 .append(&Record::Note(Note::Staged(names)));
@@ -110,11 +119,9 @@ impl Files {
     /// continue without one of its inputs.
     pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
         let state = self.recorder.state();
-        let names = state
-            .lost_staged_files
-            .0
-            .get(&parent(&self.root.locate(entry)));
-        if names.is_some_and(|it| it.contains(&checksum(entry))) && Status::at(entry).is_none() {
+        let directory = parent(&self.root.locate(entry));
+        let was_lost = state.lost_staged_files.contains(&directory, entry);
+        if was_lost && Status::at(entry).is_none() {
             return Err(refusal(entry, "is missing"));
         }
         Ok(())
@@ -124,11 +131,8 @@ impl Files {
     /// at the job's start, because the program would silently skip these inputs.
     pub fn check_listing(&self, directory: &Path) -> Result<()> {
         let state = self.recorder.state();
-        if state
-            .lost_staged_files
-            .0
-            .contains_key(&self.root.locate(directory))
-        {
+        let location = self.root.locate(directory);
+        if state.lost_staged_files.has_files_in(&location) {
             return Err(refusal(directory, "is incomplete"));
         }
         Ok(())
@@ -145,13 +149,13 @@ fn refusal(path: &Path, problem: &str) -> Error {
 }
 
 impl Entry {
-    pub(super) fn is_only_staged(&self) -> bool {
+    pub(super) fn is_unused_staged_file(&self) -> bool {
         self.is_staged && self.usage == Usage::Closed
     }
 }
 
 /// Returns whether `file` belongs to Plurix, for example as the data directory of a page server.
-fn is_internal(file: &Path) -> bool {
+fn belongs_to_plurix(file: &Path) -> bool {
     let has = |name| file.join(name).is_file() || file.join("server-1").join(name).is_file();
     let is_heap = has("cluster") && has("lock");
     is_heap || INTERNAL.iter().any(|it| has_name_prefix(file, it))
@@ -164,46 +168,38 @@ impl Inventory {
     fn add_staged(&mut self, host: &dyn Host) -> Names {
         let mut names = Names::default();
         let mut has_omitted = false;
-        let catalog = &mut self.catalog;
-        let job = self.root.path().unwrap_or_default();
-        // Search breadth-first. Skip a `TMPDIR` that is in or above the job's directory, or that is
-        // a directory for everyone, such as `/tmp`.
-        let mut pending = VecDeque::from(catalog.scratch_space.named.clone());
-        pending.retain(|top| top.path().has_root() && !job.starts_with(top.path()));
-        pending.retain(|top| !catalog.scratch_space.standard.contains(top));
+        // Search breadth-first, and visit at most `NAMES_MAX` files.
+        let mut pending = self.private_temporary_directories();
         for _ in 0..NAMES_MAX {
             let Some(file) = pending.pop_front() else {
                 break;
             };
-            let is_directory = Status::at(file.path()).is_some_and(|it| it.kind() == libc::S_IFDIR);
-            if !is_own(file.path()) || is_internal(file.path()) {
+            let status = Status::at(file.path());
+            let is_directory = status.is_some_and(|status| status.kind() == libc::S_IFDIR);
+            if !is_own(file.path()) || belongs_to_plurix(file.path()) {
                 continue;
             }
-            if catalog.entries.len() > FILES_MAX {
+            if self.catalog.entries.len() > FILES_MAX {
                 // Only the name is retained, so that the loss of the file is at least noticed.
-                catalog.unlisted.insert(&file);
+                self.catalog.unlisted.insert(&file);
                 has_omitted = true;
             } else {
-                let entry = catalog.entries.entry(file.clone()).or_default();
-                entry.is_staged = true;
-                // If `refresh` rejects the entry, touching it lets the next checkpoint decide
-                // again.
-                entry.is_touched = !entry.refresh(&self.root, &catalog.scratch_space, &file);
+                let entry = self.add_staged_entry(&file);
                 if is_directory {
                     entry.role = Role::Parent;
                 }
             }
-            // The names are those of the contents, without `TMPDIR` itself.
-            if !catalog.scratch_space.named.contains(&file) {
+            let is_tmpdir_itself = self.catalog.scratch_space.named.contains(&file);
+            if !is_tmpdir_itself {
                 names.insert(&file);
             }
             if is_directory {
                 let children = readable_entries(file.path());
-                pending.extend(children.map(|it| file.child(&it.file_name())));
+                pending.extend(children.map(|child| file.child(&child.file_name())));
             }
         }
 
-        let sizes = catalog.entries.values().map(|entry| entry.status.size);
+        let sizes = self.catalog.entries.values().map(|entry| entry.status.size);
         let total_bytes = sizes.fold(0, u64::saturating_add);
         if has_omitted || total_bytes > BYTES_MAX {
             host.warn(format!(
@@ -214,46 +210,77 @@ impl Inventory {
         }
         names
     }
+
+    /// Returns the temporary directories that the environment names, apart from those in or above
+    /// the job's directory, and those for all users, such as `/tmp`.
+    fn private_temporary_directories(&self) -> VecDeque<Location> {
+        let scratch_space = &self.catalog.scratch_space;
+        let job_directory = self.root.path().unwrap_or_default();
+        let mut directories = VecDeque::from(scratch_space.named.clone());
+        directories.retain(|directory| {
+            let is_inside_job = !directory.path().has_root();
+            let is_above_job = job_directory.starts_with(directory.path());
+            !is_inside_job && !is_above_job && !scratch_space.standard.contains(directory)
+        });
+        directories
+    }
+
+    /// Lists `file` as staged, and returns its entry.
+    fn add_staged_entry(&mut self, file: &Location) -> &mut Entry {
+        let entry = self.catalog.entries.entry(file.clone()).or_default();
+        entry.is_staged = true;
+        let is_needed = entry.refresh(&self.root, &self.catalog.scratch_space, file);
+        // The next checkpoint examines a touched entry again, and removes it if it is not needed.
+        entry.is_touched = !is_needed;
+        entry
+    }
 }
 
 impl Recovery {
-    /// Decides which missing staged files a restore does not re-create. Staged files were in
-    /// `TMPDIR` at the job's start, and may belong to other jobs. One is given up if the checkpoint
-    /// lacks its contents, or if another process has deleted it. Its name moves to `unlisted`, so
-    /// that the job stops only if the program looks for it.
-    pub(super) fn forget_staged(&mut self, root: &Root) {
-        // These temporary directories have survived since the checkpoint, so a file that is missing
-        // from one has been deleted, and not lost with a host.
-        let mut intact = self.catalog.scratch_space.named.clone();
-        intact.retain(|directory| {
-            match (
-                Status::at(&root.resolve(directory)),
-                self.catalog.entries.get(directory),
-            ) {
-                (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
-                _ => false,
-            }
-        });
-
-        // In reverse order, a directory follows its entries, and is given up only if they all were.
+    /// Drops the missing staged files that the restore cannot or should not re-create from the
+    /// checkpoint's list. Staged files were in `TMPDIR` at the job's start, and may belong to other
+    /// jobs. Only their names remain (`unlisted`), so that the job stops if it looks for one.
+    pub(super) fn drop_lost_staged_files(&mut self, root: &Root) {
+        let surviving_directories = self.surviving_temporary_directories(root);
+        // In reverse order, a directory is examined after its children.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let entry = &self.catalog.entries[&file];
             let is_missing =
                 || Status::at(file.path()).is_none_or(|now| now.kind() != entry.status.kind());
-            if !entry.is_only_staged() || !is_missing() {
+            if !entry.is_unused_staged_file() || !is_missing() {
                 continue;
             }
-            let was_deleted = file.ancestors().any(|it| intact.contains(&it));
-            let has_entries = self
+            // A directory stays for its listed children, and the rollback undoes the job's changes.
+            let has_children = self
                 .catalog
                 .entries
                 .range(file.descendants())
                 .next()
                 .is_some();
-            if (was_deleted || !entry.can_be_recreated()) && !has_entries && !self.is_moved(&file) {
+            if has_children || self.is_renamed_or_deleted(&file) {
+                continue;
+            }
+            // If `TMPDIR` has survived, the file was not lost with a host, but deleted on purpose.
+            let was_deleted_by_other = file
+                .ancestors()
+                .any(|ancestor| surviving_directories.contains(&ancestor));
+            if was_deleted_by_other || !entry.can_be_recreated() {
                 self.catalog.entries.remove(&file);
                 self.catalog.unlisted.insert(&file);
             }
         }
+    }
+
+    /// Returns the program's temporary directories that have the same inode as at the checkpoint.
+    fn surviving_temporary_directories(&self, root: &Root) -> Vec<Location> {
+        let mut directories = self.catalog.scratch_space.named.clone();
+        directories.retain(|directory| {
+            let now = Status::at(&root.resolve(directory));
+            match (now, self.catalog.entries.get(directory)) {
+                (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
+                _ => false,
+            }
+        });
+        directories
     }
 }

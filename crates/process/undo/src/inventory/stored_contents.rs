@@ -39,13 +39,13 @@ impl Stored {
     fn allocate(allocated: &mut u64, size: u64) -> Self {
         // A file that outgrows its addresses is stored again, so a large one gets ample room. Small
         // ones are packed, because sparse addresses waste space in the checkpoint's storage.
-        let least = if size > SMALL_BYTES_MAX {
+        let minimum_reservation = if size > SMALL_BYTES_MAX {
             TOTAL_BYTES_MAX
         } else {
             PAGE_BYTES
         };
         let start = NAMED_FILES + *allocated;
-        *allocated += size.next_power_of_two().max(least);
+        *allocated += size.next_power_of_two().max(minimum_reservation);
         Self {
             addresses: start..NAMED_FILES + *allocated,
             data: RangeSet::default(),
@@ -59,14 +59,14 @@ impl Stored {
 
     /// Updates `data`, the pages that are not holes, for the file at `path` whose metadata is
     /// `status`. Returns whether the file is readable, so that a checkpoint can store it.
-    fn find_data(&mut self, path: &Path, status: Status) -> bool {
+    fn update_data_pages(&mut self, path: &Path, status: Status) -> bool {
         if status.size == 0 {
             self.data = RangeSet::default();
             return true;
         }
         if self.dirty.is_empty() {
-            // The contents are unchanged, so `data` is still valid, and the mode can replace an
-            // `open`.
+            // The contents are unchanged, so `data` is still valid. Avoid opening the file, and
+            // infer from its mode whether it is readable.
             return status.mode & libc::S_IRUSR != 0;
         }
         let Ok(file) = open(path, status.id, OFlags::RDONLY) else {
@@ -78,11 +78,11 @@ impl Stored {
 
     /// Returns the addresses of the stored pages.
     pub(super) fn pages(&self) -> RangeSet {
-        self.locate(&self.data)
+        self.addresses_of(&self.data)
     }
 
     /// Returns the addresses of the pages that contain the bytes at `offsets`.
-    fn locate(&self, offsets: &RangeSet) -> RangeSet {
+    fn addresses_of(&self, offsets: &RangeSet) -> RangeSet {
         let base = self.addresses.start;
         let pages = |it: Range<u64>| whole_pages(base + it.start..base + it.end);
         offsets.iter().map(pages).collect()
@@ -116,6 +116,22 @@ pub(super) struct Pages {
 }
 
 impl Pages {
+    /// Makes the file at `path`, which `entry` describes, readable at the addresses in `stored`.
+    /// Moves its changed pages from `stored` to those that the next checkpoint must store.
+    fn add_file(&mut self, path: PathBuf, entry: &Entry, stored: &mut Stored) {
+        let dirty_offsets = std::mem::take(&mut stored.dirty);
+        // Holes are not stored.
+        let dirty_addresses = stored.addresses_of(&dirty_offsets.intersection(&stored.data));
+        self.dirty.extend(dirty_addresses.iter());
+        let source = Source {
+            path,
+            id: entry.status.id,
+            is_mapped: entry.usage == Usage::MappedForWriting,
+            pages: stored.pages(),
+        };
+        self.sources.insert(stored.addresses.start, source);
+    }
+
     /// Warns once if checkpoints omit a scratch file.
     pub(super) fn warn_if_incomplete(&mut self, host: &dyn Host) {
         if let Some(name) = &self.omitted
@@ -134,13 +150,14 @@ impl Pages {
     /// `address` belongs to, with zeros after its end, and stops at the first address of the next
     /// file. Returns the number of bytes, and whether the program has the file mapped for writing.
     fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<(usize, bool)> {
-        let source = self.sources.range(..=address).next_back();
-        let (base, source) = source.ok_or(io::ErrorKind::NotFound)?;
-        let next = self.sources.range(address + 1..).next();
-        let distance = next.map_or(u64::MAX, |(start, _)| start - address);
-        let count = buffer.len().min(distance as usize);
+        let containing_file = self.sources.range(..=address).next_back();
+        let (file_start, source) = containing_file.ok_or(io::ErrorKind::NotFound)?;
+        let mut count = buffer.len();
+        if let Some((next_file_start, _)) = self.sources.range(address + 1..).next() {
+            count = count.min((next_file_start - address) as usize);
+        }
         let file = open(&source.path, source.id, OFlags::RDONLY)?;
-        read_padded(&file, address - base, &mut buffer[..count])?;
+        read_padded(&file, address - file_start, &mut buffer[..count])?;
         Ok((count, source.is_mapped))
     }
 
@@ -173,6 +190,12 @@ impl Pages {
 }
 
 impl Entry {
+    /// Returns whether checkpoints contain this file on standard output or standard error, in case
+    /// the command that resumes the job truncates it.
+    fn is_output_worth_storing(&self) -> bool {
+        self.role != Role::Input && self.status.size <= OUTPUT_BYTES_MAX
+    }
+
     /// Returns whether checkpoints contain `file`, if it is not an output file.
     fn is_worth_storing(&self, file: &Location) -> bool {
         let limit = if self.is_system(file) {
@@ -180,7 +203,7 @@ impl Entry {
         } else {
             SMALL_BYTES_MAX
         };
-        let is_small_and_open = self.usage > Usage::Closed && self.status.size <= limit;
+        let is_small_and_open = self.usage != Usage::Closed && self.status.size <= limit;
         self.status.kind() == libc::S_IFREG && (self.is_scratch || is_small_and_open)
     }
 }
@@ -192,52 +215,42 @@ impl Inventory {
         let pages = &mut self.pages;
         pages.sources.clear();
         pages.omitted = None;
-        let mut room = TOTAL_BYTES_MAX;
+        let mut remaining_bytes = TOTAL_BYTES_MAX;
         // Files that were merely in `TMPDIR` at the job's start have a smaller limit of their own.
-        let mut staged_room = staged_files::BYTES_MAX;
+        let mut remaining_staged_bytes = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
-            let Status { id, size, .. } = entry.status;
+            let size = entry.status.size;
+            // A file keeps its addresses unless it has outgrown them, or is skipped below.
             let fits = |stored: &Stored| size <= stored.addresses.end - stored.addresses.start;
-            // A file keeps its addresses unless it has outgrown them. It stays without `stored` if
-            // one of the checks below skips it.
             let previous = entry.stored.take().filter(fits);
             let is_wanted = match entry.output {
-                // Standard output or standard error is stored only in case a command that resumes
-                // the job truncates it.
-                Some(_) => {
-                    self.is_resumable && entry.role > Role::Input && size <= OUTPUT_BYTES_MAX
-                }
+                Some(_) => self.is_resumable && entry.is_output_worth_storing(),
                 None => entry.is_worth_storing(file),
             };
-            let staged_size = if entry.is_only_staged() { size } else { 0 };
-            if !is_wanted || staged_size > staged_room {
+            let staged_size = if entry.is_unused_staged_file() {
+                size
+            } else {
+                0
+            };
+            if !is_wanted || staged_size > remaining_staged_bytes {
                 continue;
             }
-            staged_room -= staged_size;
+            remaining_staged_bytes -= staged_size;
 
             let mut stored =
                 previous.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
             let path = self.root.resolve(file);
-            let is_readable = stored.find_data(&path, entry.status);
-            if !is_readable || stored.data.len() > room {
-                // The job cannot move to another host without this file, which causes a warning.
+            let is_readable = stored.update_data_pages(&path, entry.status);
+            if !is_readable || stored.data.len() > remaining_bytes {
+                // The job needs such a file on another host, so remember it for a warning.
                 if entry.is_scratch && !entry.is_system(file) {
                     pages.omitted = Some(self.root.describe(file));
                 }
                 continue;
             }
-            room -= stored.data.len();
+            remaining_bytes -= stored.data.len();
 
-            let dirty = std::mem::take(&mut stored.dirty);
-            let changed = stored.locate(&dirty.intersection(&stored.data));
-            pages.dirty.extend(changed.iter());
-            let source = Source {
-                path,
-                id,
-                is_mapped: entry.usage == Usage::MappedForWriting,
-                pages: stored.pages(),
-            };
-            pages.sources.insert(stored.addresses.start, source);
+            pages.add_file(path, entry, &mut stored);
             entry.stored = Some(stored);
         }
     }
@@ -247,14 +260,14 @@ impl Inventory {
     /// again.
     pub fn take_pages(&mut self) -> (RangeSet, RangeSet) {
         let pages = &mut self.pages;
-        let needed = RangeSet::from_iter(pages.sources.values().flat_map(|it| it.pages.iter()));
+        let needed = RangeSet::from_iter(pages.sources.values().flat_map(|file| file.pages.iter()));
         // Forget the hashes of pages that are no longer stored.
         pages
             .hashes
             .retain(|&address, _| needed.overlaps(address..address + 1));
         let mut changed = RangeSet::default();
         let mut dirty = std::mem::take(&mut pages.dirty);
-        dirty.sort_by_key(|it| it.start);
+        dirty.sort_by_key(|range| range.start);
         // Dirty pages are only suspected of a change. Omit those that still have their stored hash.
         for range in dirty {
             let unchanged = pages.unchanged(range.clone());

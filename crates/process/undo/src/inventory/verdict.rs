@@ -26,17 +26,17 @@ const SHRUNK: &str = "it has shrunk since the checkpoint";
 const DIFFERENT: &str = "its contents have changed since the checkpoint";
 const CHANGED: &str = "another process has changed it";
 const TOUCHED: &str = "its timestamps have changed since the checkpoint";
-pub(super) const FOREIGN: Verdict = Verdict::Refuse("another file has taken its name");
+pub(super) const REFUSE_OTHER_FILE: Verdict = Verdict::Refuse("another file has taken its name");
 
 /// A file of the checkpoint, as it is before the rollback.
 pub(super) struct Present<'a> {
     pub(super) location: Location,
     /// The status that the rollback will leave.
     pub(super) status: Status,
-    /// Set if the rollback restores the contents.
-    pub(super) claim: Option<&'a Claim>,
+    /// The file's saved state from the checkpoint, if the rollback restores its contents.
+    pub(super) restored_state: Option<&'a Claim>,
     /// Whether the job has touched the file after the checkpoint.
-    pub(super) is_recorded: bool,
+    pub(super) is_in_undo_log: bool,
 }
 
 impl Entry {
@@ -58,7 +58,7 @@ pub(super) struct Comparison<'a> {
     /// Whether the file is in a job's directory that the user has copied.
     pub(super) is_in_copied_directory: bool,
     /// Whether this may be an older copy of a job that has ended.
-    pub(super) has_lost_marker: bool,
+    pub(super) job_may_have_ended: bool,
     /// Whether a later command can resume the job.
     pub(super) is_resumable: bool,
 }
@@ -81,101 +81,130 @@ impl Comparison<'_> {
         self.present.status.size > self.entry.status.size
     }
 
+    /// Returns whether another file, which is not a copy, has taken the name.
+    fn is_replaced(&self) -> bool {
+        !self.is_same_inode() && !self.may_be_copy()
+    }
+
     /// Decides from metadata alone whether the restored program can use an existing file, by
     /// comparing its state at the checkpoint (`then`) with that after the rollback (`now`). Returns
-    /// `None` if the contents must be compared. `FOREIGN` refuses a different file that has taken
-    /// the name.
+    /// `None` if the contents must be compared.
     pub(super) fn judge_metadata(&self) -> Option<Verdict> {
         let Self { entry, present, .. } = *self;
         let (then, now) = (entry.status, present.status);
-        // A temporary file that the program has written. Another job may use the same name.
-        let is_private = entry.is_scratch && entry.role > Role::Input;
-        if self.has_other_owner || (is_private && !self.is_same_inode() && !self.may_be_copy()) {
-            return Some(FOREIGN);
+        // Another job may use the same name for its own temporary file.
+        let is_own_temporary_file = entry.is_scratch && entry.role != Role::Input;
+        if self.has_other_owner || (is_own_temporary_file && self.is_replaced()) {
+            return Some(REFUSE_OTHER_FILE);
         }
+        // Only regular files have contents to compare.
         if then.kind() != libc::S_IFREG {
             return Some(if now.kind() == then.kind() {
                 Verdict::Keep
             } else {
-                FOREIGN
+                REFUSE_OTHER_FILE
             });
         }
-        // The job's hidden marker file is gone, so this may be an old copy of a job that has ended,
-        // and the larger file its final result.
-        if self.has_grown() && self.has_lost_marker {
+        // If this is an old copy of a finished job, the larger file is its final result.
+        if self.has_grown() && self.job_may_have_ended {
             return Some(Verdict::Refuse(OUTDATED));
         }
+        if entry.is_closed_permanent_file() {
+            return Some(self.judge_closed_file());
+        }
 
-        let has_same_size = now.size == then.size;
-        // The program had closed the file, so it has nothing cached, and a change is only a
-        // warning.
-        if entry.is_closed_result() {
-            let is_intact_log =
-                entry.checksums.is_log && self.is_same_inode() && !entry.has_shrunk(now);
-            let is_intact = (self.may_be_copy() && has_same_size) || is_intact_log;
-            return Some(if is_intact {
-                Verdict::Keep
-            } else {
-                Verdict::Warn
-            });
+        // A new ctime suggests another writer, unless the rollback itself restores the file.
+        let is_ctime_explained = present.restored_state.is_some() || now.changed == then.changed;
+        let looks_unchanged = self.is_same_inode() && self.has_same_time() && now.size == then.size;
+        (looks_unchanged && is_ctime_explained).then_some(Verdict::Keep)
+    }
+
+    /// Judges a file that the program had closed at the checkpoint. The program has nothing of it
+    /// cached, so a change causes only a warning.
+    fn judge_closed_file(&self) -> Verdict {
+        let Self { entry, present, .. } = *self;
+        let is_same_or_copy = self.may_be_copy() && present.status.size == entry.status.size;
+        // Other processes may append to a log.
+        let is_intact_log =
+            entry.checksums.is_log && self.is_same_inode() && !entry.has_shrunk(present.status);
+        if is_same_or_copy || is_intact_log {
+            Verdict::Keep
+        } else {
+            Verdict::Warn
         }
-        // A new ctime suggests another writer, unless the job itself has changed the file after the
-        // checkpoint, in which case it has a `claim`.
-        let is_status_explained = present.claim.is_some() || now.changed == then.changed;
-        if self.is_same_inode() && self.has_same_time() && has_same_size && is_status_explained {
-            return Some(Verdict::Keep);
-        }
-        None
     }
 
     /// Decides whether the restored program can use a regular file whose metadata was inconclusive.
-    /// `likeness` is the result of comparing it with the checkpoint's checksums, from best to
-    /// worst: equal, equal in all sampled blocks, equal only in the parts that the program has
-    /// written, or different. `FOREIGN` refuses a different file that has taken the name.
+    /// `likeness` is the result of comparing it with the checkpoint's checksums.
     pub(super) fn judge_contents(&self, likeness: Likeness) -> Verdict {
-        let Self {
-            file,
-            entry,
-            present,
-            ..
-        } = *self;
-        let has_grown = self.has_grown();
-        // If this host has another version of a system file, the program gets the checkpoint's
-        // copy.
+        let Self { entry, present, .. } = *self;
+        // If this host has another version of a system file, the program gets the checkpoint's.
         let can_substitute =
-            entry.is_system(file) && entry.stored.is_some() && !present.is_recorded;
-        if can_substitute && (likeness != Likeness::Equal || has_grown) {
+            entry.is_system(self.file) && entry.stored.is_some() && !present.is_in_undo_log;
+        if can_substitute && (likeness != Likeness::Equal || self.has_grown()) {
             return Verdict::Substitute;
         }
-        if entry.lock > RangeLock::None && (has_grown || likeness > Likeness::SamplesEqual) {
+        // A program that held a lock relies on the whole file being unchanged.
+        let differs = matches!(likeness, Likeness::OwnPartsEqual | Likeness::Different);
+        if entry.lock != RangeLock::None && (differs || self.has_grown()) {
             return Verdict::Refuse(LOCKED);
         }
         if entry.has_shrunk(present.status) {
             return Verdict::Refuse(SHRUNK);
         }
 
-        // Other writers are tolerated if all of the program's own bytes are verified, and if the
-        // program does not read their data or the job is confined to one run (not resumable).
-        let is_only_written = entry.access == libc::S_IWUSR || entry.checksums.is_log;
-        let may_be_shared = (!self.is_resumable || is_only_written)
-            && entry.checksums.covers_own(entry.status.size);
-        let is_replaced = !self.is_same_inode() && !self.may_be_copy();
-        let is_grown_input =
-            has_grown && entry.role == Role::Input && !present.is_recorded && !is_only_written;
         match likeness {
+            Likeness::Equal => self.judge_equal_contents(),
             Likeness::Different => Verdict::Refuse(DIFFERENT),
-            Likeness::OwnPartsEqual | Likeness::SamplesEqual if is_replaced => FOREIGN,
-            Likeness::OwnPartsEqual if may_be_shared => Verdict::Warn,
-            Likeness::OwnPartsEqual => Verdict::Refuse(CHANGED),
-            // The appends of other processes change the timestamps of a log, and invalidate
-            // checksums.
-            Likeness::SamplesEqual if has_grown && entry.checksums.is_log => Verdict::Keep,
-            // Samples can miss a change, so the timestamps must agree too.
-            Likeness::SamplesEqual if !explains_times(entry.status, present) => {
-                Verdict::Refuse(TOUCHED)
+            // A partial match is not enough for a different inode.
+            Likeness::SamplesEqual | Likeness::OwnPartsEqual if self.is_replaced() => {
+                REFUSE_OTHER_FILE
             }
-            Likeness::Equal | Likeness::SamplesEqual if is_grown_input => Verdict::Warn,
-            Likeness::Equal | Likeness::SamplesEqual => Verdict::Keep,
+            Likeness::SamplesEqual => self.judge_equal_samples(),
+            Likeness::OwnPartsEqual => self.judge_writes_of_others(),
+        }
+    }
+
+    /// Returns whether the program only writes or appends to the file, and so does not depend on
+    /// what other processes write to it.
+    fn is_write_only(&self) -> bool {
+        self.entry.access == libc::S_IWUSR || self.entry.checksums.is_log
+    }
+
+    /// Judges a file that still has its bytes from the checkpoint. Warns if it is an input that
+    /// another process has extended.
+    fn judge_equal_contents(&self) -> Verdict {
+        let is_input =
+            self.entry.role == Role::Input && !self.present.is_in_undo_log && !self.is_write_only();
+        if is_input && self.has_grown() {
+            Verdict::Warn
+        } else {
+            Verdict::Keep
+        }
+    }
+
+    /// Judges a file of which only some blocks could be compared with the checkpoint, and were
+    /// equal. Such samples can miss a change, so the timestamps must agree too.
+    fn judge_equal_samples(&self) -> Verdict {
+        // The appends of other processes are expected to change the timestamps of a log.
+        if self.has_grown() && self.entry.checksums.is_log {
+            Verdict::Keep
+        } else if times_show_no_other_writer(self.entry.status, self.present) {
+            self.judge_equal_contents()
+        } else {
+            Verdict::Refuse(TOUCHED)
+        }
+    }
+
+    /// Judges a file in which another process has changed only bytes that the program has not
+    /// written. That is tolerated if all of the program's own bytes could be verified, and if the
+    /// program does not read the file or the job is confined to one run (not resumable).
+    fn judge_writes_of_others(&self) -> Verdict {
+        let may_have_other_writers = self.is_write_only() || !self.is_resumable;
+        if may_have_other_writers && self.entry.checksums.covers_own(self.entry.status.size) {
+            Verdict::Warn
+        } else {
+            Verdict::Refuse(CHANGED)
         }
     }
 }
@@ -191,16 +220,18 @@ pub(super) fn judge_missing(
     has_directory: impl Fn() -> bool,
 ) -> Verdict {
     if entry.can_be_recreated() {
+        // The host's operating system is never modified.
         if entry.is_system(file) {
             return Verdict::Substitute;
         }
+        // The directories of a scratch file are re-created with it.
         if entry.is_scratch || has_directory() {
             return Verdict::Recreate;
         }
         if entry.role == Role::Input {
             return Verdict::Substitute;
         }
-    } else if entry.is_closed_result() && (file.path().is_relative() || has_directory()) {
+    } else if entry.is_closed_permanent_file() && (file.path().is_relative() || has_directory()) {
         // The program had closed the file, and this host sees its directory or the job's. So the
         // user has probably moved a finished result away.
         return Verdict::Warn;
@@ -209,13 +240,13 @@ pub(super) fn judge_missing(
 }
 
 /// Returns whether the timestamps of a file show no write by another process.
-fn explains_times(then: Status, present: &Present<'_>) -> bool {
+fn times_show_no_other_writer(then: Status, present: &Present<'_>) -> bool {
     let now = present.status;
     // Unlike the modification time, the status change time cannot be set back.
     let is_status_unexplained = then.changed.is_some_and(|it| Some(it) != now.changed)
         && now.id.is_same_inode(then.id)
         && (now.mode, now.links) == (then.mode, then.links)
-        && !present.is_recorded;
+        && !present.is_in_undo_log;
     now.modified == then.modified && !is_status_unexplained
 }
 
@@ -229,14 +260,14 @@ mod tests {
             changed: Some([seconds, 0]),
             ..Status::default()
         });
-        for is_recorded in [false, true] {
+        for is_in_undo_log in [false, true] {
             let present = Present {
                 location: Location::default(),
                 status,
-                claim: None,
-                is_recorded,
+                restored_state: None,
+                is_in_undo_log,
             };
-            assert_eq!(explains_times(then, &present), is_recorded);
+            assert_eq!(times_show_no_other_writer(then, &present), is_in_undo_log);
         }
     }
 
@@ -259,7 +290,7 @@ mod tests {
             (|_, now| now.size = 50, Different, Refuse(SHRUNK)),
             (|_, now| now.size = 200, Equal, Warn),
             (|_, now| now.id.inode = 1, Equal, Keep),
-            (|_, now| { now.id.inode = 1; now.modified = LATER }, SamplesEqual, FOREIGN),
+            (|_, now| { now.id.inode = 1; now.modified = LATER }, SamplesEqual, REFUSE_OTHER_FILE),
             (|then, now| { then.lock = RangeLock::Read; now.size = 200 }, Equal, Refuse(LOCKED)),
             (|then, now| { then.usage = Usage::Closed; now.size = 50 }, Different, Warn),
             (|then, now| { then.access = libc::S_IWUSR; now.modified = LATER }, OwnPartsEqual, Warn),
@@ -280,8 +311,8 @@ mod tests {
             let present = Present {
                 location: file.clone(),
                 status,
-                claim: None,
-                is_recorded: false,
+                restored_state: None,
+                is_in_undo_log: false,
             };
             let comparison = Comparison {
                 file: &file,
@@ -289,7 +320,7 @@ mod tests {
                 present: &present,
                 has_other_owner: false,
                 is_in_copied_directory: false,
-                has_lost_marker: false,
+                job_may_have_ended: false,
                 is_resumable: true,
             };
             let verdict = comparison.judge_metadata();

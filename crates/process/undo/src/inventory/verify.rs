@@ -9,14 +9,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use rustix::fs::OFlags;
 
 use super::checksums::Likeness;
-use super::verdict::{Comparison, FOREIGN, Present, Verdict, judge_missing};
-use super::write_ahead_logs::AppliedLog;
+use super::verdict::{Comparison, Present, REFUSE_OTHER_FILE, Verdict, judge_missing};
+use super::write_ahead_logs::MergedLog;
 use super::{Catalog, Entry, Marker, RangeLock, Role, Status, Usage, is_own, open, read_padded};
 use crate::error::{Context as _, Error, Result};
 use crate::log::change_set::ChangeSet;
 use crate::log::record::Note;
 use crate::rollback::conflict_plan::Plan;
-use crate::rollback::scan::{Followed, Scan};
+use crate::rollback::scan::Scan;
 use crate::rollback::{Context, Log};
 use crate::shared_paths::summarize;
 use crate::warnings::name_first;
@@ -53,21 +53,25 @@ pub(crate) struct Recovery {
     /// The names that the program has renamed or deleted since the checkpoint.
     moved: BTreeSet<Location>,
     /// Whether the job has ended since the checkpoint, as far as the [`Marker`] shows.
-    pub(super) has_lost_marker: bool,
+    pub(super) job_may_have_ended: bool,
     /// The files to re-create.
     pub(super) missing: BTreeSet<Location>,
     /// The files of which the program gets a private copy.
     pub(super) substituted: BTreeSet<Location>,
     /// The output files to refill.
     pub(super) truncated: Vec<Location>,
-    pub(super) applied_logs: Vec<AppliedLog>,
+    pub(super) merged_logs: Vec<MergedLog>,
 }
 
 impl Recovery {
     /// Fails if the job is resumed from an outdated copy of its `--dir`, whose undo log lacks the
     /// latest changes to files. The marker, a hidden file in the working directory, reveals that by
     /// a position beyond the end of the log. `--on-conflict` overrides the check.
-    pub(crate) fn check_marker(root: &Root, policy: &Policy, snapshot: &Snapshot) -> Result<()> {
+    pub(crate) fn check_log_is_latest(
+        root: &Root,
+        policy: &Policy,
+        snapshot: &Snapshot,
+    ) -> Result<()> {
         let is_log_complete =
             Marker::read(root)?.is_none_or(|position| position <= root.history.log_end);
         if is_log_complete || policy.on_conflict != OnConflict::Stop {
@@ -75,7 +79,7 @@ impl Recovery {
         }
         // For the message, find a file that the job has changed since, or else name its directory.
         let changed = snapshot.catalog.entries.iter().find(|(file, entry)| {
-            entry.role >= Role::Changed
+            entry.is_written_by_job()
                 && !entry.is_scratch
                 && entry.status.kind() == libc::S_IFREG
                 && Status::at(&root.resolve(file)) != Some(entry.status)
@@ -96,32 +100,32 @@ impl Recovery {
         let changes = &log.changes;
         let mut recovery = Self {
             catalog: snapshot.catalog.clone(),
-            moved: vacated_names(changes),
+            moved: renamed_or_deleted_paths(changes),
             // The job deletes its hidden marker file when it ends, so its absence suggests an old
             // copy of a finished job.
-            has_lost_marker: snapshot.has_marker
+            job_may_have_ended: snapshot.has_marker
                 && Marker::read(root)?.is_none()
                 && !root.is_unrelated,
             ..Self::default()
         };
         for note in &log.notes {
             match note {
-                Note::Relocated(relocation) => recovery.catalog.relocate(relocation),
+                Note::Relocated(relocation) => recovery.catalog.apply_relocation(relocation),
                 Note::Staged(names) => recovery.catalog.unlisted = names.clone(),
                 Note::WritesLost => {}
             }
         }
-        // An unrelated directory only has the same path as the job's, as on another host's disk.
+        // An unrelated working directory only shares the path of the job's original one, as on
+        // another host's own disk.
         if root.is_unrelated && recovery.has_results_in_job_directory(changes) {
             let text = "this host does not see the directory in which the job has written files; \
                         if it was moved, resume the job from its new location, and otherwise put \
                         it on a file system that all hosts share";
             return Err(Error::Incompatible(text.to_owned()));
         }
-        // Find the SQLite write-ahead logs that other processes have merged, and give up the
-        // missing files from `TMPDIR` that cannot or need not be re-created.
-        recovery.applied_logs = recovery.find_applied_logs(root, changes);
-        recovery.forget_staged(root);
+
+        recovery.merged_logs = recovery.find_merged_logs(root, changes);
+        recovery.drop_lost_staged_files(root);
         recovery.prepare_directories(root)?;
         Ok(recovery)
     }
@@ -134,28 +138,29 @@ impl Recovery {
         let is_result = |file: &Location| {
             file.path().is_relative() && !self.catalog.scratch_space.is_temporary(file)
         };
-        let mut earlier = self.catalog.entries.iter();
-        let mut later = changes
+        let mut before_checkpoint = self.catalog.entries.iter();
+        let mut after_checkpoint = changes
             .claimed()
             .filter_map(|(id, _)| changes.old_location(id));
-        earlier.any(|(file, entry)| entry.role >= Role::Changed && is_result(file))
-            || later.any(|file| is_result(&file))
+        before_checkpoint.any(|(file, entry)| entry.is_written_by_job() && is_result(file))
+            || after_checkpoint.any(|file| is_result(&file))
     }
 
     /// Returns whether the job has renamed or deleted `file`, or a directory above it, since the
     /// checkpoint.
-    pub(super) fn is_moved(&self, file: &Location) -> bool {
+    pub(super) fn is_renamed_or_deleted(&self, file: &Location) -> bool {
         file.ancestors().any(|it| self.moved.contains(&it))
     }
 
     /// Returns whether the inventory deals with the loss of `file`.
-    pub(crate) fn can_replace(&self, root: &Root, file: &Location) -> bool {
+    pub(crate) fn covers_loss_of(&self, root: &Root, file: &Location) -> bool {
         let is_stored = self
             .catalog
             .entries
             .get(file)
             .is_some_and(|it| it.stored.is_some());
-        let is_vacant = self.is_moved(file) || Status::at(&root.resolve(file)).is_none();
+        let is_vacant =
+            self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
         self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
     }
 
@@ -169,53 +174,47 @@ impl Recovery {
     /// Predicts, before the rollback, which file will have the name `file` afterwards. Returns
     /// where that file is now, and the metadata that it will have. Returns `None` if the name will
     /// not exist.
-    fn find<'a>(
+    fn predict_file<'a>(
         &self,
         root: &Root,
         scan: &'a Scan,
         plan: &Plan,
         file: &Location,
     ) -> Option<Present<'a>> {
-        // The job has renamed or deleted the file. It cannot return if a directory on its old path
-        // no longer exists, as after the loss of a host's scratch space.
-        let is_moved = self.is_moved(file);
-        if is_moved
-            && file
-                .ancestors()
-                .any(|ancestor| scan.follow(&ancestor).location.is_none())
-        {
-            return None;
+        let mut whereabouts = scan.locate_old_path(file);
+        if self.is_renamed_or_deleted(file) {
+            // The file cannot return if a directory on its old path no longer exists.
+            let is_gone = |ancestor: Location| scan.locate_old_path(&ancestor).location.is_none();
+            if file.ancestors().any(is_gone) {
+                return None;
+            }
+        } else if whereabouts.location.is_none() && whereabouts.node.is_some() {
+            // The logged file is gone without the job's doing, so examine whatever has its name.
+            whereabouts.location = Some(file.clone());
         }
-        let Followed { node, location } = scan.follow(file);
-        let location = match location {
-            Some(location) => location,
-            // The recorded file is gone although the job has not moved it, so examine whatever has
-            // its name now.
-            None if node.is_some() && !is_moved => file.clone(),
-            None => return None,
-        };
+        let location = whereabouts.location?;
         let mut status = Status::at(&root.resolve(&location))?;
 
         // The job may have written the file through another hard link, so also search by inode.
-        let node = node
+        let node = whereabouts
+            .node
             .filter(|id| scan.found.contains_key(id))
-            .or_else(|| scan.find(status.id));
-        // If the rollback restores the file, it gets the size and time of its claim, which is the
-        // saved state from the checkpoint.
-        let restored = node.filter(|id| !plan.unrestored.contains(id));
-        let claim = restored.and_then(|id| scan.changes[id].claim.as_deref());
-        if let Some(claim) = claim
+            .or_else(|| scan.find_by_identity(status.id));
+        // The rollback gives the file its old size and time, unless the plan keeps its contents.
+        let restored_state = node
+            .filter(|id| !plan.keeping_contents.contains(id))
+            .and_then(|id| scan.changes[id].claim.as_deref());
+        if let Some(old) = restored_state
             && status.kind() == libc::S_IFREG
         {
-            status.size = claim.version.size;
-            status.modified =
-                Some(UNIX_EPOCH + Duration::from_nanos(claim.version.modified as u64));
+            status.size = old.version.size;
+            status.modified = Some(UNIX_EPOCH + Duration::from_nanos(old.version.modified as u64));
         }
         Some(Present {
             location,
             status,
-            claim,
-            is_recorded: node.is_some(),
+            restored_state,
+            is_in_undo_log: node.is_some(),
         })
     }
 
@@ -223,7 +222,7 @@ impl Recovery {
     /// afterwards be as the program expects. Notes the files to re-create, and returns a message
     /// for each conflict that `--on-conflict` can override. Other problems are errors. `open` are
     /// the files that the program had open.
-    pub(crate) fn check(
+    pub(crate) fn check_files(
         &mut self,
         context: &Context<'_>,
         scan: &Scan,
@@ -236,20 +235,11 @@ impl Recovery {
         // Conflicting files would stay as they are, which is never safe for an open SQLite
         // database.
         if context.policy.on_conflict != OnConflict::RollBack {
-            for kept in &plan.conflicting {
+            for kept in &plan.conflicting_paths {
                 self.check_write_ahead_log(root, kept)?;
             }
         }
-        // An open object that the checkpoint does not list, such as a directory, cannot be
-        // re-created.
-        let is_lost = |file: &Location| {
-            !self.catalog.entries.contains_key(file)
-                && !self.is_moved(file)
-                && Status::at(&root.resolve(file)).is_none()
-        };
-        if let Some(file) = open.iter().find(|file| is_lost(file)) {
-            return Err(root.unavailable(file, "it does not exist"));
-        }
+        self.check_unlisted_objects_exist(root, open)?;
 
         let mut findings = Findings {
             conflicts,
@@ -268,9 +258,50 @@ impl Recovery {
         Ok(findings.conflicts)
     }
 
+    /// Fails if one of the program's `open` objects is gone and the checkpoint does not list it, so
+    /// that it cannot be re-created. An example is an open directory.
+    fn check_unlisted_objects_exist(&self, root: &Root, open: &[&Location]) -> Result<()> {
+        for &file in open {
+            let is_listed = self.catalog.entries.contains_key(file);
+            // The rollback brings back what the job itself has renamed or deleted.
+            if is_listed || self.is_renamed_or_deleted(file) {
+                continue;
+            }
+            if Status::at(&root.resolve(file)).is_none() {
+                return Err(root.unavailable(file, "it does not exist"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records in `findings` that re-creating the missing file separates it from hard links that
+    /// the checkpoint does not list. That is a conflict if the program writes the file, since those
+    /// links would miss the writes, and otherwise only worth a warning.
+    fn note_separated_links(
+        &self,
+        root: &Root,
+        scan: &Scan,
+        examined: &Examined<'_>,
+        findings: &mut Findings,
+    ) {
+        let Examined { file, entry, .. } = *examined;
+        let was_written = !entry.checksums.own.is_empty();
+        let is_open_for_writing = entry.access & libc::S_IWUSR != 0;
+        let is_in_undo_log = || scan.locate_old_path(file).node.is_some();
+        let may_be_written = was_written || is_open_for_writing || is_in_undo_log();
+        // Links among Plurix's own backups need not see the writes.
+        let links_may_be_backups = self.catalog.backed_up.contains(&entry.status.id.inode);
+
+        let name = root.describe(file);
+        if may_be_written && !links_may_be_backups {
+            findings.conflicts.push(format!("{name}: {SEPARATED}"));
+        } else {
+            findings.separated.push(name);
+        }
+    }
+
     /// Compares each file in the checkpoint's list with what the rollback will leave, and sorts it
     /// into `findings`: tolerated, to re-create, to substitute with a copy, or a conflict.
-    /// Directories, standard output and standard error are checked elsewhere.
     fn check_entries(
         &self,
         context: &Context<'_>,
@@ -281,20 +312,20 @@ impl Recovery {
         let root = context.root;
         // Another process has merged these SQLite write-ahead logs into their databases. That is
         // harmless, so both files are exempt from the comparison.
-        let applied = Vec::from_iter(
-            self.applied_logs
-                .iter()
-                .flat_map(|it| [&it.database, &it.log]),
-        );
-        findings.changed.extend(applied.iter().copied().cloned());
+        let mut merged_files = Vec::new();
+        for merged in &self.merged_logs {
+            merged_files.extend([&merged.database, &merged.log]);
+        }
+        findings
+            .changed
+            .extend(merged_files.iter().copied().cloned());
 
         let mut files = Vec::new();
         for (file, entry) in &self.catalog.entries {
-            if entry.status.kind() != libc::S_IFDIR
-                && entry.output.is_none()
-                && !applied.contains(&file)
-            {
-                let present = self.find(root, scan, plan, file);
+            // Directories, standard output and standard error have their own checks.
+            let has_own_check = entry.status.kind() == libc::S_IFDIR || entry.output.is_some();
+            if !has_own_check && !merged_files.contains(&file) {
+                let present = self.predict_file(root, scan, plan, file);
                 files.push(Examined {
                     file,
                     entry,
@@ -302,24 +333,13 @@ impl Recovery {
                 });
             }
         }
-        let unknown_links = count_separated_links(&files);
+
+        let separated_links = count_separated_links(&files);
         for examined in &files {
             let Examined { file, entry, .. } = *examined;
             let verdict = self.judge(context, plan, examined)?;
-            // A re-created file is cut off from hard links that the checkpoint does not list. That
-            // is a conflict if the program writes it, since those names would miss the writes.
-            if verdict == Verdict::Recreate && unknown_links[&entry.status.id] > 0 {
-                let is_written = !entry.checksums.own.is_empty()
-                    || entry.access & libc::S_IWUSR != 0
-                    || scan.follow(file).node.is_some();
-                // The unknown links may be Plurix's own backups, which do not matter.
-                if is_written && !self.catalog.backed_up.contains(&entry.status.id.inode) {
-                    findings
-                        .conflicts
-                        .push(format!("{}: {SEPARATED}", root.describe(file)));
-                } else {
-                    findings.separated.push(root.describe(file));
-                }
+            if verdict == Verdict::Recreate && separated_links[&entry.status.id] > 0 {
+                self.note_separated_links(root, scan, examined, findings);
             }
             match verdict {
                 Verdict::Keep => continue,
@@ -343,7 +363,7 @@ impl Recovery {
     /// continuing would corrupt a database.
     fn check_overridable(&self, root: &Root, refused: &Examined<'_>) -> Result<()> {
         let Examined { file, entry, .. } = *refused;
-        if refused.present.is_none() && entry.usage > Usage::Closed {
+        if refused.present.is_none() && entry.usage != Usage::Closed {
             return Err(root.unavailable(file, "it does not exist"));
         }
         // The program was in a write transaction, and would write its outdated cached pages over
@@ -374,7 +394,7 @@ impl Recovery {
                 summarize(&findings.tolerated)
             ));
         }
-        if self.has_lost_marker {
+        if self.job_may_have_ended {
             host.warn(format!(
                 "a hidden file of Plurix is missing from {}, so this may be an older copy of a job \
                  that has ended; files that the job has created after this checkpoint remain",
@@ -384,8 +404,7 @@ impl Recovery {
     }
 
     /// Decides what a restore does with one file of the checkpoint: keep, re-create or substitute
-    /// it, warn, or refuse to continue. Tries the special cases first, then the metadata, and reads
-    /// the contents only if that does not suffice.
+    /// it, warn, or refuse to continue. Settles the cases that need no comparison first.
     fn judge(
         &self,
         context: &Context<'_>,
@@ -404,18 +423,22 @@ impl Recovery {
                 root.resolve(&file.parent()).is_dir()
             }));
         };
-        // Skip a file that was merely in `TMPDIR` at the job's start. Also skip one that the
-        // rollback's plan already reports as a conflict, unless the program had it locked.
-        let is_unlocked = entry.lock == RangeLock::None;
-        let is_reported_by_plan = is_unlocked && plan.conflicting.contains(file);
-        if entry.is_only_staged() || is_reported_by_plan {
+        // A file that was merely in `TMPDIR` at the job's start may belong to another job.
+        if entry.is_unused_staged_file() {
             return Ok(Verdict::Keep);
         }
-        // The job has left this copy here in an earlier execution. It is outdated, and is replaced
-        // unless another process has modified it since.
-        if let Some(is_unchanged) = self.catalog.compare_abandoned(file, &present.status) {
-            let is_stale = is_unchanged && entry.can_be_recreated();
-            return Ok(if is_stale { Verdict::Recreate } else { FOREIGN });
+        // Do not report a conflict twice. A file that the program had locked needs all checks.
+        let is_unlocked = entry.lock == RangeLock::None;
+        if is_unlocked && plan.conflicting_paths.contains(file) {
+            return Ok(Verdict::Keep);
+        }
+        // An earlier execution may have left an outdated copy on this host. It is replaced, unless
+        // another process has modified it since.
+        if let Some(is_unmodified) = self.catalog.compare_abandoned(file, &present.status) {
+            if is_unmodified && entry.can_be_recreated() {
+                return Ok(Verdict::Recreate);
+            }
+            return Ok(REFUSE_OTHER_FILE);
         }
         // Changes to a database between transactions are harmless, because the program reads it
         // again when it takes its next lock.
@@ -423,14 +446,26 @@ impl Recovery {
         if is_unlocked && (is_shared || is_database) {
             return Ok(Verdict::Keep);
         }
+        self.compare_with_checkpoint(context, file, entry, present)
+    }
 
+    /// Judges the `present` file against `entry`, the state of `file` at the checkpoint. Compares
+    /// the metadata first, and reads the contents only if that does not suffice.
+    fn compare_with_checkpoint(
+        &self,
+        context: &Context<'_>,
+        file: &Location,
+        entry: &Entry,
+        present: &Present<'_>,
+    ) -> Result<Verdict> {
+        let root = context.root;
         let comparison = Comparison {
             file,
             entry,
             present,
             has_other_owner: entry.is_own && !is_own(&root.resolve(&present.location)),
             is_in_copied_directory: file.path().is_relative() && !root.has_original_inodes,
-            has_lost_marker: self.has_lost_marker,
+            job_may_have_ended: self.job_may_have_ended,
             is_resumable: context.host.is_resumable(),
         };
         if let Some(verdict) = comparison.judge_metadata() {
@@ -447,11 +482,11 @@ impl Recovery {
 
 /// Returns the paths from the checkpoint whose directory entries the job has since changed, by a
 /// rename or a deletion, according to `changes`.
-fn vacated_names(changes: &ChangeSet) -> BTreeSet<Location> {
+fn renamed_or_deleted_paths(changes: &ChangeSet) -> BTreeSet<Location> {
     let mut names = BTreeSet::new();
     for (id, node) in changes.iter() {
-        if let Some(place) = &node.old_name
-            && changes.binding_at(place).is_changed
+        if let Some(entry_at_checkpoint) = &node.old_name
+            && changes.entry_state_at(entry_at_checkpoint).is_changed
         {
             names.extend(changes.old_location(id));
         }
@@ -489,16 +524,17 @@ pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Resu
     ) {
         Ok(file) => file,
         Err(_) if entry.status.size == 0 => return Ok(Likeness::Equal),
-        // `SamplesEqual` means that no difference is known, so that the metadata decides.
+        // An unreadable file shows no difference, like one with no sampled block. The caller then
+        // relies on its metadata.
         Err(_) => return Ok(Likeness::SamplesEqual),
     };
     let mut reader = crate::backup::Reader::new(root);
     let likeness = entry.checksums.compare(entry.status.size, |range| {
         let mut block = vec![0; (range.end - range.start) as usize];
         read_padded(&file, range.start, &mut block)?;
-        // The claim has the old bytes that the rollback will restore.
-        if let Some(claim) = present.claim {
-            for extent in claim.contents.within(range.clone()) {
+        // Overlay the old bytes that the rollback will restore.
+        if let Some(old_state) = present.restored_state {
+            for extent in old_state.contents.within(range.clone()) {
                 let old = reader.read(&extent)?;
                 let start = (extent.range.start - range.start) as usize;
                 block[start..][..old.len()].copy_from_slice(old);

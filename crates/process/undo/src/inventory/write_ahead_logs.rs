@@ -17,7 +17,7 @@ use crate::{Error, FileId, Files, Location, Result, Root};
 
 /// A write-ahead log that another process has copied into its database and deleted.
 #[derive(Debug)]
-pub(super) struct AppliedLog {
+pub(super) struct MergedLog {
     pub(super) database: Location,
     pub(super) log: Location,
     pub(super) backup: PathBuf,
@@ -64,8 +64,9 @@ impl OpenDatabase<'_> {
     /// it, and on closing has merged the job's write-ahead log into it and deleted that log. In
     /// that case, returns the log with the hard link to it that the checkpoint has made, from which
     /// it can be put back. `changes` are the job's own changes since the checkpoint.
-    fn find_applied_log(&self, root: &Root, changes: &ChangeSet) -> Option<AppliedLog> {
+    fn find_merged_log(&self, root: &Root, changes: &ChangeSet) -> Option<MergedLog> {
         let name = backup_name(self.log_status.id);
+        // Find the hard link to the log, starting with the latest backup directory.
         let (backup, log_now) = changes
             .backup_directories
             .iter()
@@ -80,14 +81,15 @@ impl OpenDatabase<'_> {
         // A writer would have appended to the log.
         let is_log_unchanged =
             log_now.size == self.log_status.size && log_now.modified == self.log_status.modified;
-        // Deleting the log has set its ctime, so a database with no later ctime is unchanged since.
+        // The log's ctime is the time of its deletion. A later change to the database, by the job
+        // or by another process, would be more than the merge.
         let is_database_unchanged_since = database_now.id.is_same_inode(self.database_id)
             && changes.get(self.database_id).is_none()
             && database_now.changed <= log_now.changed;
         if !(is_log_deleted && is_log_unchanged && is_database_unchanged_since) {
             return None;
         }
-        Some(AppliedLog {
+        Some(MergedLog {
             database: self.database.clone(),
             log: self.log.clone(),
             backup,
@@ -100,18 +102,16 @@ impl Files {
     /// in `catalog`. Another process that queries the database while the job is down deletes that
     /// log, and a restore puts it back from this link.
     pub(crate) fn retain_write_ahead_logs(&self, catalog: &Catalog) -> Result<()> {
-        for OpenDatabase {
-            log, log_status, ..
-        } in catalog.open_databases()
-        {
-            let name = backup_name(log_status.id);
-            // A failed link is ignored. It only means that a restore reports such a query as a
-            // conflict.
-            let _ = self
+        for database in catalog.open_databases() {
+            let (log, log_id) = (database.log, database.log_status.id);
+            let name = backup_name(log_id);
+            let link_result = self
                 .recorder
-                .store_backup(log, log_status.id.device, |directory| {
+                .store_backup(log, log_id.device, |directory| {
                     fs::hard_link(self.root.resolve(log), directory.path(name.as_ref()))
                 })?;
+            // A failed link is tolerated. A restore then reports such a query as a conflict.
+            drop(link_result);
         }
         Ok(())
     }
@@ -123,7 +123,7 @@ impl Recovery {
     /// would override the other process's pages, so not even `--on-conflict` permits that.
     pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
         let mut databases = self.catalog.open_databases();
-        let Some(open) = databases.find(|it| it.database == file || it.log == file) else {
+        let Some(open) = databases.find(|open| open.database == file || open.log == file) else {
             return Ok(());
         };
         Err(Error::Incompatible(format!(
@@ -134,17 +134,17 @@ impl Recovery {
         )))
     }
 
-    /// Returns whether `file` belongs to the database of an [`AppliedLog`].
-    pub(super) fn is_part_of_applied(&self, file: &Location) -> bool {
-        let mut databases = self.applied_logs.iter().map(|it| it.database.path());
+    /// Returns whether `file` belongs to the database of a [`MergedLog`].
+    pub(super) fn belongs_to_merged_database(&self, file: &Location) -> bool {
+        let mut databases = self.merged_logs.iter().map(|it| it.database.path());
         databases.any(|it| crate::shared_paths::is_journal_of(file.path(), it))
     }
 
     /// Returns the logs that other processes have copied into their databases since the checkpoint.
-    pub(super) fn find_applied_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<AppliedLog> {
+    pub(super) fn find_merged_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<MergedLog> {
         let databases = self.catalog.open_databases();
         databases
-            .filter_map(|it| it.find_applied_log(root, changes))
+            .filter_map(|it| it.find_merged_log(root, changes))
             .collect()
     }
 }

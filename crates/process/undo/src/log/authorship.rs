@@ -25,15 +25,7 @@ impl ChangeSet {
     /// data (invariant 3). The job may have failed in mid-change, or lost its last records.
     pub(crate) fn author(&self, node: &Node, now: Version) -> Author {
         let recorded = node.version;
-        // A power failure can return a file to an earlier version, which implies no other writer.
-        let is_earlier = (now.changed, now.size) <= (recorded.changed, recorded.size);
-
-        // It can also lose data whose blocks were not allocated yet, but preserve the job's later
-        // rename. The file is then shorter although its status change time is newer.
-        let lacks_data = now.size < recorded.size
-            && now.modified <= recorded.modified
-            && now.changed <= node.renamed_until;
-        if now.has_same_contents(recorded) || is_earlier || lacks_data {
+        if now.has_same_contents(recorded) || is_explained_by_power_failure(node, now) {
             return Author::Job;
         }
 
@@ -41,12 +33,13 @@ impl ChangeSet {
         // or `chmod` advance the status change time.
         let times = [now.modified, now.changed];
 
-        // Check whether the size and a timestamp fit a change that was announced but not confirmed.
-        if let Some(change) = &node.change
-            && (change.permits(now.size) || now.size <= change.size.max(recorded.size))
-            && times.iter().any(|time| self.is_during_change(node, *time))
-        {
-            return author_of_unfinished_change(node);
+        // The job may have announced a change, and failed before it has recorded the result.
+        if let Some(change) = &node.unfinished_change {
+            let has_not_grown = now.size <= change.size.max(recorded.size);
+            let size_fits = change.permits(now.size) || has_not_grown;
+            if size_fits && times.iter().any(|time| self.is_during_change(node, *time)) {
+                return author_of_unfinished_change(node);
+            }
         }
 
         // No record explains the version. It can be the job's only if that record was lost.
@@ -67,14 +60,14 @@ impl ChangeSet {
     pub(crate) fn may_be_unrecorded(&self, node: &Node, time: Time) -> bool {
         let device = node.device();
         let contains = |period| self.timestamps(device, period).contains(&time);
-        !node.sharing.is_contended && self.unrecorded.iter().any(contains)
+        !node.sharing.is_contended && self.unrecorded_periods.iter().any(contains)
     }
 
     /// Returns whether the timestamp `time` may be that of the unfinished change to `node`.
     pub(crate) fn is_during_change(&self, node: &Node, time: Time) -> bool {
         let period = 0..node.deadline.unwrap_or(Time::MAX);
         let end = self.timestamps(node.device(), &period).end;
-        node.change.is_some() && (node.version.changed..end).contains(&time)
+        node.unfinished_change.is_some() && (node.version.changed..end).contains(&time)
     }
 
     /// Returns whether the job accounts for the status change time of the file `node`. Otherwise,
@@ -90,20 +83,37 @@ impl ChangeSet {
     }
 }
 
+/// Returns whether a power failure, which loses unsynced writes, can have left the file `node` with
+/// the size and times `now` instead of the recorded ones. That needs no other writer.
+fn is_explained_by_power_failure(node: &Node, now: Version) -> bool {
+    let recorded = node.version;
+
+    // The file has returned to an earlier state. The size decides if the times are equal.
+    let is_earlier = now.changed < recorded.changed
+        || (now.changed == recorded.changed && now.size <= recorded.size);
+
+    // Or it has lost data whose blocks were not allocated yet, but has kept the newer status change
+    // time from a rename by the job.
+    let has_lost_data = now.size < recorded.size && now.modified <= recorded.modified;
+    let is_time_from_own_rename = now.changed <= node.renamed_until;
+    is_earlier || (has_lost_data && is_time_from_own_rename)
+}
+
 /// Decides who has written the file `node`, whose size and times fit a change that the job has
-/// announced but not confirmed. Another process could have caused the same version, so the answer
+/// announced but not finished. Another process could have caused the same version, so the answer
 /// depends on how likely other writers are.
 fn author_of_unfinished_change(node: &Node) -> Author {
     // The job's use of locks suggests other writers. After the loss of the host, the record of the
     // job's result may be missing, so a later write by another process would look the same.
-    let may_have_other_writer = node.sharing.is_locked || node.is_result_lost;
+    let may_have_other_writer = node.sharing.is_locked || node.may_have_lost_result;
     if node.sharing.is_contended {
         // Another process is known to have changed the file recently.
         Author::Other
-    } else if may_have_other_writer && node.access < Access::Mapped {
+    } else if may_have_other_writer && node.access != Access::Mapped {
         Author::Unknown
     } else {
-        // This includes mapped files, whose change stays unfinished as long as stores can occur.
+        // This includes mapped files, for which an unfinished change is normal: it lasts as long as
+        // stores can occur.
         Author::Job
     }
 }

@@ -13,7 +13,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 pub(crate) use super::authorship::Author;
 use super::authorship::TIMESTAMP_LAG;
-pub(crate) use super::node::{Access, Binding, Claim, Node};
+pub(crate) use super::node::{Access, Claim, EntryState, Node};
 use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
@@ -61,17 +61,18 @@ pub(crate) struct ChangeSet {
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
     pub(crate) lease: Option<Lease>,
     /// The objects that have changed under the current lease.
-    leased: FxHashSet<NodeId>,
+    changed_under_lease: FxHashSet<NodeId>,
     /// The changes of names that the next version of their directory will date.
     renamings: Vec<Renaming>,
     /// The periods in which changes may have lost their records.
-    pub(crate) unrecorded: Vec<Range<Time>>,
+    pub(crate) unrecorded_periods: Vec<Range<Time>>,
     pub(crate) is_forfeited: bool,
     /// Whether a rollback has preserved the data of unknown authors, and begun to change entries.
     pub(super) is_rolling_back: bool,
 }
 
 impl Default for ChangeSet {
+    /// Returns a change set that knows only the job's working directory and `/`.
     fn default() -> Self {
         Self {
             // These are `NodeId::WORKING` and `NodeId::ROOT`.
@@ -81,9 +82,9 @@ impl Default for ChangeSet {
             backup_directories: Vec::new(),
             clocks: BTreeMap::new(),
             lease: None,
-            leased: FxHashSet::default(),
+            changed_under_lease: FxHashSet::default(),
             renamings: Vec::new(),
-            unrecorded: Vec::new(),
+            unrecorded_periods: Vec::new(),
             is_forfeited: false,
             is_rolling_back: false,
         }
@@ -128,7 +129,7 @@ impl ChangeSet {
     }
 
     /// Returns what is known about the entry `name` of `directory`, which may be nothing.
-    pub(crate) fn binding(&self, directory: NodeId, name: &OsStr) -> Binding {
+    pub(crate) fn entry_state(&self, directory: NodeId, name: &OsStr) -> EntryState {
         self[directory]
             .entries
             .get(name)
@@ -136,28 +137,28 @@ impl ChangeSet {
             .unwrap_or_default()
     }
 
-    pub(crate) fn binding_at(&self, place: &Place) -> Binding {
-        self.binding(place.directory, &place.name)
+    pub(crate) fn entry_state_at(&self, place: &Place) -> EntryState {
+        self.entry_state(place.directory, &place.name)
     }
 
     /// Returns whether the job has announced a change to the directory entry at `location` whose
     /// result is not recorded yet. That includes the creation of a directory above it.
     pub(crate) fn is_pending(&self, location: &Location) -> bool {
-        // Walk down the path. A binding notes which object an entry refers to. Relative paths start
-        // at the job's working directory.
-        let mut binding = Binding {
-            current: Some(NodeId::WORKING),
-            ..Binding::default()
-        };
+        // Walk down the path. Relative paths start at the job's working directory.
+        let mut current = Some(NodeId::WORKING);
+        let mut is_pending = false;
         for component in location.path().components() {
-            match (component, binding.current) {
-                (Component::RootDir, _) => binding.current = Some(NodeId::ROOT),
-                (name, Some(directory)) => binding = self.binding(directory, name.as_os_str()),
-                // This ancestor does not exist as far as is known, so its own entry decides.
-                (_, None) => break,
+            if component == Component::RootDir {
+                current = Some(NodeId::ROOT);
+                continue;
             }
+            // This ancestor is not known to exist, so the answer is whether it is being created.
+            let Some(directory) = current else { break };
+            let entry = self.entry_state(directory, component.as_os_str());
+            current = entry.current;
+            is_pending = entry.is_pending;
         }
-        binding.is_pending
+        is_pending
     }
 
     /// Returns the current location of `node`, if it has a name.
@@ -183,7 +184,7 @@ impl ChangeSet {
     /// Returns whether the job has taken the old name of `node` from it.
     pub(crate) fn was_moved(&self, node: NodeId) -> bool {
         let old_name = self[node].old_name.as_ref();
-        old_name.is_some_and(|it| self.binding_at(it).current != Some(node))
+        old_name.is_some_and(|it| self.entry_state_at(it).current != Some(node))
     }
 
     /// Updates the change set with the next `record` of the undo log. The recorder calls this as it
@@ -197,7 +198,7 @@ impl ChangeSet {
                     version,
                     ..Node::of_kind(kind)
                 });
-                self.identify(node, id);
+                self.set_file_id(node, id);
             }
             // Ignore events of unknown objects. They occur if the job keeps writing a file that it
             // has both created and deleted in this epoch, which no rollback needs.
@@ -207,12 +208,12 @@ impl ChangeSet {
                 }
             }
             Record::BackupDirectory(location) => {
-                let node = self.directory_at(&location);
+                let node = self.find_or_add_directory(&location);
                 self.backup_directories.push(node);
             }
             Record::Clock(device, skew) => _ = self.clocks.insert(device, skew),
             Record::Lease(lease) => self.lease = Some(lease),
-            Record::Released(time) => self.on_released(time),
+            Record::Released(time) => self.on_lease_ended(time),
             Record::Forfeited => self.is_forfeited = true,
             // These records describe the log or the job, rather than changes to files.
             Record::RolledBack(..) | Record::Note(_) => {}
@@ -222,21 +223,23 @@ impl ChangeSet {
     /// Applies the end of a lease, which is the period in which the job may change files. That end
     /// becomes the deadline of all unfinished changes, so that later timestamps are not the job's.
     ///
-    /// `time` is `None` if the host was lost. The job may then have run until the lease expired.
-    fn on_released(&mut self, time: Option<Time>) {
+    /// `ended_at` is `None` if the job's host has failed. The job may then have run until the lease
+    /// expired, and its last records may be lost.
+    fn on_lease_ended(&mut self, ended_at: Option<Time>) {
         let Some(lease) = self.lease.take() else {
             return;
         };
-        let is_lost = time.is_none();
+        let has_host_failed = ended_at.is_none();
+        let deadline = ended_at.unwrap_or(lease.until);
 
-        // Under a lazy lease, changes precede the sync of their records, so these may be lost too.
-        if is_lost && let Some(since) = lease.lazy_since {
-            self.unrecorded.push(since..lease.until);
+        // A lazy lease lets changes precede the sync of their records, so some may have none.
+        if has_host_failed && let Some(lazy_since) = lease.lazy_since {
+            self.unrecorded_periods.push(lazy_since..lease.until);
         }
-        for id in self.leased.drain() {
+        for id in self.changed_under_lease.drain() {
             let node = &mut self.nodes[id.0];
-            node.deadline = Some(time.unwrap_or(lease.until));
-            node.is_result_lost |= is_lost;
+            node.deadline = Some(deadline);
+            node.may_have_lost_result |= has_host_failed;
         }
     }
 
@@ -244,36 +247,43 @@ impl ChangeSet {
     /// was found at `location`. Adds a node for the object unless it has one, and gives it that
     /// name.
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
-        // Convert the path to a place: the parent directory's node, and the name in it.
-        let mut place = None;
+        // The object's directory entry, as the parent directory's node and the name in it.
+        let mut entry = None;
         if let Some(location) = location {
             let Some(name) = location.path().file_name() else {
                 // Only the working directory and `/` have no file name. Their nodes always exist.
-                let top = self.directory_at(&location);
-                return self.identify(top, id);
+                let top = self.find_or_add_directory(&location);
+                self.set_file_id(top, id);
+                return;
             };
-            place = Some(Place::new(
-                self.directory_at(&location.parent()),
-                name.to_owned(),
-            ));
+            let parent = self.find_or_add_directory(&location.parent());
+            entry = Some(Place::new(parent, name.to_owned()));
         }
 
-        // Look for an existing node, first by identity, and then at the same place.
-        let by_identity = self.find(id).filter(|node| self[*node].kind == kind);
-
-        // At the same place, the inode number suffices. The rest of an identity is unstable: the
-        // device differs between hosts, and overlayfs changes the time of creation.
-        let has_same_inode = |node: &NodeId| {
-            self[*node].kind == kind && self[*node].id.is_none_or(|it| it.inode == id.inode)
+        let node = match self.find_same_object(id, kind, entry.as_ref()) {
+            Some(known) => known,
+            None => self.add(Node::of_kind(kind)),
         };
-        let occupant = place.as_ref().and_then(|it| self.binding_at(it).current);
-        let known = by_identity.or(occupant.filter(has_same_inode));
-
-        let node = known.unwrap_or_else(|| self.add(Node::of_kind(kind)));
-        self.identify(node, id);
-        if let Some(place) = place {
-            self.observe(place, Some(node));
+        self.set_file_id(node, id);
+        if let Some(entry) = entry {
+            self.note_found_occupant(entry, Some(node));
         }
+    }
+
+    /// Returns the existing node for the object `id` of the file type `kind`, which was found at
+    /// the directory entry `entry`.
+    fn find_same_object(&self, id: FileId, kind: u32, entry: Option<&Place>) -> Option<NodeId> {
+        if let Some(node) = self.find(id)
+            && self[node].kind == kind
+        {
+            return Some(node);
+        }
+
+        // A `FileId` is not stable: its device differs between hosts, and overlayfs changes its
+        // time of creation. For the node that has the same name, the inode number thus suffices.
+        let node = self.entry_state_at(entry?).current?;
+        let has_same_inode = self[node].id.is_none_or(|known| known.inode == id.inode);
+        (self[node].kind == kind && has_same_inode).then_some(node)
     }
 
     /// Applies a logged `event` to the file or directory `id`. Saved contents and listings are
@@ -297,15 +307,19 @@ impl ChangeSet {
                 }
             }
             // These two precede and follow a call that changes the entry `name` of this directory.
-            Event::Binding(name, occupant) => self.on_binding(Place::new(id, name), occupant),
-            Event::Bound(name, occupant) => self.on_bound(Place::new(id, name), occupant),
+            Event::EntryChanging(name, occupant) => {
+                self.on_entry_changing(Place::new(id, name), occupant)
+            }
+            Event::EntryChanged(name, occupant) => {
+                self.on_entry_changed(Place::new(id, name), occupant)
+            }
             Event::Changing(change) => self.on_changing(id, change),
             Event::Changed(version) => self.on_changed(id, version),
             Event::Foreign(version) => node.on_foreign_change(version),
             Event::Sharing(sharing) => node.sharing = sharing,
             // The object has been replaced with a copy, which has another identity.
-            Event::Copied(copy) => self.identify(id, copy),
-            // A rollback has found a change of the job to this entry that had no record.
+            Event::Copied(copy) => self.set_file_id(id, copy),
+            // A rollback has found that the job has changed the entry `name` without a record.
             Event::Restoring(name) => node.entries.entry(name).or_default().is_changed = true,
             Event::Unattributed => node.is_unattributed = true,
         }
@@ -316,7 +330,7 @@ impl ChangeSet {
     fn on_claimed(&mut self, id: NodeId, version: Version, attributes: Attributes) {
         // A rollback can span several epochs, and must restore the earliest state. A later claim
         // only shows whether another process has changed the object in between.
-        if self[id].is_tracked() {
+        if self[id].is_claimed_or_new() {
             match self.author(&self[id], version) {
                 Author::Other => self.nodes[id.0].on_foreign_change(version),
                 Author::Job | Author::Unknown => self.nodes[id.0].set_version(version),
@@ -338,7 +352,7 @@ impl ChangeSet {
     /// Notes that the job's changes have led to `version`.
     fn on_changed(&mut self, id: NodeId, version: Version) {
         let node = &mut self.nodes[id.0];
-        node.extend_to(version.size);
+        node.note_own_growth(version.size);
         node.appended.remove(version.size..u64::MAX);
         node.set_version(version);
         for renaming in self.renamings.extract_if(.., |it| it.directory == id) {
@@ -346,17 +360,19 @@ impl ChangeSet {
         }
     }
 
-    /// Applies the announcement that the job is about to change the directory entry `place`, which
-    /// refers to `occupant` so far. The entry is pending until `on_bound` applies the result.
-    fn on_binding(&mut self, place: Place, occupant: Option<FileId>) {
-        let directory = place.directory;
+    /// Applies the announcement that the job is about to change the directory entry `entry`, which
+    /// refers to `occupant` so far. The entry is pending until `on_entry_changed` applies the
+    /// result.
+    fn on_entry_changing(&mut self, entry: Place, occupant: Option<FileId>) {
+        let directory = entry.directory;
         let occupant = occupant.and_then(|id| self.find(id));
         if let Some(occupant) = occupant {
-            self.on_renaming(directory, occupant);
+            // Losing a name advances the occupant's status change time.
+            self.expect_status_change(directory, occupant);
         }
-        let binding = self.observe(place, occupant);
-        binding.is_changed = true;
-        binding.is_pending = true;
+        let state = self.note_found_occupant(entry, occupant);
+        state.is_changed = true;
+        state.is_pending = true;
 
         // The directory itself changes too. The recorded size of a directory is always zero.
         let change = Change {
@@ -374,95 +390,97 @@ impl ChangeSet {
         node.on_changing(change);
         // The recorder's own change set has no leases.
         if self.lease.is_some() {
-            self.leased.insert(id);
+            self.changed_under_lease.insert(id);
         }
     }
 
-    /// Notes that `entry` gains or loses a name in `directory`, whose next version dates that.
-    fn on_renaming(&mut self, directory: NodeId, entry: NodeId) {
-        self.nodes[entry.0].renamed_until = Time::MAX;
-        self.renamings.push(Renaming {
-            directory,
-            object: entry,
-        });
+    /// Notes that `object` gains or loses a name in `directory`, whose next version dates that.
+    fn expect_status_change(&mut self, directory: NodeId, object: NodeId) {
+        self.nodes[object.0].renamed_until = Time::MAX;
+        self.renamings.push(Renaming { directory, object });
     }
 
-    /// Applies the result of a call that `on_binding` has announced: the directory entry `place`
-    /// now refers to `occupant`, or to nothing.
-    fn on_bound(&mut self, place: Place, occupant: Option<FileId>) {
+    /// Applies the result of the job's announced change to the directory entry `entry`, which now
+    /// refers to `occupant`, or to nothing.
+    fn on_entry_changed(&mut self, entry: Place, occupant: Option<FileId>) {
         // Do not use `find`, which skips an object that was just created and has no name yet.
         let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
-        let previous = self.binding_at(&place).current;
+        let previous = self.entry_state_at(&entry).current;
+        let has_other_occupant = occupant != previous;
 
-        // A rename or link advances the object's status change time, which must not be blamed on
-        // another process. For a first name, the version at creation already includes that.
+        // An object that has a name already is being renamed or linked, rather than created.
         if let Some(node) = occupant
             && !self[node].names.is_empty()
         {
-            self.on_renaming(place.directory, node);
-            if occupant != previous && self[node].is_new() {
-                // A repeated `open` of the original name may no longer find this object, so a
-                // rollback must not treat it as a file that the program can simply reopen.
+            // That advances its status change time, which must not be blamed on another process.
+            self.expect_status_change(entry.directory, node);
+
+            // A rollback may leave a new file in place if repeating the `open` that has created it
+            // finds it again. With another name, that is uncertain, so forget the `open`.
+            if has_other_occupant && self[node].is_new() {
                 self.nodes[node.0].creation = Some(Creation::Other);
             }
         }
-        let binding = self.bind(place, occupant);
-        binding.was_vacated |= previous.is_some() && previous != occupant;
-        binding.is_pending = false;
+
+        let state = self.set_occupant(entry, occupant);
+        state.has_lost_occupant |= previous.is_some() && has_other_occupant;
+        state.is_pending = false;
     }
 
-    /// Notes that the directory entry `place` was seen to refer to `occupant`, without the job
+    /// Notes that the directory entry `entry` was seen to refer to `occupant`, without the job
     /// having caused that. Returns the entry's state, in which `old` is the object that a rollback
-    /// puts there.
-    fn observe(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
-        let Binding { old, current, .. } = self.binding_at(&place);
+    /// puts there, and `current` the one that is there now.
+    fn note_found_occupant(&mut self, entry: Place, occupant: Option<NodeId>) -> &mut EntryState {
+        let known = self.entry_state_at(&entry);
+        let is_unexpected = occupant != known.current;
+        let has_job_removed_old = known.old.is_some() && known.old != known.current;
+
         // A rollback must not undo another process's change, so an unexpected occupant becomes the
-        // state to restore. The exception is an entry from which the job has removed an object that
-        // the rollback has to put back.
-        let is_baseline = current != occupant && (old == current || old.is_none());
+        // one to restore. But an object that the job has removed from here still has to come back.
+        let becomes_old_occupant = is_unexpected && !has_job_removed_old;
 
         // The first name under which a preexisting object is seen is the one to return it to.
-        if is_baseline
+        if becomes_old_occupant
             && let Some(node) = occupant
             && !self[node].is_new()
         {
             self.nodes[node.0]
                 .old_name
-                .get_or_insert_with(|| place.clone());
+                .get_or_insert_with(|| entry.clone());
         }
-        let binding = self.bind(place, occupant);
-        if is_baseline {
-            binding.old = occupant;
+        let state = self.set_occupant(entry, occupant);
+        if becomes_old_occupant {
+            state.old = occupant;
         }
-        binding
+        state
     }
 
-    /// Makes the directory entry `place` refer to `occupant`, and moves that name from the previous
+    /// Makes the directory entry `entry` refer to `occupant`, and moves that name from the previous
     /// object's list of names to the occupant's. Returns the entry's state, for further updates.
-    fn bind(&mut self, place: Place, occupant: Option<NodeId>) -> &mut Binding {
-        let previous = self.binding_at(&place).current;
+    fn set_occupant(&mut self, entry: Place, occupant: Option<NodeId>) -> &mut EntryState {
+        let previous = self.entry_state_at(&entry).current;
         if previous != occupant {
             if let Some(node) = previous {
-                self.nodes[node.0].names.retain(|it| *it != place);
+                self.nodes[node.0].names.retain(|name| *name != entry);
             }
             if let Some(node) = occupant {
                 let names = &mut self.nodes[node.0].names;
                 // Avoid spare capacity: most objects have one name, and there can be millions.
                 names.reserve_exact(1);
-                names.push(place.clone());
+                names.push(entry.clone());
             }
         }
-        let binding = self.nodes[place.directory.0]
+        let state = self.nodes[entry.directory.0]
             .entries
-            .entry(place.name)
+            .entry(entry.name)
             .or_default();
-        binding.current = occupant;
-        binding
+        state.current = occupant;
+        state
     }
 
     /// Returns the node of the directory at `location`, which is absolute or relative to the job's
     /// working directory. Adds a node for each directory on the path that is not known yet.
-    fn directory_at(&mut self, location: &Location) -> NodeId {
+    fn find_or_add_directory(&mut self, location: &Location) -> NodeId {
         let mut directory = NodeId::WORKING;
         for component in location.path().components() {
             if component == Component::RootDir {
@@ -470,11 +488,11 @@ impl ChangeSet {
                 continue;
             }
             let name = component.as_os_str();
-            directory = match self.binding(directory, name).current {
+            directory = match self.entry_state(directory, name).current {
                 Some(known) if self[known].is_directory() => known,
                 _ => {
                     let node = self.add(Node::of_kind(libc::S_IFDIR));
-                    self.observe(Place::new(directory, name.to_owned()), Some(node));
+                    self.note_found_occupant(Place::new(directory, name.to_owned()), Some(node));
                     node
                 }
             };
@@ -487,7 +505,7 @@ impl ChangeSet {
         NodeId(self.nodes.len() - 1)
     }
 
-    fn identify(&mut self, node: NodeId, id: FileId) {
+    fn set_file_id(&mut self, node: NodeId, id: FileId) {
         self.nodes[node.0].id = Some(id);
         self.by_id.insert(id, node);
     }
@@ -502,9 +520,13 @@ pub(crate) fn location_by<'a>(
     place_of: impl Fn(NodeId) -> Option<&'a Place>,
 ) -> Option<Location> {
     let mut names = Vec::new();
-    // The two lowest ids are where paths start: the job's working directory, and `/`.
-    while node > NodeId::ROOT {
-        let Place { directory, name } = place_of(node).filter(|_| names.len() < DEPTH_MAX)?;
+    // Paths start at the job's working directory, or at `/`.
+    while node != NodeId::WORKING && node != NodeId::ROOT {
+        let Place { directory, name } = place_of(node)?;
+        let is_cyclic = names.len() >= DEPTH_MAX;
+        if is_cyclic {
+            return None;
+        }
         names.push(name.as_os_str());
         node = *directory;
     }

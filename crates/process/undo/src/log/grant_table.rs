@@ -36,6 +36,20 @@ pub(crate) const RANGES_MAX: usize = (slot::WORDS - slot::RANGES) / 2;
 /// The value of a lock that this process holds.
 const RECORDER: u64 = u64::MAX;
 
+/// The value of a lock that is free.
+const UNLOCKED: u64 = 0;
+
+/// The value of [`slot::MODIFIED`] if the grant has no modification time.
+const UNKNOWN_TIME: Time = 0;
+
+/// The indexes of the two words of [`slot::KEY`].
+const KEY_INODE: usize = slot::KEY;
+const KEY_DEVICE: usize = slot::KEY + 1;
+
+/// The indexes of the two words of [`slot::WRITTEN`].
+const WRITTEN_START: usize = slot::WRITTEN;
+const WRITTEN_END: usize = slot::WRITTEN + 1;
+
 /// The words of the header.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Header {
@@ -201,7 +215,7 @@ impl GrantTable {
     pub fn release(&self, offset: u64, owner: u64) {
         if offset < Self::BYTES {
             let lock = &self.words[offset as usize / 8];
-            let _ = lock.compare_exchange(owner, 0, Release, Relaxed);
+            let _ = lock.compare_exchange(owner, UNLOCKED, Release, Relaxed);
         }
     }
 
@@ -302,11 +316,14 @@ fn open_own(path: &Path) -> Option<File> {
 fn remove_abandoned() {
     let entries = readable_entries(DIRECTORY);
     for path in entries.map(|it| it.path()) {
-        if has_name_prefix(&path, BACKUP_PREFIX)
-            && path.extension().is_some_and(|it| it == "grants")
-            && let Ok(time) = path.metadata().and_then(|it| it.modified())
-            && time.elapsed().is_ok_and(|it| it > RETENTION)
-            && open_own(&path).is_some_and(|it| it.try_lock().is_ok())
+        let is_table = has_name_prefix(&path, BACKUP_PREFIX)
+            && path
+                .extension()
+                .is_some_and(|extension| extension == "grants");
+        if is_table
+            && let Ok(modified_at) = path.metadata().and_then(|metadata| metadata.modified())
+            && modified_at.elapsed().is_ok_and(|age| age > RETENTION)
+            && open_own(&path).is_some_and(|table| table.try_lock().is_ok())
         {
             // Ignore errors, since another job may have deleted the file first.
             let _ = fs::remove_file(path);
@@ -336,10 +353,10 @@ impl<'a> Slot<'a> {
     pub(crate) fn lock(self, timeout: Duration) -> Option<SlotGuard<'a>> {
         // The clock is read only if the first attempt fails.
         let mut start = None;
-        // The lock word is zero if it is free, and otherwise identifies its holder.
+        // A taken lock word identifies its holder, which is the recorder here.
         while self
             .word(slot::LOCK)
-            .compare_exchange(0, RECORDER, Acquire, Relaxed)
+            .compare_exchange(UNLOCKED, RECORDER, Acquire, Relaxed)
             .is_err()
         {
             if start.get_or_insert_with(Instant::now).elapsed() >= timeout {
@@ -352,19 +369,19 @@ impl<'a> Slot<'a> {
 
     /// Returns the identity of the file whose grant is in this slot.
     pub(crate) fn file(self) -> FileId {
-        // The key is the inode number, followed by the device numbers as `statx(2)` stores them.
-        let numbers = self.get(slot::KEY + 1);
+        // This word has the two 32-bit device numbers, as `statx(2)` stores them.
+        let numbers = self.get(KEY_DEVICE);
         let major = numbers as u32;
         let minor = (numbers >> 32) as u32;
         FileId::from_words([
             makedev(major, minor),
-            self.get(slot::KEY),
+            self.get(KEY_INODE),
             self.get(slot::BIRTH),
         ])
     }
 
     pub(crate) fn belongs_to(self, id: FileId) -> bool {
-        [self.get(slot::KEY), self.get(slot::KEY + 1)] == id.key()
+        [self.get(KEY_INODE), self.get(KEY_DEVICE)] == id.key()
     }
 
     /// Returns whether a thread has made changes that are not completely recorded.
@@ -376,6 +393,32 @@ impl<'a> Slot<'a> {
         self.get(slot::FLAGS) & flag != 0
     }
 
+    /// Resets the grant after its changes have been recorded.
+    pub(crate) fn mark_unused(self) {
+        self.set(slot::USE, 0);
+    }
+
+    pub(crate) fn is_locked(self) -> bool {
+        self.get(slot::LOCK) != UNLOCKED
+    }
+
+    /// Returns the file's modification time after the latest write, if the grant has it.
+    pub(crate) fn modification_time(self) -> Option<Time> {
+        let time = self.get(slot::MODIFIED) as Time;
+        (time != UNKNOWN_TIME).then_some(time)
+    }
+
+    /// Disables the grant by clearing all its flags. The slot must be locked.
+    pub(crate) fn invalidate(self) {
+        self.set(slot::FLAGS, 0);
+    }
+
+    /// Removes the grant, so that the slot belongs to no file. The slot must be locked.
+    pub(crate) fn free(self) {
+        self.invalidate();
+        self.set(KEY_INODE, 0);
+    }
+
     /// Keeps threads from starting further writes. This needs no lock.
     pub(crate) fn disable(self) {
         self.word(slot::FLAGS).fetch_and(!slot::IS_ENABLED, Relaxed);
@@ -383,9 +426,9 @@ impl<'a> Slot<'a> {
 
     /// Iterates over the granted ranges, as far as threads may have written them.
     pub(crate) fn written_ranges(self) -> impl Iterator<Item = Range<u64>> {
-        let start = self.get(slot::WRITTEN);
+        let start = self.get(WRITTEN_START);
         // A copy announces more bytes than it writes.
-        let end = self.get(slot::WRITTEN + 1).min(self.get(slot::NEXT_SIZE));
+        let end = self.get(WRITTEN_END).min(self.get(slot::NEXT_SIZE));
         (slot::RANGES..slot::WORDS)
             .step_by(2)
             .map(move |word| self.get(word).max(start)..self.get(word + 1).min(end))
@@ -394,16 +437,15 @@ impl<'a> Slot<'a> {
 
     /// Makes the range in [`slot::WRITTEN`] empty.
     pub(crate) fn clear_written(self) {
-        self.set(slot::WRITTEN, u64::MAX);
-        self.set(slot::WRITTEN + 1, 0);
+        self.set(WRITTEN_START, u64::MAX);
+        self.set(WRITTEN_END, 0);
     }
 
     /// Summarizes what the fast path has done under this grant as one unfinished change, for the
     /// log. This needs no lock, so a thread may be writing meanwhile.
     pub(crate) fn change(self) -> Change {
-        // This word is the end of the written range. A grant that was used without writing any
-        // bytes was used to change the file's attributes.
-        let has_written = self.get(slot::WRITTEN + 1) != 0;
+        // The fast path also changes the attributes of new files, which writes no bytes.
+        let has_written = self.get(WRITTEN_END) != 0;
         let kind = if !has_written {
             ChangeKind::Attributes
         } else if self.has_flag(slot::APPENDS) {
@@ -420,38 +462,40 @@ impl<'a> Slot<'a> {
     }
 
     /// Returns the log events for all that the fast path has done under this grant: the change, and
-    /// the resulting version if that is known. No thread may be writing.
-    ///
-    /// There are no events if the grant is unused, or if its file is never rolled back.
+    /// the resulting size and times if those are known. No thread may be writing.
     pub(crate) fn events(self) -> Vec<Event> {
+        // An untracked file is never rolled back, so it needs no events.
         if !self.is_used() || self.has_flag(slot::IS_UNTRACKED) {
             return Vec::new();
         }
         let mut change = self.change();
-
-        // This is zero if the modification time after the latest write is unknown.
-        let modified = self.get(slot::MODIFIED) as Time;
+        let size = change.size;
+        let modification_time = self.modification_time();
 
         // Add the first bytes of the latest append, by which a rollback can find it in the file.
-        // They are in the words from `HEAD` up to `RANGES`.
         if let ChangeKind::Append(head) = &mut change.kind {
-            let bytes = (slot::HEAD..slot::RANGES).flat_map(|it| self.get(it).to_le_bytes());
-            head.bytes
-                .extend(bytes.take(self.get(slot::HEAD_LENGTH) as usize));
-            head.offset = self.get(slot::HEAD_OFFSET);
+            *head = self.head_of_latest_append();
         }
 
-        // A write sets both timestamps to the same value.
-        let version = Version {
-            size: change.size,
-            modified,
-            changed: modified,
-        };
         let mut events = vec![Event::Changing(change)];
-        if modified != 0 {
-            events.push(Event::Changed(version));
+        if let Some(modified) = modification_time {
+            // A write sets the status change time to the same value.
+            events.push(Event::Changed(Version {
+                size,
+                modified,
+                changed: modified,
+            }));
         }
         events
+    }
+
+    /// Returns the first bytes and the offset of the latest append under this grant.
+    fn head_of_latest_append(self) -> Head {
+        let bytes = (slot::HEAD..slot::RANGES).flat_map(|word| self.get(word).to_le_bytes());
+        Head {
+            bytes: bytes.take(self.get(slot::HEAD_LENGTH) as usize).collect(),
+            offset: self.get(slot::HEAD_OFFSET),
+        }
     }
 }
 
@@ -467,17 +511,16 @@ impl SlotGuard<'_> {
     pub(crate) fn issue(&self, stat: &Stat, flags: u64, writable: &[Range<u64>]) {
         let grant = self.slot;
         let [inode, device] = stat.id.key();
-        grant.set(slot::KEY, inode);
-        grant.set(slot::KEY + 1, device);
+        grant.set(KEY_INODE, inode);
+        grant.set(KEY_DEVICE, device);
         grant.set(slot::BIRTH, stat.id.birth_word());
         grant.set(slot::SIZE, stat.version.size);
         grant.set(slot::NEXT_SIZE, stat.version.size);
 
-        // The fast path detects other writers by comparing the size and this time. Zero disables
-        // the comparison of times, which is safe because the size reveals any write to an empty
-        // file.
+        // The fast path detects other writers by comparing the size and the modification time. An
+        // empty file needs no time, because any write to it changes its size.
         let modified = if stat.is_empty() {
-            0
+            UNKNOWN_TIME
         } else {
             stat.version.modified
         };
@@ -497,6 +540,6 @@ impl SlotGuard<'_> {
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        self.slot.set(slot::LOCK, 0);
+        self.slot.set(slot::LOCK, UNLOCKED);
     }
 }

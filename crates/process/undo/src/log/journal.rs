@@ -48,16 +48,16 @@ struct Queue {
     /// Number of bytes of all records.
     end: u64,
     /// Number of bytes that must be durable before the next change.
-    required: u64,
+    required_end: u64,
     /// Number of bytes that are durable.
-    synced: u64,
+    durable_end: u64,
     /// The durations of the latest sync, and of the one before.
     latest_sync_time: Duration,
     previous_sync_time: Duration,
     /// The latest lease, unless it has been released.
     lease: Option<Lease>,
     /// The value of `end` after the record of that lease.
-    lease_end: u64,
+    lease_record_end: u64,
     /// The latest lease that is durable, unless it has been released.
     durable_lease: Option<Lease>,
     failure: Option<String>,
@@ -71,14 +71,14 @@ impl Queue {
 
     /// Notes that a sync of `duration` has made the first `bytes` durable.
     fn on_synced(&mut self, bytes: u64, duration: Duration) {
-        self.synced = bytes;
+        self.durable_end = bytes;
         self.previous_sync_time = std::mem::replace(&mut self.latest_sync_time, duration);
-        if self.lease.is_some() && self.lease_end <= bytes {
+        if self.lease.is_some() && self.lease_record_end <= bytes {
             self.durable_lease = self.lease;
         }
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_not_failed(&self) -> Result<()> {
         match &self.failure {
             Some(text) => Err(Error::WritesLost(text.clone())),
             None => Ok(()),
@@ -87,7 +87,7 @@ impl Queue {
 }
 
 /// Returns whether enough of `lease` remains to start a change.
-fn is_current(lease: &Lease) -> bool {
+fn has_time_left(lease: &Lease) -> bool {
     now() + LAZY_TERM / 2 < lease.until
 }
 
@@ -132,47 +132,47 @@ impl Journal {
         let (Some(table), Some((_, entry))) = (table, last_entry) else {
             return Ok(None);
         };
-        let last: Batch = FORMAT.decode(&entry)?;
+        let last_batch: Batch = FORMAT.decode(&entry)?;
 
         // The table is stale if another execution has written the log's last entry.
-        if table.header(Header::Journal).load(Acquire) != last.journal {
+        if table.header(Header::Journal).load(Acquire) != last_batch.journal {
             return Ok(None);
         }
 
         // The table's ring buffer has the records after that entry, unless they are overwritten.
-        let Some(tail) = table.read_ring(last.end) else {
+        let Some(tail) = table.read_ring(last_batch.end) else {
             return Ok(None);
         };
 
         // Reconstruct the killed journal with these records queued, and let it finish its work.
         let queue = Queue {
-            end: last.end + tail.len() as u64,
+            end: last_batch.end + tail.len() as u64,
             batches: vec![tail],
             ..Queue::default()
         };
-        let previous = Self {
+        let killed_journal = Self {
             host: Arc::clone(host),
             table,
-            id: last.journal,
+            id: last_batch.journal,
             queue: Mutex::new(queue),
             position: Mutex::default(),
         };
-        previous.complete().map(Some)
+        killed_journal.complete_after_kill().map(Some)
     }
 
     /// Writes what a killed execution could not: its queued records, the fast-path writes that its
     /// grants describe, and the end of its lease (the period in which it could change files).
     /// Returns the new end of the log.
-    fn complete(&self) -> Result<u64> {
+    fn complete_after_kill(&self) -> Result<u64> {
         for index in 0..slot::COUNT {
             let grant = self.table.slot(index);
             for event in grant.events() {
                 self.append(&Record::Object(grant.file(), event));
                 // This syncs only if the ring buffer is filling up.
-                self.commit()?;
+                self.sync_if_required()?;
             }
-            // Mark the grant as unused, so that another recovery does not log it again.
-            grant.set(slot::USE, 0);
+            // Keep another recovery from logging these writes again.
+            grant.mark_unused();
         }
 
         // The job cannot have changed files after its last heartbeat expired, or after now.
@@ -202,47 +202,47 @@ impl Journal {
 
         // The ring must not wrap over records that are not durable yet. Once they fill half of it,
         // make the next change wait for a sync.
-        if queue.end > queue.synced.max(queue.required) + RING_BYTES / 2 {
-            queue.required = queue.end;
+        let durable_or_due_end = queue.durable_end.max(queue.required_end);
+        if queue.end > durable_or_due_end + RING_BYTES / 2 {
+            queue.required_end = queue.end;
         }
     }
 
     /// Makes all further changes wait until the records so far are durable.
-    pub(crate) fn require(&self) {
+    pub(crate) fn require_sync(&self) {
         let mut queue = lock(&self.queue);
-        queue.required = queue.end;
+        queue.required_end = queue.end;
     }
 
-    /// Waits until the records that were marked with [`require`](Self::require) are durable, and
-    /// syncs the log if they are not. Fails if the journal has failed before.
-    pub(crate) fn commit(&self) -> Result<()> {
+    /// Syncs the log, unless the records up to the latest call of `require_sync` are durable
+    /// already. Fails if the journal has failed before.
+    pub(crate) fn sync_if_required(&self) -> Result<()> {
         let queue = lock(&self.queue);
-        queue.check()?;
-        let Queue {
-            required, synced, ..
-        } = *queue;
+        queue.check_not_failed()?;
+        let required_end = queue.required_end;
+        let needs_sync = queue.durable_end < required_end;
         drop(queue);
-        if synced < required {
-            self.write(required)?;
+        if needs_sync {
+            self.send_and_sync(required_end)?;
         }
         Ok(())
     }
 
     /// Fails after [`fail`](Self::fail).
-    pub(crate) fn check(&self) -> Result<()> {
-        lock(&self.queue).check()
+    pub(crate) fn check_not_failed(&self) -> Result<()> {
+        lock(&self.queue).check_not_failed()
     }
 
     /// Returns whether the next change must wait for a sync.
-    pub(crate) fn must_wait(&self) -> bool {
+    pub(crate) fn is_sync_required(&self) -> bool {
         let queue = lock(&self.queue);
-        queue.synced < queue.required
+        queue.durable_end < queue.required_end
     }
 
     /// Waits until the ring has space for a large record.
-    pub(crate) fn make_room(&self) -> Result<()> {
+    pub(crate) fn make_room_in_ring(&self) -> Result<()> {
         let queue = lock(&self.queue);
-        let is_full = queue.end > queue.synced + RING_BYTES / 2;
+        let is_full = queue.end > queue.durable_end + RING_BYTES / 2;
         drop(queue);
         if is_full {
             self.sync()?;
@@ -252,30 +252,31 @@ impl Journal {
 
     /// Makes all records durable, and returns the position that follows them.
     pub(crate) fn sync(&self) -> Result<u64> {
-        self.write(self.len())
+        self.send_and_sync(self.len())
     }
 
     /// Passes all records to the host without a sync, and returns the position that follows them.
-    pub(crate) fn flush(&self) -> Result<u64> {
-        self.write(0)
+    pub(crate) fn send_queued(&self) -> Result<u64> {
+        self.send_and_sync(0)
     }
 
     /// Sends all queued records to the host, which stores the undo log, and ensures that the first
     /// `durable_bytes` of this journal's records are durable. With zero, they are only sent.
     ///
     /// Returns the position of the log's next entry.
-    fn write(&self, durable_bytes: u64) -> Result<u64> {
+    fn send_and_sync(&self, durable_bytes: u64) -> Result<u64> {
         // This lock serializes the writers, so that the threads that wait here share one sync.
         let mut position = lock(&self.position);
         let mut queue = lock(&self.queue);
-        queue.check()?;
-        let needs_sync = queue.synced < durable_bytes;
-        if durable_bytes > 0 && !needs_sync {
+        queue.check_not_failed()?;
+        let is_sync_requested = durable_bytes > 0;
+        let needs_sync = queue.durable_end < durable_bytes;
+        if is_sync_requested && !needs_sync {
             // Another thread's sync has covered these records.
             return Ok(*position);
         }
         let mut batches = std::mem::take(&mut queue.batches);
-        let total = queue.end;
+        let queue_end = queue.end;
         drop(queue);
 
         // The host syncs only as part of an append, so send an empty batch if there is no other.
@@ -283,27 +284,25 @@ impl Journal {
             batches.push(Vec::new());
         }
 
-        // Each batch carries the offset of its end among all records, from which a recovery
-        // continues.
-        let unwritten: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
-        let mut end = total - unwritten;
-        let start = Instant::now();
+        // Each batch carries the number of bytes of all records up to its end, so that a recovery
+        // knows where to continue.
+        let unsent_bytes: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
+        let mut batch_end = queue_end - unsent_bytes;
+        let started_at = Instant::now();
         for records in batches {
-            end += records.len() as u64;
-            let batch = Batch {
+            batch_end += records.len() as u64;
+            let entry = FORMAT.encode(&Batch {
                 journal: self.id,
-                end,
+                end: batch_end,
                 records: records.into(),
-            };
+            })?;
             // A sync of the last batch covers the earlier ones too.
-            let is_last = end == total;
-            let appended = self
-                .host
-                .append(&FORMAT.encode(&batch)?, needs_sync && is_last);
+            let syncs = needs_sync && batch_end == queue_end;
+            let appended = self.host.append(&entry, syncs);
             *position = appended.inspect_err(|error| self.fail(error))?;
         }
         if needs_sync {
-            lock(&self.queue).on_synced(total, start.elapsed());
+            lock(&self.queue).on_synced(queue_end, started_at.elapsed());
         }
         Ok(*position)
     }
@@ -333,14 +332,14 @@ impl Journal {
     }
 
     /// Adds a lease. All changes before `lazy_since` must have their records.
-    pub(crate) fn renew(&self, lazy_since: Option<Time>) {
-        self.renew_in(&mut lock(&self.queue), lazy_since);
+    pub(crate) fn renew_lease(&self, lazy_since: Option<Time>) {
+        self.queue_lease(&mut lock(&self.queue), lazy_since);
     }
 
     /// Adds a new lease to the locked `queue`: a record that the job may change files until a
     /// certain time. With `lazy_since`, the lease is lazy: changes from that time on may precede
     /// the sync of their records. The lease takes effect once its own record is durable.
-    fn renew_in(&self, queue: &mut Queue, lazy_since: Option<Time>) {
+    fn queue_lease(&self, queue: &mut Queue, lazy_since: Option<Time>) {
         let term = if lazy_since.is_some() {
             LAZY_TERM
         } else {
@@ -359,39 +358,44 @@ impl Journal {
         }
         self.append_to(queue, &Record::Lease(recorded));
         queue.lease = Some(lease);
-        queue.lease_end = queue.end;
+        queue.lease_record_end = queue.end;
     }
 
-    /// Waits until the job may start a change to a file. The required records must be durable, and
-    /// so must a lease (the logged period in which the job may change files) with enough time left.
-    /// Renews the lease if necessary, and extends the fast path's write grants.
-    ///
-    /// Fails if the job may be running on another host by now.
-    pub(crate) fn admit(&self) -> Result<()> {
+    /// Waits until the job may start a change to a file. The records that require a sync must be
+    /// durable, and so must a lease (the logged period in which the job may change files) with
+    /// enough time left. Renews the lease if necessary, and extends the fast path's write grants.
+    pub(crate) fn wait_before_change(&self) -> Result<()> {
         loop {
-            self.commit()?;
+            self.sync_if_required()?;
+            // The host has a lease of its own, and fails if the job may be running elsewhere.
             self.host.check_lease()?;
+
             let mut queue = lock(&self.queue);
-            let lazy_since = queue.lease.and_then(|it| it.lazy_since);
-            if let Some(durable) = queue.durable_lease.filter(is_current) {
+            let lazy_since = queue.lease.and_then(|latest| latest.lazy_since);
+            if let Some(durable_lease) = queue.durable_lease.filter(has_time_left) {
                 // Note that the job is alive, with no extra delay until the next heartbeat.
                 self.heartbeat(0);
-                // Fast-path writes precede their records. They are therefore allowed only if the
-                // lease is lazy, which permits that, both now and in the durable log.
-                if durable.lazy_since.is_some() && lazy_since.is_some() {
-                    let expiry = arch::cycles() + GRANT_CYCLES;
-                    self.table.header(Header::Expiry).store(expiry, Release);
+                // Fast-path writes precede their records, which only a lazy lease permits. Both the
+                // durable lease and the latest one must be lazy.
+                if durable_lease.lazy_since.is_some() && lazy_since.is_some() {
+                    self.extend_grants();
                 }
                 return Ok(());
             }
 
-            // No current lease is durable. Queue one unless that has happened, and let the `commit`
-            // of the next iteration sync it.
-            if !queue.lease.as_ref().is_some_and(is_current) {
-                self.renew_in(&mut queue, lazy_since);
+            // No durable lease has enough time left. Queue one, unless that has happened, and let
+            // the next iteration sync it.
+            if !queue.lease.as_ref().is_some_and(has_time_left) {
+                self.queue_lease(&mut queue, lazy_since);
             }
-            queue.required = queue.end;
+            queue.required_end = queue.end;
         }
+    }
+
+    /// Lets threads use their grants for another `GRANT_CYCLES`.
+    fn extend_grants(&self) {
+        let expiry = arch::cycles() + GRANT_CYCLES;
+        self.table.header(Header::Expiry).store(expiry, Release);
     }
 
     /// Notes that the job is running, and that the next call may be late by `delay`.
@@ -402,7 +406,7 @@ impl Journal {
             .store(until as u64, Release);
     }
 
-    /// Keeps threads from starting granted writes until the next call of [`admit`](Self::admit).
+    /// Keeps threads from starting granted writes until the next call of `wait_before_change`.
     pub(crate) fn suspend_grants(&self) {
         self.table
             .header(Header::Expiry)
@@ -410,7 +414,7 @@ impl Journal {
     }
 
     /// Ends the lease. No change may be in progress or lack its record.
-    pub(crate) fn release(&self) {
+    pub(crate) fn end_lease(&self) {
         let mut queue = lock(&self.queue);
         self.suspend_grants();
         queue.durable_lease = None;

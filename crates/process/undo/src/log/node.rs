@@ -14,16 +14,16 @@ use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet, Root};
 /// Maximum number of bytes that other processes may have appended between a record and its write.
 const SEARCH_BYTES: u64 = 1 << 20;
 
-/// The objects that a name refers to.
+/// What a directory entry referred to before the job's changes, and what it refers to now.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Binding {
+pub(crate) struct EntryState {
     /// The object before the job's first change.
     pub(crate) old: Option<NodeId>,
     pub(crate) current: Option<NodeId>,
     /// Whether the job has tried to change the entry.
     pub(crate) is_changed: bool,
     /// Whether the job has taken the name from an object.
-    pub(crate) was_vacated: bool,
+    pub(crate) has_lost_occupant: bool,
     /// Whether the result of the latest call is unknown.
     pub(crate) is_pending: bool,
 }
@@ -61,13 +61,13 @@ pub(crate) struct Node {
     /// The name under which an old object was found, and the current names.
     pub(crate) old_name: Option<Place>,
     pub(crate) names: Vec<Place>,
-    pub(crate) entries: FxHashMap<OsString, Binding>,
+    pub(crate) entries: FxHashMap<OsString, EntryState>,
     /// The latest known version, the change that has followed it, and the end of that change.
     pub(crate) version: Version,
-    pub(crate) change: Option<Change>,
+    pub(crate) unfinished_change: Option<Change>,
     pub(super) deadline: Option<Time>,
     /// Whether the version after the unfinished change may have been lost with the host.
-    pub(super) is_result_lost: bool,
+    pub(super) may_have_lost_result: bool,
     /// The latest status change time that the job's changes to the object's names can have caused.
     pub(super) renamed_until: Time,
     pub(crate) access: Access,
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Returns whether the object is new or claimed, so that it has a version.
-    pub(crate) fn is_tracked(&self) -> bool {
+    pub(crate) fn is_claimed_or_new(&self) -> bool {
         self.is_new() || self.claim.is_some()
     }
 
@@ -120,7 +120,7 @@ impl Node {
     ///
     /// That requires that the job has at most appended, and that repeating its `open` neither fails
     /// nor truncates the file. The job's redirected output can always stay.
-    pub(crate) fn can_stay(&self) -> bool {
+    pub(crate) fn can_stay_as_log(&self) -> bool {
         if self.sharing.is_output {
             return true;
         }
@@ -130,7 +130,8 @@ impl Node {
             Some(Creation::Open(flags)) => flags & (libc::O_EXCL | libc::O_TRUNC) == 0,
             Some(Creation::Directory | Creation::Other) => false,
         };
-        can_open_again && self.access <= Access::Appended
+        let has_at_most_appended = matches!(self.access, Access::None | Access::Appended);
+        can_open_again && has_at_most_appended
     }
 
     /// Returns whether the job has only created or truncated this file, as is done with locks.
@@ -145,12 +146,14 @@ impl Node {
 
     /// Returns the size after the latest completed change.
     pub(crate) fn size(&self) -> u64 {
-        self.change.as_ref().map_or(self.version.size, |it| it.size)
+        self.unfinished_change
+            .as_ref()
+            .map_or(self.version.size, |it| it.size)
     }
 
     /// Returns whether the running job's own changes account for the version `now`.
-    pub(crate) fn explains(&self, now: Version) -> bool {
-        match &self.change {
+    pub(crate) fn is_explained_by_job(&self, now: Version) -> bool {
+        match &self.unfinished_change {
             Some(change) => change.permits(now.size),
             None => now.has_same_contents(self.version),
         }
@@ -160,21 +163,25 @@ impl Node {
     pub(super) fn set_version(&mut self, version: Version) {
         self.version = version;
         // Stores continue after a system call.
-        self.change = (self.access == Access::Mapped).then(|| Change::mapping(version.size));
+        self.unfinished_change =
+            (self.access == Access::Mapped).then(|| Change::mapping(version.size));
     }
 
     /// Notes that the job begins or continues `change`, whose resulting version is not known yet.
     /// Also accumulates how the job has used the object, which decides what a rollback restores.
     pub(super) fn on_changing(&mut self, change: Change) {
         self.has_new_attributes |= change.kind == ChangeKind::Attributes;
-        self.access = self.access.max(match change.kind {
+        let access = match change.kind {
             ChangeKind::Attributes | ChangeKind::Undo => Access::None,
             ChangeKind::Append(_) => Access::Appended,
             ChangeKind::Write => Access::Written,
             ChangeKind::Map => Access::Mapped,
-        });
+        };
+        // Keep the most invasive kind of access so far. The order is that of the arms above.
+        self.access = self.access.max(access);
 
-        // Remember the bytes of the first append, by which a rollback detects a rotated log.
+        // Remember the bytes of the first append. If a rollback does not find them in the file, the
+        // file has been truncated since, as by log rotation.
         if let ChangeKind::Append(head) = &change.kind
             && self.first_append.is_none()
         {
@@ -187,15 +194,15 @@ impl Node {
                 Vec::new()
             });
         }
-        self.extend_to(change.size);
-        self.change = Some(change);
+        self.note_own_growth(change.size);
+        self.unfinished_change = Some(change);
 
-        // The change has no time limit until the current lease ends.
+        // The latest time at which the change can happen is unknown until the job's lease ends.
         self.deadline = None;
     }
 
     /// Notes that the job's writes have extended the file to `size` bytes.
-    pub(super) fn extend_to(&mut self, size: u64) {
+    pub(super) fn note_own_growth(&mut self, size: u64) {
         if self.access == Access::Appended || self.sharing.is_output {
             self.appended.insert(self.size()..size);
         }

@@ -42,9 +42,9 @@ pub(crate) enum Event {
     /// The [hashes](hash_name) of some of a directory's names. An empty list ends the listing.
     Listed(Vec<u64>),
     /// The job is about to change an entry of this directory, which refers to the given object.
-    Binding(OsString, Option<FileId>),
+    EntryChanging(OsString, Option<FileId>),
     /// After the job's call, the entry refers to the given object.
-    Bound(OsString, Option<FileId>),
+    EntryChanged(OsString, Option<FileId>),
     /// The job is changing the object.
     Changing(Change),
     /// The job's changes have led to this version.

@@ -8,7 +8,7 @@ use crate::backup::BackupName;
 use crate::error::Context as _;
 use crate::inventory::Role;
 use crate::location::is_hidden_name;
-use crate::log::change_set::{ChangeSet, NodeId};
+use crate::log::change_set::NodeId;
 use crate::log::record::{Event, Record};
 use crate::mutant::Mutant;
 use crate::nfs::FileSystem;
@@ -31,7 +31,7 @@ impl Recorder {
     ///
     /// # Errors
     /// [`Error::Busy`] if another thread is changing the object's name.
-    pub(super) fn introduce(
+    pub(super) fn find_or_add_node(
         &self,
         caller: &mut dyn Caller,
         file: &File,
@@ -45,13 +45,13 @@ impl Recorder {
         }
 
         // Keep the job from renaming a directory until the path is recorded.
-        let _paths = self.paths.read();
+        let _rename_lock = self.rename_lock.read();
         let Some(location) = self.locate(caller, file) else {
             return Ok(None);
         };
 
-        // The job may run a command such as `plurix checkpoint`, which appends its request to this
-        // file. That append is neither refused nor rolled back.
+        // The job may run a command such as `plurix checkpoint`, which appends to the `REQUESTS`
+        // file in the job's `--dir`. That append is neither refused nor rolled back.
         if self.is_in_job_directory(&location) && location.path().ends_with(REQUESTS) {
             return Ok(None);
         }
@@ -60,7 +60,8 @@ impl Recorder {
             self.other_name(stat.id.inode)
         } else {
             // The job must not change its `--dir`, unless the user has redirected its output there.
-            if self.root.output(stat.id).is_none() {
+            let is_redirected_output = self.root.output(stat.id).is_some();
+            if !is_redirected_output {
                 self.check_unprotected(&location)?;
             }
             Some(location)
@@ -68,20 +69,22 @@ impl Recorder {
 
         // A deleted file still matters while it has a backup, because a rollback to an earlier
         // checkpoint would bring it back.
-        if name.is_none() && self.backups.links(stat.id.device, stat.id.inode) == 0 {
+        let has_backup = || self.backups.links(stat.id.device, stat.id.inode) > 0;
+        if name.is_none() && !has_backup() {
             return Ok(None);
         }
-        self.record_found(stat, name)
+        self.add_existing_object(stat, name)
     }
 
     /// Adds an object that predates this epoch to the change set under `name`, and returns its
     /// node. Fails with `Error::Busy`, so that the call is retried, if another thread is changing
     /// `name`.
-    fn record_found(&self, stat: &Stat, name: Option<Location>) -> Result<Option<NodeId>> {
-        // An anchor is a hard link to the file outside scratch space. It is recorded too, if it
-        // still exists, because a name in scratch space can be lost with the host.
-        let anchor = self.state().hard_links.anchors.get(&stat.id.inode).cloned();
-        let anchor = anchor.filter(|it| self.root.refers_to(it, stat.id.inode));
+    fn add_existing_object(&self, stat: &Stat, name: Option<Location>) -> Result<Option<NodeId>> {
+        // A name in scratch space, such as `/tmp`, can be lost with the host. If the file still has
+        // a known hard link outside scratch space, that link is therefore recorded too.
+        let inode = stat.id.inode;
+        let outside_link = self.state().hard_links.anchors.get(&inode).cloned();
+        let outside_link = outside_link.filter(|link| self.root.refers_to(link, inode));
         self.record_working_directory()?;
 
         let state = &mut *self.state();
@@ -92,8 +95,8 @@ impl Recorder {
         if name.as_ref().is_some_and(|it| state.changes.is_pending(it)) {
             return Err(Error::Busy);
         }
-        if anchor.is_some() {
-            self.record(state, Record::Found(stat.id, stat.kind(), anchor));
+        if outside_link.is_some() {
+            self.record(state, Record::Found(stat.id, stat.kind(), outside_link));
         }
         self.record(state, Record::Found(stat.id, stat.kind(), name));
         Ok(state.changes.find(stat.id))
@@ -118,8 +121,9 @@ impl Recorder {
     pub(super) fn locate(&self, caller: &mut dyn Caller, file: &File) -> Option<Location> {
         let paths = caller.locate(file);
         let locations = paths.iter().map(|path| self.root.locate(path));
-        // Locations inside the working directory are relative, so they sort first.
-        if let Some(location) = locations.min_by_key(|it| it.path().has_root()) {
+        // Only locations outside the working directory are absolute, and `false` sorts first.
+        let is_outside = |location: &Location| location.path().has_root();
+        if let Some(location) = locations.min_by_key(is_outside) {
             return Some(location);
         }
 
@@ -141,30 +145,29 @@ impl Recorder {
     /// has created it in this epoch, only checks whether another process has changed it since.
     ///
     /// The caller must have reserved the object, and `stat` must be current.
-    pub(super) fn claim(&self, node: NodeId, file: &File, stat: &Stat) -> Result<()> {
-        if self.state().changes[node].is_tracked() {
-            self.verify(stat);
+    pub(super) fn claim_original_state(
+        &self,
+        node: NodeId,
+        file: &File,
+        stat: &Stat,
+    ) -> Result<()> {
+        if self.state().changes[node].is_claimed_or_new() {
+            self.check_for_other_writers(stat);
             return Ok(());
         }
         let attributes = Attributes::read(file, stat);
-        let has_own_clock = self.file_system(file, stat) != FileSystem::Local;
+        let is_on_file_server = self.file_system(file, stat) != FileSystem::Local;
 
         let mut state = self.state();
-
-        // A rollback compares file timestamps with the job's clock. Assume the widest skew for a
-        // file server until `confirm` has measured it.
-        if has_own_clock && !state.changes.clocks.contains_key(&stat.id.device) {
-            self.record(
-                &mut state,
-                Record::Clock(stat.id.device, -SKEW_MAX..SKEW_MAX),
-            );
+        if is_on_file_server {
+            self.record_initial_clock_skew(&mut state, stat.id.device);
         }
         let claimed = Event::Claimed(stat.version, attributes);
         self.record(&mut state, Record::Object(stat.id, claimed));
-        self.on_claimed(&mut state, stat);
+        self.check_locked_file_unchanged(&mut state, stat);
 
         // The change must wait until the claim is durable (invariant 1).
-        self.journal.require();
+        self.journal.require_sync();
 
         // The rest concerns paths, so it does not apply to a file without a name.
         let Some(location) = state.changes.location(node) else {
@@ -179,61 +182,72 @@ impl Recorder {
         }
         drop(state);
 
-        // The marker file has the position of the log, and reveals a resume from an outdated log.
-        // Temporary files are restored from the checkpoint, so they do not need it.
+        // Store the log's position in a marker file, so that a resume from an older copy of the log
+        // is detected. Temporary files are restored from the checkpoint, so they do not need that.
         if !self.scratch_space.is_temporary(&location) {
             self.marker.advance(&self.root, &self.journal)?;
         }
         Ok(())
     }
 
+    /// Records the widest possible skew for the clock of the file server of `device`, unless a skew
+    /// is known. A rollback needs it to compare file timestamps with the job's clock.
+    fn record_initial_clock_skew(&self, state: &mut State, device: u64) {
+        if !state.changes.clocks.contains_key(&device) {
+            self.record(state, Record::Clock(device, -SKEW_MAX..SKEW_MAX));
+        }
+    }
+
     /// Records `event`, which describes a change that the job is about to make to object `id`, and
     /// decides whether the change must wait until that record is durable.
-    ///
-    /// It must wait, except under a lazy lease, where changes share periodic syncs (invariant 2).
-    /// Even then, it waits if the record extends the claim (the saved state) of an object that
-    /// predates the epoch, or if the object is *contended*: other processes change it too.
-    pub(super) fn announce(&self, id: FileId, event: Event) {
-        // A rollback restores only the aspects (contents, attributes) that the job is known to have
-        // changed. The first record for an aspect therefore extends the claim.
-        let changed_aspects = |state: &State| {
-            let old = state.changes.get(id).filter(|node| !node.is_new())?;
-            Some((old.access, old.has_new_attributes))
+    pub(super) fn announce_change(&self, id: FileId, event: Event) {
+        // The ways in which the job has changed the contents and the attributes of an object that
+        // predates the epoch. A rollback restores only what the log shows as changed.
+        let kinds_of_change = |state: &State| {
+            let old_object = state.changes.get(id).filter(|node| !node.is_new())?;
+            Some((old_object.access, old_object.has_new_attributes))
         };
         let state = &mut *self.state();
-        let aspects_before = changed_aspects(state);
+        let kinds_before = kinds_of_change(state);
         self.record(state, Record::Object(id, event));
-        let extends_claim = changed_aspects(state) != aspects_before;
+        let is_first_of_its_kind = kinds_of_change(state) != kinds_before;
 
         let node = state.changes.get(id);
         assert!(
-            node.is_none_or(|it| it.is_tracked()),
+            node.is_none_or(|it| it.is_claimed_or_new()),
             "invariant 1: the object has no claim"
         );
-        let is_contended = node.is_some_and(|it| it.sharing.is_contended);
-        if !self.is_lazy() || extends_claim || is_contended {
-            self.journal.require();
+
+        // In lazy mode, records are synced only periodically, so a crash of the host can lose them.
+        // That is acceptable unless a rollback needs this record to know what to restore, or to
+        // tell the job's change from those of other writers.
+        let has_other_writers = node.is_some_and(|it| it.sharing.is_contended);
+        let may_sync_later = self.is_lazy() && !is_first_of_its_kind && !has_other_writers;
+        if !may_sync_later {
+            self.journal.require_sync();
         }
-        self.on_own_change(state, id);
+        self.count_own_change(state, id);
     }
 
     /// Records that a call of the job has changed object `id` from version `before` to `after`, so
     /// that a later difference from `after` reveals another process. On a file server, also updates
     /// the estimate of the clock skew.
-    pub(super) fn confirm(&self, id: FileId, before: Version, after: Version) {
+    pub(super) fn record_own_version(&self, id: FileId, before: Version, after: Version) {
         let state = &mut *self.state();
         self.record(state, Record::Object(id, Event::Changed(after)));
 
-        // Only devices with a server are in `clocks`. A status change time that the server has just
-        // assigned shows how far its clock is from ours.
-        if let Some(known) = state.changes.clocks.get(&id.device)
-            && after.changed != before.changed
+        // Only devices with a server are in `clocks`, each with a lower and an upper bound on its
+        // skew. A status change time that the server has just assigned shows the actual skew.
+        let has_fresh_timestamp = after.changed != before.changed;
+        if let Some(known_bounds) = state.changes.clocks.get(&id.device)
+            && has_fresh_timestamp
         {
             let skew = after.changed - now();
-            let measured = skew - SKEW_TOLERANCE..skew + SKEW_TOLERANCE;
+            let new_bounds = skew - SKEW_TOLERANCE..skew + SKEW_TOLERANCE;
             // Ignore jitter, which would add a record to every change.
-            if (measured.end - known.end).abs() > SKEW_TOLERANCE / 2 {
-                self.record(state, Record::Clock(id.device, measured));
+            let drift = (new_bounds.end - known_bounds.end).abs();
+            if drift > SKEW_TOLERANCE / 2 {
+                self.record(state, Record::Clock(id.device, new_bounds));
             }
         }
     }
@@ -241,27 +255,31 @@ impl Recorder {
     /// Compares an object's current version (size and times) in `stat` with what the job's recorded
     /// changes explain, and records whether the job or another process has caused any difference
     /// (invariant 3). The caller must have reserved the object.
-    pub(super) fn verify(&self, stat: &Stat) {
+    pub(super) fn check_for_other_writers(&self, stat: &Stat) {
         // A `Mutant` is a deliberate bug that only tests enable.
         if Mutant::UncheckedVersion.is_active() {
             return;
         }
         let state = self.state();
-        let node = state.changes.get(stat.id).filter(|it| it.is_tracked());
-        let is_foreign = node.is_some_and(|it| !it.explains(stat.version));
-        let has_unconfirmed_change = node.is_some_and(|it| it.change.is_some());
+        let node = state
+            .changes
+            .get(stat.id)
+            .filter(|it| it.is_claimed_or_new());
+        let is_by_other_process = node.is_some_and(|it| !it.is_explained_by_job(stat.version));
+        let has_unfinished_change = node.is_some_and(|it| it.unfinished_change.is_some());
         drop(state);
 
-        if is_foreign {
+        if is_by_other_process {
             // Another process has written, which may have displaced the job's latest append.
-            self.record_last_append(stat);
+            self.correct_last_append(stat);
             self.record_event(stat.id, Event::Foreign(stat.version));
-        } else if has_unconfirmed_change {
-            // The version is the result of the job's announced change.
+        } else if has_unfinished_change {
+            // The version is the result of a change that the job has announced.
             self.record_event(stat.id, Event::Changed(stat.version));
         } else {
-            // Only the status change time can still reveal another process.
-            self.verify_status(stat);
+            // The size and the modification time are as recorded. Only the status change time can
+            // still reveal another process.
+            self.check_status_time(stat);
         }
     }
 
@@ -271,19 +289,22 @@ impl Recorder {
     /// unknown.
     ///
     /// Call this before the job advances the status change time itself, which erases the trace.
-    pub(super) fn verify_status(&self, stat: &Stat) {
-        let is_suspect = |changes: &ChangeSet| {
-            changes.get(stat.id).is_some_and(|node| {
-                node.is_tracked()
-                    && !node.is_unattributed
-                    && node.version.has_same_contents(stat.version)
-                    && !changes.explains_status(node, stat)
-            })
-        };
+    pub(super) fn check_status_time(&self, stat: &Stat) {
+        // Fast-path writes that are not recorded yet would explain the time too. They move from
+        // shared memory to the change set, so checking in this order cannot miss them.
+        if self.has_unrecorded_changes(stat.id) {
+            return;
+        }
 
-        // Fast-path writes that are still only in the file's grant would explain the time too. They
-        // move from the grant to the change set, so checking in this order cannot miss them.
-        if !self.has_unrecorded_changes(stat.id) && is_suspect(&self.state().changes) {
+        let state = self.state();
+        let is_suspect = state.changes.get(stat.id).is_some_and(|node| {
+            let is_already_marked = node.is_unattributed;
+            let looks_unchanged =
+                node.is_claimed_or_new() && node.version.has_same_contents(stat.version);
+            !is_already_marked && looks_unchanged && !state.changes.explains_status(node, stat)
+        });
+        drop(state);
+        if is_suspect {
             self.record_event(stat.id, Event::Unattributed);
         }
     }
@@ -292,10 +313,14 @@ impl Recorder {
     /// written too. If that process has appended first, the job's bytes are at a later offset, and
     /// a rollback would mistake the other's bytes for the job's.
     ///
-    /// Does nothing if no append is unconfirmed, or if its bytes cannot be found in the file.
-    fn record_last_append(&self, stat: &Stat) {
+    /// Does nothing if no append is unfinished, or if its bytes cannot be found in the file.
+    fn correct_last_append(&self, stat: &Stat) {
         let state = self.state();
-        let Some(change) = state.changes.get(stat.id).and_then(|it| it.change.clone()) else {
+        let Some(change) = state
+            .changes
+            .get(stat.id)
+            .and_then(|it| it.unfinished_change.clone())
+        else {
             return;
         };
         let Some(location) = state.changes.location_of_file(stat.id) else {
@@ -306,13 +331,15 @@ impl Recorder {
             return;
         };
 
-        // A `Foreign` event sets the known size without crediting the job. The first one shrinks
-        // it, which cancels the job's bytes at the intended offset. The second one moves it past
-        // the other process's bytes, to where the append really starts.
-        for size in [append.intended.start, append.actual.start] {
+        // A `Foreign` event sets the file's recorded size, and attributes that to another process.
+        let record_foreign_size = |size: u64| {
             self.record_event(stat.id, Event::Foreign(stat.version.with_size(size)));
-        }
-        self.confirm_append(stat.id, append.actual);
+        };
+        // Shrink the file, which withdraws the job's bytes from the offset where it expected them.
+        record_foreign_size(append.intended.start);
+        // Grow it by the other process's bytes, and then by the job's.
+        record_foreign_size(append.actual.start);
+        self.record_own_append(stat.id, append.actual);
     }
 }
 

@@ -27,8 +27,15 @@ pub(super) struct Target<'a> {
     pub(super) node: Option<NodeId>,
     pub(super) file_system: FileSystem,
     /// The slot of the object's revoked grant, on which other threads wait.
-    pub(super) slot: Option<SlotGuard<'a>>,
+    pub(super) revoked_slot: Option<SlotGuard<'a>>,
     _reservation: Reservation<'a>,
+}
+
+impl Target<'_> {
+    /// Returns whether a rollback would undo changes to the object, so that they need records.
+    pub(super) fn is_rolled_back(&self) -> bool {
+        self.node.is_some()
+    }
 }
 
 impl State {
@@ -38,7 +45,7 @@ impl State {
         if let Some(file) = self.unnamed.get_mut(&id) {
             file.written.insert(range.clone());
         }
-        self.space.on_written(range.end - range.start);
+        self.space.count_unchecked_bytes(range.end - range.start);
         self.inventory_changes.on_written(id, range);
     }
 
@@ -64,18 +71,21 @@ impl Recorder {
         // Exclude other threads' operations, and then fast-path writes, by revoking the grant that
         // permits them.
         let reservation = self.reservations.reserve(id);
-        let slot = self.revoke(id)?;
+        let revoked_slot = self.revoke_grant(id)?;
 
         // Fail if this is the job's redirected output, and another process has truncated it.
         self.check_output(id)?;
 
         // Read the metadata again, now that the job can no longer change it.
         let stat = Stat::of(file).context(INSPECT)?;
+
+        // Only a file that is subject to rollbacks gets a node in the epoch's change set. That
+        // excludes the paths that the user has declared as shared with other processes.
         let node = self
-            .introduce(caller, file, &stat)?
-            .filter(|it| !self.is_exempt(*it));
+            .find_or_add_node(caller, file, &stat)?
+            .filter(|node| !self.has_shared_path(*node));
         if let Some(node) = node {
-            self.claim(node, file, &stat)?;
+            self.claim_original_state(node, file, &stat)?;
         }
         let file_system = self.file_system(file, &stat);
         Ok(Target {
@@ -83,7 +93,7 @@ impl Recorder {
             stat,
             node,
             file_system,
-            slot,
+            revoked_slot,
             _reservation: reservation,
         })
     }
@@ -96,16 +106,15 @@ impl Recorder {
         kind: ChangeKind,
         next_size: u64,
     ) -> Result<()> {
-        // A file without a node is never rolled back, so it needs no record.
-        if target.node.is_some() {
+        if target.is_rolled_back() {
             let change = Change {
                 kind,
                 size: target.stat.version.size,
                 next_size,
             };
-            self.announce(target.stat.id, Event::Changing(change));
+            self.announce_change(target.stat.id, Event::Changing(change));
         }
-        self.journal.admit()
+        self.journal.wait_before_change()
     }
 
     /// Finishes the change that `begin_change` has announced: reads the new version (size and
@@ -130,9 +139,9 @@ impl Recorder {
         let Some(node) = target.node else {
             return;
         };
-        let is_own_change = self.state().changes[node].explains(after);
+        let is_own_change = self.state().changes[node].is_explained_by_job(after);
         if is_own_change {
-            self.confirm(id, before, after);
+            self.record_own_version(id, before, after);
         } else {
             self.record_event(id, Event::Foreign(after));
         }
@@ -146,12 +155,12 @@ impl Recorder {
         range: Range<u64>,
         next_size: u64,
     ) -> Result<Outcome> {
-        self.save(target, range.clone())?;
+        self.save_old_contents(target, range.clone())?;
         self.begin_change(target, ChangeKind::Write, next_size)?;
         self.state().on_written(target.stat.id, range);
         let result = caller.execute();
         self.end_change(target);
-        self.check_space(result)
+        self.proceed_unless_disk_full(result)
     }
 
     /// Records and performs a truncation or an extension of `file` to `size` bytes. Afterward, lets
@@ -165,15 +174,15 @@ impl Recorder {
         let mut target = self.prepare_target(caller, file)?;
         let old_size = target.stat.version.size;
         if size < old_size {
-            // The truncation removes appends from before a rollback, so stop dropping the program's
-            // repetitions of them.
+            // If a rollback has left the program's appends in this file, their repetitions are
+            // being dropped. The truncation removes the originals, so stop that.
             self.state().shared_logs.forget(target.stat.id);
         }
 
         // These bytes are cut off, or added as zeros.
         let replaced = size.min(old_size)..size.max(old_size);
         let outcome = self.replace_range(caller, &mut target, replaced, size)?;
-        self.grant_writes(target, Pattern::Extend, size)?;
+        self.try_grant_writes(target, Pattern::Extend, size)?;
         Ok(outcome)
     }
 
@@ -220,32 +229,33 @@ impl Recorder {
             .on_metadata_changed(target.stat.id);
         let result = caller.execute();
         self.end_change(&mut target);
-        self.check_space(result)
+        self.proceed_unless_disk_full(result)
     }
 
     /// Saves a whole file, because stores to its mapping are not observed.
     pub(super) fn map(&self, caller: &mut dyn Caller, file: &File) -> Result<Outcome> {
         let target = self.prepare_target(caller, file)?;
-        self.before_stores(&target)?;
-        self.journal.admit()?;
+        self.prepare_mapped_stores(&target)?;
+        self.journal.wait_before_change()?;
         Ok(Outcome::Proceed)
     }
 
     /// Prepares `target` for stores through a shared mapping. Stores are not observed, so the whole
     /// file is saved, and counts as being changed until the epoch ends.
     ///
-    /// The caller must wait for `Journal::admit` before it lets a new mapping be created.
-    pub(super) fn before_stores(&self, target: &Target<'_>) -> Result<()> {
+    /// The caller must wait for the log before it lets a new mapping be created.
+    pub(super) fn prepare_mapped_stores(&self, target: &Target<'_>) -> Result<()> {
         let id = target.stat.id;
         let size = target.stat.version.size;
+        // The next checkpoint must assume that any byte has changed.
         self.state().on_written(id, 0..size);
 
-        // A file without a node is never rolled back, so it needs no records.
-        if target.node.is_some() {
+        if target.is_rolled_back() {
             self.save_mapped(target)?;
+            // Stores can happen at any time, so the job must not count as idle in this epoch.
             self.state().load.has_mappings = true;
-            self.announce(id, Event::Changing(Change::mapping(size)));
-            self.journal.require();
+            self.announce_change(id, Event::Changing(Change::mapping(size)));
+            self.journal.require_sync();
         }
         Ok(())
     }

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::fstatvfs;
 
-use super::Recorder;
 use super::contents::Target;
+use super::{Recorder, State};
 use crate::Location;
 use crate::backup::BackupDirectory;
 use crate::error::Context as _;
@@ -52,28 +52,28 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     /// While changes wait for a checkpoint, the number of backup directories when it was requested.
-    reclaiming: Option<usize>,
+    directories_at_request: Option<usize>,
     /// Whether a call has failed, and waits for that checkpoint.
-    is_starved: bool,
+    has_failed_call: bool,
     released_at: Option<Instant>,
     unchecked_bytes: u64,
     /// Whether a request for a checkpoint has failed in this epoch.
-    is_declined: bool,
+    was_checkpoint_refused: bool,
     pub(crate) is_cautious: bool,
     /// The devices that had backups and little free space at the latest check.
     tight_devices: BTreeSet<u64>,
     /// The length of the journal at the start of the epoch.
-    epoch_start: u64,
+    journal_bytes_at_start: u64,
     /// An object on each device that has changes which the change set no longer lists. The next
     /// checkpoint must still sync those devices.
-    pub(super) unlisted_devices: BTreeMap<u64, Location>,
+    pub(super) forgotten_devices: BTreeMap<u64, Location>,
 }
 
 impl Space {
     /// Notes the devices of `changes`, which are about to be dropped.
     fn remember_devices(&mut self, changes: &ChangeSet) {
         for (id, node) in changes.claimed() {
-            if let Entry::Vacant(entry) = self.unlisted_devices.entry(node.device())
+            if let Entry::Vacant(entry) = self.forgotten_devices.entry(node.device())
                 && let Some(location) = changes.location(id)
             {
                 entry.insert(location);
@@ -81,17 +81,27 @@ impl Space {
         }
     }
 
-    pub(super) fn on_written(&mut self, bytes: u64) {
+    pub(super) fn count_unchecked_bytes(&mut self, bytes: u64) {
         self.unchecked_bytes = self.unchecked_bytes.saturating_add(bytes);
     }
 
     pub(super) fn end_epoch(&mut self, journal_bytes: u64) {
-        self.is_declined = false;
-        self.epoch_start = journal_bytes;
+        self.was_checkpoint_refused = false;
+        self.journal_bytes_at_start = journal_bytes;
     }
 
     fn has_released_within(&self, period: Duration) -> bool {
         self.released_at.is_some_and(|it| it.elapsed() < period)
+    }
+}
+
+impl State {
+    /// Replaces the change set of a forfeited epoch with an empty one that is still forfeited.
+    fn empty_forfeited_changes(&mut self) {
+        let changes = std::mem::take(&mut self.changes);
+        self.other_writers.end_epoch(&changes);
+        self.space.remember_devices(&changes);
+        self.changes.is_forfeited = true;
     }
 }
 
@@ -140,7 +150,7 @@ impl Recorder {
     ///
     /// Free space is examined only once per `CHECK_BYTES` of writes, to keep most calls cheap.
     pub(super) fn must_wait_for_space(&self, operation: &Operation) -> bool {
-        let wanted = match operation {
+        let new_bytes = match operation {
             Operation::Write(write) => write.length,
             // A store that fails for lack of space cannot be retried, so count the whole file.
             Operation::Map(file) => file.metadata().map_or(0, |it| it.len()),
@@ -150,33 +160,37 @@ impl Recorder {
         let space = &mut state.space;
 
         // Every call counts, so that operations without data also lead to a check.
-        space.on_written(CALL_BYTES);
+        space.count_unchecked_bytes(CALL_BYTES);
 
-        // A checkpoint has already been requested.
-        if space.reclaiming.is_some() {
+        let is_checkpoint_requested = space.directories_at_request.is_some();
+        if is_checkpoint_requested {
             return true;
         }
 
-        // `is_declined` means that no checkpoint was possible earlier in this epoch, so the program
-        // is not made to wait for another.
-        if space.is_declined || space.unchecked_bytes.saturating_add(wanted) < CHECK_BYTES {
+        // If no checkpoint was possible earlier in this epoch, do not wait for another.
+        if space.was_checkpoint_refused {
+            return false;
+        }
+
+        let is_check_due = space.unchecked_bytes.saturating_add(new_bytes) >= CHECK_BYTES;
+        if !is_check_due {
             return false;
         }
         space.unchecked_bytes = 0;
         drop(state);
-        let is_short = self.is_short_of_space(wanted);
+        let is_short = self.is_short_of_space(new_bytes);
         if is_short {
-            self.begin_reclaim();
+            self.request_reclaim();
         }
         is_short
     }
 
     /// Returns whether, on some disk, the backups would occupy more space or inodes than remain
-    /// free after the program has written `wanted` bytes. A checkpoint should then release them.
+    /// free after the program has written `new_bytes` bytes. A checkpoint should then release them.
     ///
     /// Also notes which disks with backups are nearly full. Writes to those get no fast path, so
     /// that they can be retried if they fail.
-    fn is_short_of_space(&self, wanted: u64) -> bool {
+    fn is_short_of_space(&self, new_bytes: u64) -> bool {
         let mut directories = self.backups.all();
         directories.sort_by_key(|it| it.device);
         let mut is_short = false;
@@ -187,7 +201,7 @@ impl Recorder {
             };
             let backups = Usage::of(on_device);
             let available = disk.f_bavail.saturating_mul(disk.f_frsize);
-            let free = available.saturating_sub(wanted);
+            let free = available.saturating_sub(new_bytes);
             // A file system without a limit reports a total of zero.
             let lacks_blocks = disk.f_blocks > 0 && free < backups.bytes;
             let lacks_inodes = disk.f_files > 0 && disk.f_favail < backups.inodes;
@@ -212,19 +226,19 @@ impl Recorder {
     }
 
     /// Returns whether releasing backups could help a call that has failed for lack of space.
-    fn can_reclaim(&self) -> bool {
+    fn is_reclaim_useful(&self) -> bool {
         let Usage { bytes, inodes } = Usage::of(&self.backups.all());
         let is_worth_forfeiting = inodes >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
-        bytes + inodes > 0 && (is_worth_forfeiting || !self.state().space.is_declined)
+        bytes + inodes > 0 && (is_worth_forfeiting || !self.state().space.was_checkpoint_refused)
     }
 
     /// Returns whether a call that has failed for lack of space should be repeated.
     pub(super) fn can_free_space(&self) -> bool {
-        self.can_reclaim() || self.state().space.has_released_within(RELEASE_DELAY)
+        self.is_reclaim_useful() || self.state().space.has_released_within(RELEASE_DELAY)
     }
 
     /// Returns the outcome of a call that the thread has made, or an error if it must be repeated.
-    pub(super) fn check_space(&self, result: Option<i64>) -> Result<Outcome> {
+    pub(super) fn proceed_unless_disk_full(&self, result: Option<i64>) -> Result<Outcome> {
         if result.is_some_and(is_full_result) && self.can_free_space() {
             return Err(ErrorKind::StorageFull).context("change a file");
         }
@@ -245,24 +259,23 @@ impl Recorder {
     ) -> io::Result<()> {
         let length = write.length as i64;
         let may_fail_later = target.file_system == FileSystem::Caching;
-        if (result == length && !may_fail_later) || !self.can_free_space() {
+        let has_surely_succeeded = result == length && !may_fail_later;
+        if has_surely_succeeded || !self.can_free_space() {
             return Ok(());
         }
 
-        // A short write does not imply a full disk if a part of the program's buffer is
-        // inaccessible. A dry run, which only reads the buffer, rules that out.
-        let is_readable = || {
+        // A short write means a full disk, unless the source of a call such as `sendfile` has run
+        // out, or a part of the program's buffer is inaccessible. A dry run tests for the latter.
+        let is_buffer_readable = || {
             let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
             dry_run.is_ok_and(|count| count == length)
         };
-
-        // A transfer, such as `sendfile`, is also short if its source has too few bytes.
-        let is_short = !write.is_transfer && (0..length).contains(&result);
-        if is_full_result(result) || (is_short && is_readable()) {
+        let is_short_write = !write.copies_from_descriptor && (0..length).contains(&result);
+        if is_full_result(result) || (is_short_write && is_buffer_readable()) {
             return Err(ErrorKind::StorageFull.into());
         }
         if may_fail_later {
-            // Closing the duplicated descriptor would flush the write too, but drop the error.
+            // Flush now. Closing `write.file` would flush too, but would discard the error.
             write.file.sync_data()?;
         }
         Ok(())
@@ -272,7 +285,7 @@ impl Recorder {
     /// `file` must have been opened before those writes, so that it reports their errors.
     ///
     /// The program has already seen the writes succeed, so a rejection makes the job roll back.
-    pub(super) fn confirm_writes(&self, file: &File) -> Result<()> {
+    pub(super) fn check_writes_accepted(&self, file: &File) -> Result<()> {
         let Err(error) = file.sync_data() else {
             return Ok(());
         };
@@ -282,8 +295,8 @@ impl Recorder {
         self.journal.append(&Record::Note(Note::WritesLost));
         self.journal.sync()?;
 
-        // The table of grants describes writes that the files lack. Without it, the rollback
-        // proceeds as after the loss of the host, where writes can be missing too.
+        // The grant table lists the rejected writes as done, so hide it from the rollback. That
+        // then proceeds as after the loss of the host, and expects that writes may be missing.
         GrantTable::remove(&self.root);
         self.host.warn(format!(
             "a file server has rejected the program's writes: {error}; rolling back to repeat \
@@ -298,43 +311,46 @@ impl Recorder {
 
     /// Prepares the repetition of a call that has failed for lack of space.
     pub(super) fn wait_for_space(&self) {
-        if self.can_reclaim() {
-            self.state().space.is_starved = true;
-            self.begin_reclaim();
+        if self.is_reclaim_useful() {
+            self.state().space.has_failed_call = true;
+            self.request_reclaim();
         } else {
             std::thread::sleep(RETRY_PAUSE);
         }
     }
 
     /// Makes all changes wait for a checkpoint that frees the backups.
-    fn begin_reclaim(&self) {
+    fn request_reclaim(&self) {
         let space = &mut self.state().space;
-        space.reclaiming = Some(self.backups.all().len());
+        space.directories_at_request = Some(self.backups.all().len());
         space.is_cautious = true;
         self.host.request_space();
     }
 
     /// Lets changes to files continue after they have waited for the checkpoint that
-    /// [`request_space`](crate::Host::request_space) asked for.
+    /// [`request_space`](crate::Host::request_space) asked for, in order to free the backups.
     ///
     /// `has_checkpoint` is `false` if no checkpoint was possible. If a call of the program has
     /// failed for lack of space, the backups are then deleted anyway. The job cannot roll back
     /// until its next checkpoint in that case.
     pub fn end_reclaim(&self, has_checkpoint: bool) -> Result<()> {
         let mut state = self.state();
-        // `reclaiming` has the number of backup directories at the time of the request. If there
-        // are fewer now, an earlier checkpoint has freed space meanwhile.
-        let has_released = state.space.reclaiming > Some(self.backups.all().len());
-
-        // Whether a call has actually failed, as opposed to space merely being low.
-        let is_starved = std::mem::take(&mut state.space.is_starved);
-        state.space.is_declined = !has_checkpoint;
+        // An earlier checkpoint may have freed some backup directories since the request.
+        let directories_now = self.backups.all().len();
+        let directories_before = state.space.directories_at_request;
+        let has_fewer_backups = directories_before.is_some_and(|before| directories_now < before);
+        let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
+        state.space.was_checkpoint_refused = !has_checkpoint;
         drop(state);
-        if !has_checkpoint && !has_released && is_starved && self.can_reclaim() {
-            self.forfeit()?;
+
+        let has_freed_space = has_checkpoint || has_fewer_backups;
+        if has_failed_call && !has_freed_space && self.is_reclaim_useful() {
+            self.forfeit_rollback()?;
         }
+
+        // Withdraw the request, which is what the changes wait for.
         let space = &mut self.state().space;
-        space.reclaiming = None;
+        space.directories_at_request = None;
         space.released_at = Some(Instant::now());
         Ok(())
     }
@@ -350,39 +366,38 @@ impl Recorder {
     /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
     /// If the epoch's log exceeds its limit, *forfeits* the epoch: gives up the ability to roll
     /// back until the next checkpoint.
-    pub(super) fn enforce_budget(&self) -> Result<()> {
+    pub(super) fn limit_epoch_size(&self) -> Result<()> {
         // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
-        let _collecting = crate::lock(&self.collecting);
+        let _housekeeping = crate::lock(&self.housekeeping);
         let mut state = self.state();
-        // No rollback needs the change set of a forfeited epoch, so a large one is replaced with an
-        // empty one. That must wait until no request is in progress, since requests index it.
-        if state.changes.is_forfeited
-            && state.load.requests == 0
-            && state.changes.len() > FORFEITED_NODES_MAX
-        {
-            let changes = std::mem::take(&mut state.changes);
-            state.neighbors.end_epoch(&changes);
-            state.space.remember_devices(&changes);
-            state.changes.is_forfeited = true;
+
+        // No rollback needs the change set of a forfeited epoch, so a large one can be emptied.
+        // Requests in progress hold indexes into it, so there must be none.
+        let is_wasting_memory =
+            state.changes.is_forfeited && state.changes.len() > FORFEITED_NODES_MAX;
+        if is_wasting_memory && state.load.active_requests == 0 {
+            state.empty_forfeited_changes();
         }
-        let is_log_too_large = self.journal.len() > state.space.epoch_start + LOG_BYTES_MAX;
+
+        let log_limit = state.space.journal_bytes_at_start + LOG_BYTES_MAX;
+        let is_log_too_large = self.journal.len() > log_limit;
         drop(state);
         if is_log_too_large {
-            self.forfeit()?;
+            self.forfeit_rollback()?;
         }
         Ok(())
     }
 
     /// Forfeits the epoch, and ends it as soon as possible.
     pub(super) fn forfeit_until_checkpoint(&self) -> Result<()> {
-        self.forfeit()?;
-        self.begin_reclaim();
+        self.forfeit_rollback()?;
+        self.request_reclaim();
         Ok(())
     }
 
     /// Gives up the ability to roll back until the next checkpoint, so that the program can
     /// continue despite a lack of space. Deletes all backups, and warns the user.
-    pub(super) fn forfeit(&self) -> Result<()> {
+    pub(super) fn forfeit_rollback(&self) -> Result<()> {
         let mut state = self.state();
         if state.changes.is_forfeited {
             return Ok(());
@@ -390,9 +405,9 @@ impl Recorder {
 
         // This record makes a rollback fail. It must be durable before the backups disappear.
         self.record(&mut state, Record::Forfeited);
-        self.journal.require();
+        self.journal.require_sync();
         drop(state);
-        self.journal.commit()?;
+        self.journal.sync_if_required()?;
         let text = "there is no space to record how to undo the program's changes, so the job \
                     cannot recover from a failure until its next checkpoint; provide more disk \
                     space, or remove what prevents checkpoints";

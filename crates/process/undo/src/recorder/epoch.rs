@@ -15,7 +15,7 @@ use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::nfs::FileSystem;
 use crate::stat::{SECOND, Time, now};
-use crate::{Result, Unsynced, lock};
+use crate::{Location, Result, Unsynced, lock};
 
 /// Time between two extensions of the grants.
 const GRANT_PERIOD: Duration = Duration::from_millis(25);
@@ -36,9 +36,9 @@ const SYNC_DELAY_MAX: Time = 30 * SECOND;
 #[derive(Debug)]
 pub(super) struct Load {
     /// Number of requests in progress.
-    pub(super) requests: usize,
+    pub(super) active_requests: usize,
     /// The level of a leaky bucket that each request fills by one.
-    level: f64,
+    bucket_level: f64,
     /// The end of the latest request or granted write.
     changed_at: Instant,
     flushed_at: Instant,
@@ -47,11 +47,12 @@ pub(super) struct Load {
 }
 
 impl Default for Load {
+    /// Returns the load of a job that has made no file operation yet.
     fn default() -> Self {
         let now = Instant::now();
         Self {
-            requests: 0,
-            level: 0.0,
+            active_requests: 0,
+            bucket_level: 0.0,
             changed_at: now,
             flushed_at: now,
             has_mappings: false,
@@ -65,8 +66,8 @@ impl Load {
     fn add_request(&mut self, sync_time: Duration) -> bool {
         let leak_period = SYNC_SHARE * sync_time.max(REQUEST_TIME);
         let leaked = self.changed_at.elapsed().div_duration_f64(leak_period);
-        self.level = (self.level - leaked).clamp(0.0, BURST) + 1.0;
-        self.level > BURST
+        self.bucket_level = (self.bucket_level - leaked).clamp(0.0, BURST) + 1.0;
+        self.bucket_level > BURST
     }
 
     /// Returns whether no change has ended for [`IDLE_AFTER`].
@@ -83,7 +84,7 @@ pub(super) struct Request<'a> {
 impl Drop for Request<'_> {
     fn drop(&mut self) {
         let load = &mut self.recorder.state().load;
-        load.requests -= 1;
+        load.active_requests -= 1;
         load.changed_at = Instant::now();
     }
 }
@@ -107,15 +108,16 @@ impl Recorder {
             let becomes_lazy = load.add_request(self.journal.sync_time());
             if becomes_lazy || self.journal.lease().is_none() {
                 // A lazy lease has the time from which changes may precede their syncs.
-                self.journal.renew(becomes_lazy.then(now));
-                self.journal.require();
+                let lazy_since = if becomes_lazy { Some(now()) } else { None };
+                self.journal.renew_lease(lazy_since);
+                self.journal.require_sync();
                 // The flusher thread maintains the lease, and is parked while there is none.
                 if let Some(flusher) = self.flusher.get() {
                     flusher.unpark();
                 }
             }
         }
-        load.requests += 1;
+        load.active_requests += 1;
         Request { recorder: self }
     }
 
@@ -157,7 +159,8 @@ impl Recorder {
             return Ok(());
         }
 
-        // The heartbeat shows a rollback when the job was last alive. Allow for a slow sync.
+        // If the job is killed, its last heartbeat bounds the time of its changes. The sync below
+        // can delay the next heartbeat, so make this one last longer.
         self.journal.heartbeat(SYNC_DELAY_MAX);
 
         // On a slow disk, sync less often, so that syncs take a bounded share of the time.
@@ -165,25 +168,22 @@ impl Recorder {
         let is_due = self.state().load.flushed_at.elapsed() >= period;
         if is_due {
             self.flush()?;
-            self.enforce_budget()?;
+            self.limit_epoch_size()?;
         }
 
-        // Unless the flush has ended the lease, `admit` renews it if needed, and extends the
-        // grants.
+        // The flush may have ended the lease. Otherwise, go through the wait that precedes each
+        // change, because it renews the lease if needed, and extends the grants.
         if self.journal.lease().is_some() {
-            self.journal.admit()?;
+            self.journal.wait_before_change()?;
         }
         Ok(())
     }
 
     /// Makes the records of all changes so far durable, including the writes that the fast path has
-    /// made under its grants.
-    ///
-    /// Also updates the lease, which is the logged period in which the job may change files. An
-    /// idle job releases it, so that a rollback attributes later changes to other processes. A busy
-    /// job renews its lazy lease, so that only changes after this flush can lack records.
+    /// made under its grants. Also ends or renews the lease, which is the logged period in which
+    /// the job may change files.
     pub(crate) fn flush(&self) -> Result<()> {
-        let collecting = lock(&self.collecting);
+        let housekeeping = lock(&self.housekeeping);
         let started_at = now();
         let seems_idle = self.state().load.is_quiet();
         if seems_idle {
@@ -191,31 +191,41 @@ impl Recorder {
             // that end would have no record, so prevent new ones.
             self.journal.suspend_grants();
         }
-        let are_grants_used = self.is_lazy() && self.collect_grants()?;
+        // Fast-path writes are possible only under a lazy lease.
+        let has_fast_writes = self.is_lazy() && self.collect_grants()?;
 
         let mut state = self.state();
         let load = &mut state.load;
         load.flushed_at = Instant::now();
-        if are_grants_used {
+        if has_fast_writes {
             load.changed_at = load.flushed_at;
         }
 
         // Check again, because the grants or a request may have shown a change meanwhile.
-        let is_idle = seems_idle && load.requests == 0 && load.is_quiet();
-        if is_idle && !load.has_mappings {
-            self.journal.release();
+        let is_idle = seems_idle && load.active_requests == 0 && load.is_quiet();
+        if is_idle {
+            self.update_idle_lease(load);
         } else if self.is_lazy() {
-            // Stores to a mapping can happen at any time, so an idle job with mappings still needs
-            // a lease. `None` makes it an ordinary one.
-            let lazy_since = (!is_idle).then_some(started_at);
-            self.journal.renew(lazy_since);
+            // From now on, only changes after the start of this flush can lack durable records.
+            self.journal.renew_lease(Some(started_at));
         }
         drop(state);
-        drop(collecting);
+        drop(housekeeping);
 
         // Sync without the locks, and then note the log's new position in the marker file.
         self.journal.sync()?;
         self.marker.refresh(&self.root, &self.journal)
+    }
+
+    /// Ends the lease (the logged period in which the job may change files) of an idle job, so that
+    /// a rollback attributes later changes to other processes.
+    fn update_idle_lease(&self, load: &Load) {
+        if !load.has_mappings {
+            self.journal.end_lease();
+        } else if self.is_lazy() {
+            // Stores to a mapping can happen at any time, so keep a lease, but not a lazy one.
+            self.journal.renew_lease(None);
+        }
     }
 
     /// Ends the current epoch for a checkpoint, and starts the next. No request may be in progress.
@@ -223,99 +233,131 @@ impl Recorder {
     /// Returns the log position at which the next epoch starts, the files that must be synced
     /// before the checkpoint commits, and the change set of the ended epoch.
     pub(crate) fn end_epoch(self: &Arc<Self>) -> Result<(u64, Unsynced, ChangeSet)> {
-        // Record the fast path's writes. Its grants rely on bytes saved for this epoch.
+        // Record the fast path's writes, and stop further ones. They would overwrite bytes that
+        // are saved only for the ending epoch.
         self.revoke_grants()?;
         self.check_outputs()?;
-        let _collecting = lock(&self.collecting);
-        self.journal.release();
-        let position = self.journal.flush()?;
+
+        let _housekeeping = lock(&self.housekeeping);
+        self.journal.end_lease();
+        let position = self.journal.send_queued()?;
         self.backups.begin_epoch(position);
 
         // Reset everything that describes only one epoch.
         let mut state = self.state();
         let changes = std::mem::take(&mut state.changes);
-        state.neighbors.end_epoch(&changes);
+        state.other_writers.end_epoch(&changes);
         state.space.end_epoch(self.journal.len());
         state.saved.clear();
         state.load.has_mappings = false;
         let file_systems = state.file_systems.clone();
-        let unlisted = std::mem::take(&mut state.space.unlisted_devices);
+        let forgotten_devices = std::mem::take(&mut state.space.forgotten_devices);
         drop(state);
-        let unsynced = self.files_to_sync(&changes, &unlisted, &file_systems);
+
+        let unsynced = self.files_to_sync(&changes, &forgotten_devices, &file_systems);
         Ok((position, unsynced, changes))
     }
 
     /// Records the last writes of a program that has ended, and returns the files that must be
     /// synced to make its results durable. Fails if any writes or records may have been lost.
     pub(crate) fn finish(self: &Arc<Self>) -> Result<Unsynced> {
+        // Revoking the permissions for fast-path writes also records those writes.
         match self.revoke_grants() {
             // If the program has crashed, its descendants may still be writing. Do not wait.
             Err(crate::Error::Busy) => {}
             result => result?,
         }
         self.check_outputs()?;
-        self.journal.check()?;
+        self.journal.check_not_failed()?;
 
         // The file that marks the log's position will be removed. Keep late requests from creating
         // it again.
         self.marker.freeze();
         let state = self.state();
-        let unlisted = &state.space.unlisted_devices;
-        Ok(self.files_to_sync(&state.changes, unlisted, &state.file_systems))
+        let forgotten_devices = &state.space.forgotten_devices;
+        Ok(self.files_to_sync(&state.changes, forgotten_devices, &state.file_systems))
     }
 
     /// Returns what must be synced to make `changes` durable: usually each changed file and
-    /// directory. That takes a descriptor for each, so whole file systems are listed instead if
-    /// there are too many. The same applies to a forfeited epoch, whose change set may be
-    /// incomplete: `unlisted` has an object on each device whose changes were dropped from it.
+    /// directory, and otherwise their whole file systems.
+    ///
+    /// `forgotten_devices` has a path on each device whose changes were dropped from `changes` to
+    /// save memory. `file_systems` has the kind of each device's file system.
     fn files_to_sync(
         self: &Arc<Self>,
         changes: &ChangeSet,
-        unlisted: &BTreeMap<u64, crate::Location>,
+        forgotten_devices: &BTreeMap<u64, Location>,
         file_systems: &BTreeMap<u64, FileSystem>,
     ) -> Unsynced {
         let mut unsynced = Unsynced::of(Arc::clone(self));
-        let needs_sync = |device| self.needs_sync(file_systems.get(&device).copied());
-        // Yields `None` for an object that needs no sync, is already covered, or has no name.
-        let path_to_sync = |unsynced: &Unsynced, node, device| {
-            if !needs_sync(device) || unsynced.has_file_system(device) {
-                return None;
-            }
-            Some(self.root.resolve(&changes.location(node)?))
-        };
+        let needs_sync = |device: u64| self.needs_sync(file_systems.get(&device).copied());
 
-        if changes.is_forfeited || changes.len() > Unsynced::capacity() {
-            // The claimed objects are the changed ones that predate the epoch. They cover all file
-            // systems, because creating an object changes a directory on the same one.
-            for (id, node) in changes.claimed() {
-                if let Some(path) = path_to_sync(&unsynced, id, node.device()) {
-                    unsynced.add_file_system(node.device(), &path);
-                }
-            }
-            for (&device, location) in unlisted {
-                if needs_sync(device) {
-                    unsynced.add_file_system(device, &self.root.resolve(location));
-                }
-            }
-            for directory in self.backups.all() {
-                if needs_sync(directory.device) {
-                    unsynced
-                        .add_file_system(directory.device, &self.root.resolve(&directory.location));
-                }
-            }
+        // Only an epoch that has forfeited its rollback can have dropped changes.
+        let may_be_incomplete = changes.is_forfeited;
+        // Each listed object takes a descriptor, which limits their number.
+        if may_be_incomplete || changes.len() > Unsynced::capacity() {
+            self.add_changed_file_systems(&mut unsynced, changes, forgotten_devices, needs_sync);
         } else {
-            for (id, node) in changes.iter().filter(|(_, node)| node.is_tracked()) {
-                let Some(path) = path_to_sync(&unsynced, id, node.device()) else {
-                    continue;
-                };
+            self.add_changed_objects(&mut unsynced, changes, needs_sync);
+        }
+        unsynced
+    }
+
+    /// Adds each file and directory that the job has changed or created in `changes` to `unsynced`,
+    /// the list of what a checkpoint syncs. Skips devices for which `needs_sync` is false.
+    fn add_changed_objects(
+        &self,
+        unsynced: &mut Unsynced,
+        changes: &ChangeSet,
+        needs_sync: impl Fn(u64) -> bool,
+    ) {
+        for (id, node) in changes.iter().filter(|(_, node)| node.is_claimed_or_new()) {
+            let device = node.device();
+            if needs_sync(device)
+                && !unsynced.has_file_system(device)
+                && let Some(location) = changes.location(id)
+            {
+                let path = self.root.resolve(&location);
                 let exists = unsynced.add(&path);
                 if !exists {
                     // If another process has moved the file, it is still on the same file system.
-                    unsynced.add_file_system(node.device(), &path);
+                    unsynced.add_file_system(device, &path);
                 }
             }
         }
-        unsynced
+    }
+
+    /// Adds each file system that has `changes` or backups to `unsynced`, the list of what a
+    /// checkpoint syncs. `forgotten_devices` has a path on each further device that the job has
+    /// changed. Skips devices for which `needs_sync` is false.
+    fn add_changed_file_systems(
+        &self,
+        unsynced: &mut Unsynced,
+        changes: &ChangeSet,
+        forgotten_devices: &BTreeMap<u64, Location>,
+        needs_sync: impl Fn(u64) -> bool,
+    ) {
+        // The claimed objects are the changed ones that predate the epoch. New objects can be
+        // skipped, because creating one changes a directory on the same file system.
+        for (id, node) in changes.claimed() {
+            let device = node.device();
+            if needs_sync(device)
+                && !unsynced.has_file_system(device)
+                && let Some(location) = changes.location(id)
+            {
+                unsynced.add_file_system(device, &self.root.resolve(&location));
+            }
+        }
+        for (&device, location) in forgotten_devices {
+            if needs_sync(device) {
+                unsynced.add_file_system(device, &self.root.resolve(location));
+            }
+        }
+        for directory in self.backups.all() {
+            if needs_sync(directory.device) {
+                unsynced.add_file_system(directory.device, &self.root.resolve(&directory.location));
+            }
+        }
     }
 
     /// Returns whether the job could continue after a file system's disk has lost power.

@@ -46,7 +46,7 @@ struct Candidate<'a> {
     pattern: Pattern,
     offset: u64,
     /// Whether repeated appends must be dropped.
-    is_filtered: bool,
+    drops_repeated_appends: bool,
     is_forfeited: bool,
 }
 
@@ -59,18 +59,28 @@ impl Candidate<'_> {
             return Some(Coverage::Untracked);
         };
 
-        // Requests are needed in three cases. Other processes write a contended file, so each
-        // record must be durable first. Appends to a filtered file may be repetitions after a
-        // rollback, which must be dropped. A file written under a lock needs timestamps to tell its
-        // writers apart, and the fast path notes none when it extends a file.
-        let extends_locked_file = node.sharing.is_locked && self.pattern == Pattern::Extend;
-        if node.sharing.is_contended || self.is_filtered || extends_locked_file {
+        // Other processes write this file too, so each write must wait for a durable record.
+        if node.sharing.is_contended {
             return None;
         }
+
+        // After a rollback, only the recorder can drop the appends that the file already has.
+        if self.drops_repeated_appends {
+            return None;
+        }
+
+        // A file that the job writes under a lock probably has other writers. Timestamps tell them
+        // apart, but the fast path notes none when it extends a file.
+        if node.sharing.is_locked && self.pattern == Pattern::Extend {
+            return None;
+        }
+
         Some(match &node.claim {
             // Only a file that predates the epoch has a claim, that is, old contents to protect.
             None => Coverage::New,
+            // A forfeited epoch is never rolled back, so nothing needs protection.
             Some(_) if self.is_forfeited => Coverage::Forfeited,
+            // `writable` has the bytes that are already saved, or lie beyond the old end.
             Some(claim) => Coverage::Saved(best_ranges(&claim.contents.writable, self.offset)),
         })
     }
@@ -125,7 +135,7 @@ impl Recorder {
 
     /// Returns whether a file server could reject granted writes to `device` later, for lack of the
     /// space that backups occupy.
-    pub(super) fn needs_confirmation(&self, device: u64, file_system: FileSystem) -> bool {
+    pub(super) fn may_reject_writes_later(&self, device: u64, file_system: FileSystem) -> bool {
         file_system == FileSystem::Caching && self.has_backups_on(device)
     }
 
@@ -134,7 +144,7 @@ impl Recorder {
     /// and started at `offset`.
     ///
     /// Grants are only an optimization. Without one, the next write makes a request again.
-    pub(super) fn grant_writes(
+    pub(super) fn try_grant_writes(
         &self,
         mut target: Target<'_>,
         pattern: Pattern,
@@ -149,7 +159,7 @@ impl Recorder {
             node: target.node.map(|node| &state.changes[node]),
             pattern,
             offset,
-            is_filtered: state.shared_logs.contains(id),
+            drops_repeated_appends: state.shared_logs.contains(id),
             is_forfeited: state.changes.is_forfeited,
         };
         let Some(coverage) = candidate.coverage() else {
@@ -157,39 +167,40 @@ impl Recorder {
         };
         drop(state);
 
-        if self.needs_confirmation(id.device, target.file_system) {
-            // The file server may reject the writes later. Each open file description reports such
-            // an error only once, so open a separate one, which the program cannot consume.
+        if self.may_reject_writes_later(id.device, target.file_system) {
+            // Each open file description reports a rejected write only once. Open a separate one,
+            // so that the program cannot consume the error before the recorder sees it.
             let Ok(file) = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY) else {
                 return Ok(());
             };
-            self.state().unconfirmed.insert(id, file.into());
+            self.state().error_descriptors.insert(id, file.into());
         }
         let flags = grant_flags(&coverage, pattern, target.file_system);
-        self.grant(target.slot.take(), &target.stat, flags, &coverage)
+        self.issue_grant(target.revoked_slot.take(), &target.stat, flags, &coverage)
     }
 
     /// Writes a grant for the file with `stat` into the shared table, so that the fast path may
     /// write the bytes in `coverage`, as the [`slot::FLAGS`] in `flags` permit. The file must be
     /// reserved.
     ///
-    /// `previous` is the still locked slot of the file's revoked grant, which is reused. If there
+    /// `revoked_slot` is the locked slot of the file's revoked grant, which is reused. If there
     /// is none and no other slot is available, nothing is granted, and writes keep making requests.
-    pub(super) fn grant(
+    pub(super) fn issue_grant(
         &self,
-        previous: Option<SlotGuard<'_>>,
+        revoked_slot: Option<SlotGuard<'_>>,
         stat: &Stat,
         flags: u64,
         coverage: &Coverage,
     ) -> Result<()> {
-        let guard = match previous {
+        let guard = match revoked_slot {
             Some(guard) => Some(guard),
             None => self.allocate_slot(stat.id)?,
         };
+        let whole_file = 0..u64::MAX;
         let writable = match coverage {
-            Coverage::Saved(ranges) => ranges,
+            Coverage::Saved(ranges) => ranges.as_slice(),
             Coverage::Untracked | Coverage::New | Coverage::Forfeited => {
-                std::slice::from_ref(&(0..u64::MAX))
+                std::slice::from_ref(&whole_file)
             }
         };
         if let Some(guard) = guard {
@@ -206,7 +217,7 @@ impl Recorder {
     ///
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
-    pub(super) fn revoke(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
+    pub(super) fn revoke_grant(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
         let Some(grant) = self.journal.table.slots_of(id).next() else {
             return Ok(None);
         };
@@ -220,7 +231,7 @@ impl Recorder {
         if !grant.belongs_to(id) {
             return Ok(None);
         }
-        self.record_writes(&guard)?;
+        self.record_fast_writes(&guard)?;
         Ok(Some(guard))
     }
 
@@ -229,16 +240,17 @@ impl Recorder {
     /// use.
     fn allocate_slot(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
         let table = &self.journal.table;
-        // Prefer a slot without unrecorded writes, then a disabled one, then a pseudorandom one.
+        // Tuples compare field by field, and `false` is less than `true`. The cheapest slot is thus
+        // one without unrecorded writes, then a disabled one, then a pseudorandom one.
         let eviction_cost = |index: &usize| {
             let grant = table.slot(*index);
-            let tie_breaker = arch::cycles().wrapping_mul(slot::HASH);
-            (
-                grant.is_used(),
-                grant.has_flag(slot::IS_ENABLED),
-                tie_breaker,
-            )
+            let pseudorandom = arch::cycles().wrapping_mul(slot::HASH);
+            let has_unrecorded_writes = grant.is_used();
+            let is_enabled = grant.has_flag(slot::IS_ENABLED);
+            (has_unrecorded_writes, is_enabled, pseudorandom)
         };
+
+        // The file's hash determines a few candidate slots. There is always at least one.
         let index = GrantTable::candidates(id)
             .min_by_key(eviction_cost)
             .unwrap_or_default();
@@ -251,7 +263,7 @@ impl Recorder {
             let Some(_reservation) = self.reservations.try_reserve(guard.slot.file()) else {
                 return Ok(None);
             };
-            self.settle(&guard)?;
+            self.record_writes_and_version(&guard)?;
         }
         table.mark_occupied(index);
         Ok(Some(guard))
@@ -259,7 +271,7 @@ impl Recorder {
 
     /// Moves the fast-path writes that a locked grant has accumulated to the log, notes their byte
     /// ranges for the next checkpoint, and resets the grant to unused.
-    fn record_writes(&self, guard: &SlotGuard<'_>) -> Result<()> {
+    fn record_fast_writes(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
         for event in grant.events() {
@@ -274,48 +286,47 @@ impl Recorder {
                 state.on_written(id, range);
             }
         }
-        let unconfirmed = state.unconfirmed.remove(&id);
+        let error_descriptor = state.error_descriptors.remove(&id);
         drop(state);
 
-        // A file server may still reject the writes, so flush them to find out. That uses up the
-        // descriptor that reports such errors, so the grant must not permit further writes.
-        if let Some(file) = unconfirmed {
+        // If a file server may still reject the writes, the grant has a descriptor that reports it.
+        // The check consumes that descriptor, so the grant must not permit further writes.
+        if let Some(file) = error_descriptor {
             grant.disable();
-            self.confirm_writes(&file)?;
+            self.check_writes_accepted(&file)?;
         }
-        grant.set(slot::USE, 0);
+        grant.mark_unused();
         grant.clear_written();
         Ok(())
     }
 
-    /// Records the fast-path writes of a locked grant (a permission to write one file without
-    /// calling the recorder), and the size and times that they have left. The grant gets the file's
-    /// modification time, so that the next write notices if another process has changed the file in
-    /// between.
-    fn settle(&self, guard: &SlotGuard<'_>) -> Result<()> {
+    /// Records the writes that the fast path has made under the locked grant `guard`, and then the
+    /// file's resulting version (size and times). The grant gets that modification time, so that
+    /// the next write notices if another process has changed the file in between.
+    fn record_writes_and_version(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
-        self.record_writes(guard)?;
+        self.record_fast_writes(guard)?;
 
-        // `MODIFIED` is nonzero if the grant already has that time.
-        let has_version = grant.get(slot::MODIFIED) != 0;
-        if has_version {
+        // If the grant has the time already, the version was recorded with the writes.
+        if grant.modification_time().is_some() {
             return Ok(());
         }
 
+        // Otherwise, read the version through the file's path.
         let location = self.state().changes.location_of_file(id);
-        let stat = location.and_then(|it| self.root.stat(&it).ok()?);
-        let Some(stat) = stat.filter(|it| it.id == id) else {
-            // The file has lost its name, and another file could reuse the inode. Clearing the
-            // flags disables the grant.
-            grant.set(slot::FLAGS, 0);
+        let stat_at_path = location.and_then(|location| self.root.stat(&location).ok()?);
+        let Some(stat) = stat_at_path.filter(|stat| stat.id == id) else {
+            // The file has lost its name. Another file could reuse its inode, and thus its grant.
+            grant.invalidate();
             return Ok(());
         };
-        self.verify(&stat);
+        // This records the version, as the job's or as that of another process.
+        self.check_for_other_writers(&stat);
 
-        // If other processes write the file too, disable the grant, so that each write is examined.
-        if self.state().neighbors.is_contended(id) {
-            grant.set(slot::FLAGS, 0);
+        // If other processes write the file too, the recorder must see each write.
+        if self.state().other_writers.is_contended(id) {
+            grant.invalidate();
         }
         grant.set(slot::MODIFIED, stat.version.modified as u64);
         Ok(())
@@ -327,7 +338,7 @@ impl Recorder {
         let mut is_any_used = false;
         for grant in self.journal.table.occupied() {
             // A locked grant may have a write in progress that has not marked it as used yet.
-            if grant.get(slot::LOCK) != 0 || grant.is_used() {
+            if grant.is_locked() || grant.is_used() {
                 is_any_used = true;
                 self.collect_grant(grant)?;
             }
@@ -335,11 +346,8 @@ impl Recorder {
         Ok(is_any_used)
     }
 
-    /// Records what the fast path has written under `grant`, as part of a periodic flush.
-    ///
-    /// Each write sets the `USE` word to `USED`, and this function changes that to `SEEN`. If the
-    /// word is still `SEEN` at the next call, the file has become idle, and its final version is
-    /// recorded. A grant that is busy is left to the next call.
+    /// Records what the fast path has written under `grant`, as part of a periodic flush. If the
+    /// file or the grant is busy, leaves that to the next flush.
     fn collect_grant(&self, grant: Slot<'_>) -> Result<()> {
         let id = grant.file();
         let Some(_reservation) = self.reservations.try_reserve(id) else {
@@ -351,24 +359,25 @@ impl Recorder {
         if is_evicted {
             return Ok(());
         }
+
+        // Each write sets this word to `USED`, and each flush lowers that to `SEEN`.
         let usage = grant.word(slot::USE);
-        match usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed) {
-            // Threads are still writing. Record their progress without blocking them.
-            Ok(_) if !grant.has_flag(slot::IS_UNTRACKED) => {
-                self.record_event(id, Event::Changing(grant.change()));
-                // Find out whether a file server has accepted the writes so far.
-                let unconfirmed = self.state().unconfirmed.get(&id).cloned();
-                if let Some(file) = unconfirmed {
-                    self.confirm_writes(&file)?;
-                }
+        let previous = usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed);
+        let was_written_since_last_flush = previous.is_ok();
+        let has_become_idle = previous == Err(slot::SEEN);
+
+        // An untracked file is never rolled back, so its progress needs no record.
+        if was_written_since_last_flush && !grant.has_flag(slot::IS_UNTRACKED) {
+            // Threads may still be writing. Record their progress without blocking them.
+            self.record_event(id, Event::Changing(grant.change()));
+
+            // Find out whether a file server has accepted the writes so far.
+            let error_descriptor = self.state().error_descriptors.get(&id).cloned();
+            if let Some(file) = error_descriptor {
+                self.check_writes_accepted(&file)?;
             }
-            Err(slot::SEEN) => {
-                if let Some(guard) = grant.lock(Duration::ZERO) {
-                    self.settle(&guard)?;
-                }
-            }
-            // The file is never rolled back, or the grant has no unrecorded writes.
-            Ok(_) | Err(_) => {}
+        } else if has_become_idle && let Some(guard) = grant.lock(Duration::ZERO) {
+            self.record_writes_and_version(&guard)?;
         }
         Ok(())
     }
@@ -379,18 +388,16 @@ impl Recorder {
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
     pub fn revoke_grants(&self) -> Result<()> {
-        let _collecting = lock(&self.collecting);
+        let _housekeeping = lock(&self.housekeeping);
         for grant in self.journal.table.occupied() {
             let guard = grant.lock(LOCK_TIMEOUT).ok_or(Error::Busy)?;
             if grant.is_used() {
-                self.settle(&guard)?;
+                self.record_writes_and_version(&guard)?;
             }
-            // Disable the grant, and mark its slot as free.
-            grant.set(slot::FLAGS, 0);
-            grant.set(slot::KEY, 0);
+            grant.free();
         }
         self.journal.table.clear_occupied();
-        self.state().unconfirmed.clear();
+        self.state().error_descriptors.clear();
         Ok(())
     }
 }
@@ -431,7 +438,7 @@ mod tests {
         let beyond_end = || Some(Coverage::Saved(Vec::from_iter(Some(100..u64::MAX))));
         #[rustfmt::skip]
         let cases = [
-            // is_old, sharing, pattern, is_filtered, is_forfeited, expected
+            // is_old, sharing, pattern, drops_repeated_appends, is_forfeited, expected
             (false, private, Pattern::Extend, false, false, Some(Coverage::New)),
             (true, private, Pattern::Extend, false, false, beyond_end()),
             (true, private, Pattern::Seek, false, true, Some(Coverage::Forfeited)),
@@ -440,13 +447,13 @@ mod tests {
             (true, locked, Pattern::Extend, false, false, None),
             (true, locked, Pattern::Seek, false, false, beyond_end()),
         ];
-        for (is_old, sharing, pattern, is_filtered, is_forfeited, expected) in cases {
+        for (is_old, sharing, pattern, drops_repeated_appends, is_forfeited, expected) in cases {
             let (changes, id) = changes_with_file(is_old, sharing);
             let candidate = Candidate {
                 node: changes.get(id),
                 pattern,
                 offset: 0,
-                is_filtered,
+                drops_repeated_appends,
                 is_forfeited,
             };
             assert_eq!(candidate.coverage(), expected, "{candidate:?}");

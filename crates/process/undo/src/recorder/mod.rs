@@ -56,9 +56,9 @@ pub struct Recorder {
     state: Mutex<State>,
     reservations: Reservations,
     /// Held for writing while a directory is renamed, and for reading while a path is recorded.
-    paths: RwLock<()>,
-    /// Held while the grants are examined as a whole.
-    collecting: Mutex<()>,
+    rename_lock: RwLock<()>,
+    /// Serializes the work outside requests: flushes, searches for conflicts, and ending an epoch.
+    housekeeping: Mutex<()>,
     flusher: OnceLock<std::thread::Thread>,
     warnings: Warnings,
 }
@@ -78,12 +78,12 @@ pub(crate) struct State {
     pub(crate) changes: ChangeSet,
     load: epoch::Load,
     pub(crate) space: disk_space::Space,
-    pub(crate) neighbors: other_writers::Neighbors,
+    pub(crate) other_writers: other_writers::OtherWriters,
     /// The kind of file system on each device.
     file_systems: BTreeMap<u64, FileSystem>,
     saved: FxHashMap<FileId, old_contents::SavedFile>,
     /// Descriptors that will report whether a file server has accepted the granted writes.
-    unconfirmed: FxHashMap<FileId, Arc<File>>,
+    error_descriptors: FxHashMap<FileId, Arc<File>>,
     /// What the inventory does not know yet.
     pub(crate) inventory_changes: Changes,
     pub(crate) hard_links: hard_links::HardLinks,
@@ -129,11 +129,13 @@ impl Recorder {
             state: Mutex::default(),
             reservations: Reservations::default(),
             warnings: Warnings::default(),
-            paths: RwLock::default(),
-            collecting: Mutex::default(),
+            rename_lock: RwLock::default(),
+            housekeeping: Mutex::default(),
             flusher: OnceLock::new(),
         };
-        recorder.backups.begin_epoch(recorder.journal.flush()?);
+        recorder
+            .backups
+            .begin_epoch(recorder.journal.send_queued()?);
         Ok(recorder)
     }
 
@@ -143,7 +145,7 @@ impl Recorder {
     /// # Errors
     /// After any error, the program must not continue.
     pub fn perform(&self, caller: &mut dyn Caller, operation: &Operation) -> Result<Outcome> {
-        self.journal.check()?;
+        self.journal.check_not_failed()?;
         if self.must_wait_for_space(operation) {
             return Ok(Outcome::Retry);
         }

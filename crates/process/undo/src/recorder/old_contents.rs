@@ -101,7 +101,7 @@ impl Caller for MappingOwner {
 impl Recorder {
     /// Returns the result of `select` for the saved contents of `target`, or the default value if
     /// no rollback needs its old contents.
-    fn with_image<T: Default>(
+    fn with_before_image<T: Default>(
         &self,
         target: &Target<'_>,
         select: impl FnOnce(&BeforeImage) -> T,
@@ -116,42 +116,52 @@ impl Recorder {
     /// Saves the bytes that `target` had in `range` at the start of the epoch, before the job
     /// destroys them (invariant 1). Often saves more than `range`, so that later writes nearby are
     /// cheap.
-    pub(super) fn save(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
-        let size = target.stat.version.size;
-        // `with_image` returns the default, `false`, if no rollback needs the file's old contents.
-        let needs_old_contents = || self.with_image(target, |_| true);
-        if range.start >= size || !needs_old_contents() {
+    pub(super) fn save_old_contents(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
+        let is_beyond_end = range.start >= target.stat.version.size;
+        if is_beyond_end || !self.needs_old_contents(target) {
             return Ok(());
         }
-
-        // The fast path can be granted only a few saved ranges, so scattered overwrites keep
-        // causing requests. Save the whole file once those have cost as much as copying it.
-        let mut state = self.state();
-        let saved = state.saved.entry(target.stat.id).or_default();
-        saved.requests += 1;
-        let saves_whole_file = saved.requests * REQUEST_COST_BYTES >= size;
-        drop(state);
-        let ranges = if saves_whole_file {
-            self.with_image(target, BeforeImage::all_unsaved)
-        } else {
-            self.with_image(target, |image| image.to_save(range.clone()))
-        };
+        let ranges = self.plan_save(target, range.clone());
 
         let start = Instant::now();
-
-        // Account for the disk space that the next checkpoint will free.
-        if let Some(directory) = self.save_ranges(target, &ranges)? {
-            directory.bytes.fetch_add(ranges.len(), Relaxed);
+        if let Some(backup_directory) = self.save_ranges(target, &ranges)? {
+            // Account for the disk space that the next checkpoint will free.
+            backup_directory.bytes.fetch_add(ranges.len(), Relaxed);
         }
         self.host.on_saved(start.elapsed());
-        let unsaved = self.with_image(target, |image| image.unsaved(range));
+
+        let unsaved = self.with_before_image(target, |image| image.unsaved(range));
         assert!(unsaved.is_empty(), "invariant 1: old bytes are not saved");
         Ok(())
     }
 
+    /// Returns whether a rollback would have to restore the contents of `target`.
+    fn needs_old_contents(&self, target: &Target<'_>) -> bool {
+        self.with_before_image(target, |_| true)
+    }
+
+    /// Counts a request to overwrite `range` of `target`, and returns the old bytes to save for it.
+    /// The file's before-image tracks which bytes are saved already.
+    ///
+    /// The fast path can be granted only a few saved ranges, so scattered overwrites keep causing
+    /// requests. Once those have cost as much as copying the whole file, all of it is saved.
+    fn plan_save(&self, target: &Target<'_>, range: Range<u64>) -> RangeSet {
+        let mut state = self.state();
+        let saved = state.saved.entry(target.stat.id).or_default();
+        saved.requests += 1;
+        let cost_in_copied_bytes = saved.requests * REQUEST_COST_BYTES;
+        drop(state);
+
+        if cost_in_copied_bytes >= target.stat.version.size {
+            self.with_before_image(target, BeforeImage::all_unsaved)
+        } else {
+            self.with_before_image(target, |image| image.ranges_to_save(range))
+        }
+    }
+
     /// Saves all old bytes of a mapped file. A checkpoint would not free their space.
     pub(super) fn save_mapped(&self, target: &Target<'_>) -> Result<()> {
-        let ranges = self.with_image(target, BeforeImage::all_unsaved);
+        let ranges = self.with_before_image(target, BeforeImage::all_unsaved);
         self.save_ranges(target, &ranges).map(drop)
     }
 
@@ -176,18 +186,9 @@ impl Recorder {
         let source =
             open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).context(&action)?;
 
-        let mut data = RangeSet::default();
-        for range in ranges.iter() {
-            data.extend(data_pages(&source, range.clone()).within(range));
-        }
-        let hole = |range| Extent {
-            range,
-            source: Source::Hole,
-        };
-        let holes = Vec::from_iter(ranges.difference(&data).iter().map(hole));
-        self.record_extents(target, &holes)?;
-
+        let data = self.record_holes(target, &source, ranges)?;
         if data.len() > INLINE_BYTES_MAX {
+            // `?` passes on a failure of the undo log. The arms handle a failure of the backup.
             match self.copy_to_backup(target, &location, &source, &data)? {
                 Ok(directory) => return Ok(Some(directory)),
                 // The call is repeated once a checkpoint has freed space.
@@ -201,11 +202,34 @@ impl Recorder {
                 }
                 // Fall back to the log. Forget the backup file, so that it is not used again after
                 // a failed write or sync.
-                Err(_) => _ = self.state().saved.remove(&target.stat.id),
+                Err(_) => {
+                    self.state().saved.remove(&target.stat.id);
+                }
             }
         }
         self.copy_to_log(target, &source, &data, &action)?;
         Ok(None)
+    }
+
+    /// Records which parts of `ranges` are holes in `source`, a readable descriptor of `target`, so
+    /// that their zeros need no copy. Returns the remaining parts, which have data.
+    fn record_holes(
+        &self,
+        target: &Target<'_>,
+        source: &File,
+        ranges: &RangeSet,
+    ) -> Result<RangeSet> {
+        let mut data = RangeSet::default();
+        for range in ranges.iter() {
+            data.extend(data_pages(source, range.clone()).within(range));
+        }
+        let hole = |range| Extent {
+            range,
+            source: Source::Hole,
+        };
+        let holes = Vec::from_iter(ranges.difference(&data).iter().map(hole));
+        self.record_extents(target, &holes)?;
+        Ok(data)
     }
 
     /// Saves the `data` ranges of `source`, a readable descriptor of `target`, inside log records.
@@ -237,11 +261,11 @@ impl Recorder {
     fn record_extents(&self, target: &Target<'_>, extents: &[Extent]) -> Result<()> {
         // Each record must fit into the journal's ring buffer.
         for chunk in extents.chunks(EXTENTS_MAX) {
-            self.journal.make_room()?;
+            self.journal.make_room_in_ring()?;
             self.record_event(target.stat.id, Event::Saved(chunk.to_vec()));
             // A `Mutant` is a deliberate bug that only tests enable.
             if !Mutant::UnsyncedBeforeImage.is_active() {
-                self.journal.require();
+                self.journal.require_sync();
             }
         }
         Ok(())
@@ -252,7 +276,7 @@ impl Recorder {
     ///
     /// The outer error is a failure of the log. The inner error shows why no backup could be
     /// created, which the caller may be able to work around.
-    fn backup_of(
+    fn find_or_create_backup(
         &self,
         target: &Target<'_>,
         location: &Location,
@@ -305,7 +329,8 @@ impl Recorder {
         if !super::disk_space::can_spare(source, data.len()) {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
-        let backup = self.backup_of(target, location, |path| create_private(&path).map(drop))?;
+        let create_empty_file = |path: PathBuf| create_private(&path).map(drop);
+        let backup = self.find_or_create_backup(target, location, create_empty_file)?;
         let copied = backup.and_then(|backup| {
             let (file, extents) = backup.append(source, data)?;
             // The bytes must be durable before a record refers to them.
@@ -328,7 +353,7 @@ impl Recorder {
     ///
     /// `previous` has the contents that were saved in the previous epoch, and the ranges known to
     /// be unchanged since. With it, only the modified pages need to be copied.
-    pub(crate) fn keep_mapped(
+    pub(crate) fn save_still_mapped(
         &self,
         file: &File,
         previous: Option<(&BeforeImage, &RangeSet)>,
@@ -336,14 +361,17 @@ impl Recorder {
         let _request = self.begin_request();
         // No thread is making a call, so `MappingOwner` stands in for one.
         let target = self.prepare_target(&mut MappingOwner, file)?;
-        if let Some((image, unchanged)) = previous
-            && self.with_image(&target, |it| !it.all_unsaved().is_empty())
+        let has_unsaved_bytes = |image: &BeforeImage| !image.all_unsaved().is_empty();
+        if let Some((previous_image, unchanged)) = previous
+            && self.with_before_image(&target, has_unsaved_bytes)
         {
-            self.reuse(&target, image, unchanged)?;
+            self.reuse_backup(&target, previous_image, unchanged)?;
         }
-        match self.before_stores(&target) {
+
+        // This saves whatever the previous backup has not covered.
+        match self.prepare_mapped_stores(&target) {
             // Stores cannot be made to wait for space, so give up rolling back this epoch.
-            Err(crate::Error::System { source, .. }) if is_full(&source) => self.forfeit(),
+            Err(crate::Error::System { source, .. }) if is_full(&source) => self.forfeit_rollback(),
             result => result,
         }
     }
@@ -353,14 +381,20 @@ impl Recorder {
     /// The `unchanged` ranges are known to be equal.
     ///
     /// Does nothing if reuse is impossible or wasteful. The caller saves whatever remains unsaved.
-    fn reuse(&self, target: &Target<'_>, image: &BeforeImage, unchanged: &RangeSet) -> Result<()> {
+    fn reuse_backup(
+        &self,
+        target: &Target<'_>,
+        image: &BeforeImage,
+        unchanged: &RangeSet,
+    ) -> Result<()> {
         let Some((old_backup, equal)) = self.find_reusable(target, image, unchanged) else {
             return Ok(());
         };
 
         // A hard link in this epoch's directory keeps the backup alive when its own epoch expires.
         let link = |path| fs::hard_link(self.root.resolve(&old_backup), path);
-        let Ok(new_backup) = self.backup_of(target, &old_backup.parent(), link)? else {
+        let linked = self.find_or_create_backup(target, &old_backup.parent(), link)?;
+        let Ok(new_backup) = linked else {
             return Ok(());
         };
 
@@ -396,14 +430,19 @@ impl Recorder {
                 Source::Hole | Source::Inline(_) => None,
             })?;
         let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
+
         let whole_file = RangeSet::from(0..size);
-        let candidates = whole_file.difference(unchanged);
-        let changed = image.differences(&self.root, &file, &candidates).ok()?;
+        let possibly_changed = whole_file.difference(unchanged);
+        let changed = image
+            .differences(&self.root, &file, &possibly_changed)
+            .ok()?;
 
         // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new
         // backup once it would exceed 1.5 times the size of the file.
-        let backup_size = self.root.stat(&backup).ok()??.version.size;
-        if backup_size + changed.len() > size * 3 / 2 {
+        let Ok(Some(backup_stat)) = self.root.stat(&backup) else {
+            return None;
+        };
+        if backup_stat.version.size + changed.len() > size * 3 / 2 {
             return None;
         }
         Some((backup, whole_file.difference(&changed)))

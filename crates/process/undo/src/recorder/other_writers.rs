@@ -26,7 +26,7 @@ const QUIET_AFTER: Duration = Duration::from_millis(150);
 
 /// What is known about other processes.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbors {
+pub(crate) struct OtherWriters {
     /// The contended objects, with the number of the job's changes since that of another process.
     contended: FxHashMap<FileId, u32>,
     /// The files that the job has written under a lock.
@@ -47,7 +47,7 @@ struct Locked {
     seen_at: Instant,
 }
 
-impl Neighbors {
+impl OtherWriters {
     pub(crate) fn mark_contended(&mut self, id: FileId) {
         self.contended.insert(id, 0);
     }
@@ -63,22 +63,23 @@ impl Neighbors {
 
     /// Returns whether other processes may already build on the job's `changes`, so that a
     /// checkpoint should make them permanent soon. That is assumed after the release of a lock
-    /// file, and after a transaction on a database, recognized as a file overwritten under an
-    /// `fcntl` lock.
-    fn has_published_changes(&mut self, changes: &ChangeSet) -> bool {
+    /// file, and after a transaction on a database.
+    fn poll_published_changes(&mut self, changes: &ChangeSet) -> bool {
+        // The release of a lock file sets this flag.
         let mut has_published = self.needs_checkpoint;
-        for (id, locked) in &mut self.locked {
-            if locked.lock == Lock::Range
-                && let Some(node) = changes.get(*id)
-                && node.access == Access::Written
+        for (id, locked_file) in &mut self.locked {
+            // A file that the job overwrites under an `fcntl` lock counts as a database.
+            if locked_file.lock == Lock::Range
+                && let Some(database) = changes.get(*id)
+                && database.access == Access::Written
             {
-                // A write is still unfinished, so restart the quiet period.
-                if node.change.is_some() {
-                    locked.seen_at = Instant::now();
+                // A transaction counts as finished once the file has been quiet for a while.
+                if database.unfinished_change.is_some() {
+                    locked_file.seen_at = Instant::now();
                 }
-                let is_between_transactions = locked.seen_at.elapsed() >= QUIET_AFTER;
-                // If other processes are known to write the file, do not wait for a quiet period.
-                has_published |= node.sharing.is_contended || is_between_transactions;
+                let is_between_transactions = locked_file.seen_at.elapsed() >= QUIET_AFTER;
+                // If other processes are known to write the file, do not wait for that.
+                has_published |= database.sharing.is_contended || is_between_transactions;
             }
         }
         has_published
@@ -103,16 +104,16 @@ impl Neighbors {
     /// Returns the paths of the files that would make a rollback fail. These are the known
     /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
-        // A changed log or lock file can be left as it is, and the job's redirected output is
-        // expected to have other writers.
-        let blocks_rollback = |node: &Node| {
-            let can_stay = node.has_foreign_changes && (node.can_stay() || node.is_lock_file());
-            !can_stay && !node.sharing.is_output
+        // A rollback can leave a log or a lock file that another process has changed as it is. The
+        // job's redirected output is expected to have other writers.
+        let is_harmless = |node: &Node| {
+            let is_log_or_lock = node.can_stay_as_log() || node.is_lock_file();
+            (node.has_foreign_changes && is_log_or_lock) || node.sharing.is_output
         };
         let blocking = self
             .conflicts
             .iter()
-            .filter(|id| blocks_rollback(&changes[**id]));
+            .filter(|id| !is_harmless(&changes[**id]));
         blocking.filter_map(|id| changes.location(*id)).collect()
     }
 
@@ -129,7 +130,7 @@ impl Neighbors {
         // Remember how the job has left each locked file, so that the next epoch notices if another
         // process changes it in between.
         for (id, locked) in &mut self.locked {
-            if let Some(node) = changes.get(*id).filter(|it| it.is_tracked()) {
+            if let Some(node) = changes.get(*id).filter(|it| it.is_claimed_or_new()) {
                 locked.version = node.version;
             }
         }
@@ -140,7 +141,7 @@ impl Neighbors {
 
 impl Recorder {
     /// Returns whether `node` has a shared path (invariant 6).
-    pub(super) fn is_exempt(&self, node: NodeId) -> bool {
+    pub(super) fn has_shared_path(&self, node: NodeId) -> bool {
         !self.shared_paths.is_empty()
             && self
                 .state()
@@ -154,22 +155,22 @@ impl Recorder {
     /// durable before the job's next change.
     fn record_sharing(&self, state: &mut State, id: FileId) {
         let sharing = Sharing {
-            is_locked: state.neighbors.uses_locks(id),
-            is_contended: state.neighbors.is_contended(id),
+            is_locked: state.other_writers.uses_locks(id),
+            is_contended: state.other_writers.is_contended(id),
             is_output: self.root.output(id).is_some(),
         };
         let recorded = state.changes.get(id).map(|node| node.sharing);
         if recorded.is_some_and(|it| it != sharing) {
             self.record(state, Record::Object(id, Event::Sharing(sharing)));
-            self.journal.require();
+            self.journal.require_sync();
         }
     }
 
     /// Notices whether another process has changed a locked file since the previous epoch.
-    pub(super) fn on_claimed(&self, state: &mut State, stat: &Stat) {
-        let locked = state.neighbors.locked.get(&stat.id);
+    pub(super) fn check_locked_file_unchanged(&self, state: &mut State, stat: &Stat) {
+        let locked = state.other_writers.locked.get(&stat.id);
         if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
-            state.neighbors.mark_contended(stat.id);
+            state.other_writers.mark_contended(stat.id);
         }
         self.record_sharing(state, stat.id);
     }
@@ -180,21 +181,21 @@ impl Recorder {
         let Some(node) = state.changes.find(id) else {
             return;
         };
-        state.neighbors.mark_contended(id);
+        state.other_writers.mark_contended(id);
         self.record_sharing(state, id);
 
         // Only files count as conflicts, since processes commonly share a directory.
         if !state.changes[node].is_directory() {
-            state.neighbors.conflicts.insert(node);
+            state.other_writers.conflicts.insert(node);
         }
     }
 
     /// Counts a change by the job, after enough of which object `id` is no longer contended.
-    pub(super) fn on_own_change(&self, state: &mut State, id: FileId) {
-        if let Some(count) = state.neighbors.contended.get_mut(&id) {
+    pub(super) fn count_own_change(&self, state: &mut State, id: FileId) {
+        if let Some(count) = state.other_writers.contended.get_mut(&id) {
             *count += 1;
             if *count > SOLE_CHANGES_MIN {
-                state.neighbors.contended.remove(&id);
+                state.other_writers.contended.remove(&id);
                 self.record_sharing(state, id);
             }
         }
@@ -205,7 +206,7 @@ impl Recorder {
     pub(super) fn note_lock(&self, caller: &mut dyn Caller, target: &Target<'_>) -> Option<Lock> {
         let Stat { id, version, .. } = target.stat;
         // Once a file was written under a lock, assume the same lock instead of querying it again.
-        let known = self.state().neighbors.locked.get(&id).map(|it| it.lock);
+        let known = self.state().other_writers.locked.get(&id).map(|it| it.lock);
         let lock = known.or_else(|| caller.lock())?;
         let state = &mut *self.state();
         let locked = Locked {
@@ -213,7 +214,7 @@ impl Recorder {
             version,
             seen_at: Instant::now(),
         };
-        state.neighbors.locked.insert(id, locked);
+        state.other_writers.locked.insert(id, locked);
         self.record_sharing(state, id);
         Some(lock)
     }
@@ -225,13 +226,13 @@ impl Recorder {
     /// change.
     pub fn on_unlocked(&self, id: FileId) {
         let state = &mut *self.state();
-        // A file that has data by now is no lock file: libraries such as HDF5 lock the file that
-        // they are about to write.
+        // Libraries such as HDF5 lock an empty file and then write it. That is no lock file.
         let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
-        let has_data =
-            |node: &Node| node.is_tracked() && node.size() > 0 && !node.sharing.is_output;
-        if is_lock_file && state.changes.iter().any(|(_, node)| has_data(node)) {
-            state.neighbors.needs_checkpoint = true;
+        // The job's redirected output does not count as data that the lock protects.
+        let is_changed_data =
+            |node: &Node| node.is_claimed_or_new() && node.size() > 0 && !node.sharing.is_output;
+        if is_lock_file && state.changes.iter().any(|(_, node)| is_changed_data(node)) {
+            state.other_writers.needs_checkpoint = true;
         }
     }
 
@@ -239,7 +240,7 @@ impl Recorder {
     /// that only a checkpoint can make permanent.
     pub fn has_published_changes(&self) -> bool {
         let state = &mut *self.state();
-        state.neighbors.has_published_changes(&state.changes)
+        state.other_writers.poll_published_changes(&state.changes)
     }
 
     /// Searches for files that would prevent a rollback, because another process has changed or
@@ -248,10 +249,10 @@ impl Recorder {
     /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
     pub fn find_conflicts(&self) -> Option<String> {
         for id in self.files_to_examine() {
-            self.examine(id);
+            self.check_for_conflict(id);
         }
         let state = self.state();
-        let locations = state.neighbors.blocking_files(&state.changes);
+        let locations = state.other_writers.blocking_files(&state.changes);
         drop(state);
         let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
         (!names.is_empty()).then(|| shared_paths::summarize(&names))
@@ -261,16 +262,16 @@ impl Recorder {
     /// the job has written in this epoch, and is not writing now.
     fn files_to_examine(&self) -> Vec<FileId> {
         let state = &mut *self.state();
-        // A lazy lease means that the job is busy. Skip the files that it has created, so that
-        // these checks do not compete with it for the file server.
-        let skips_new_files = self.is_lazy();
+        // The log switches to lazy syncs when the job changes files frequently. Skip its new files
+        // then, so that these checks do not compete with it for the file server.
+        let is_job_busy = self.is_lazy();
         let is_worth_examining = |node: &&Node| {
-            node.kind == libc::S_IFREG
-                && node.access > Access::None
-                && node.change.is_none()
-                && !(skips_new_files && node.is_new())
+            let is_written_file = node.kind == libc::S_IFREG && node.access != Access::None;
+            let is_being_written = node.unfinished_change.is_some();
+            let is_skipped = is_job_busy && node.is_new();
+            is_written_file && !is_being_written && !is_skipped
         };
-        let nodes = state.neighbors.next_to_examine(&state.changes);
+        let nodes = state.other_writers.next_to_examine(&state.changes);
         nodes
             .filter(is_worth_examining)
             .filter_map(|node| node.id)
@@ -278,28 +279,40 @@ impl Recorder {
     }
 
     /// Checks whether another process has changed or removed file `id`, and notes a conflict if so.
-    /// Returns `None` if the file is busy or cannot be examined; a later search tries again.
-    fn examine(&self, id: FileId) -> Option<()> {
+    /// Does nothing if the file is busy or cannot be examined; a later search tries again.
+    fn check_for_conflict(&self, id: FileId) {
         // Keep the epoch from ending, and requests and fast-path writes from changing the file.
-        let _collecting = crate::lock(&self.collecting);
-        let _reservation = self.reservations.try_reserve(id)?;
-        let _slot = self.revoke(id).ok()?;
-        let node = self.state().changes.find(id)?;
-        let location = self.state().changes.location(node)?;
-        match self.root.stat(&location).ok()? {
-            Some(stat) if stat.id.inode == id.inode => self.verify(&stat),
+        let _housekeeping = crate::lock(&self.housekeeping);
+        let Some(_reservation) = self.reservations.try_reserve(id) else {
+            return;
+        };
+        let Ok(_revoked_slot) = self.revoke_grant(id) else {
+            return;
+        };
+
+        let Some(node) = self.state().changes.find(id) else {
+            return;
+        };
+        let Some(location) = self.state().changes.location(node) else {
+            return;
+        };
+        match self.root.stat(&location) {
+            Ok(Some(stat)) if stat.id.inode == id.inode => self.check_for_other_writers(&stat),
             // The path is gone, or refers to another file.
-            _ => {
-                let state = &mut *self.state();
-                // The job itself may be renaming the file, or may just have done so.
-                let is_unmoved =
-                    state.load.requests == 0 && state.changes.location(node) == Some(location);
-                // A missing file of this epoch is no conflict, because a rollback would delete it.
-                if is_unmoved && !state.changes[node].is_new() {
-                    state.neighbors.conflicts.insert(node);
-                }
-            }
+            Ok(_) => self.on_file_missing(node, location),
+            Err(_) => {}
         }
-        Some(())
+    }
+
+    /// Notes a conflict because the file `node` was not found at its recorded `location`, unless
+    /// the job itself may have moved it, or a rollback would delete it anyway.
+    fn on_file_missing(&self, node: NodeId, location: Location) {
+        let state = &mut *self.state();
+        let may_be_renaming = state.load.active_requests > 0;
+        let has_just_renamed = state.changes.location(node) != Some(location);
+        let is_deleted_by_rollback = state.changes[node].is_new();
+        if !may_be_renaming && !has_just_renamed && !is_deleted_by_rollback {
+            state.other_writers.conflicts.insert(node);
+        }
     }
 }

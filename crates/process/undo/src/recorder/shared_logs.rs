@@ -67,12 +67,12 @@ impl Recorder {
     /// others write to it too. The program then repeats appends that the file already has.
     ///
     /// Returns the bytes that are really new, or `None` if `bytes` must be written unfiltered.
-    /// `is_alone` means that the job has only one thread, so that their order is reproducible.
+    /// The order of the repeated appends is reproducible only if the job `is_single_threaded`.
     pub(super) fn drop_repeated(
         &self,
         id: FileId,
         bytes: &[u8],
-        is_alone: bool,
+        is_single_threaded: bool,
     ) -> Option<Vec<u8>> {
         // Take the filter out, so that it runs without the lock of the state. The file is reserved,
         // so no other request looks for the filter meanwhile.
@@ -80,10 +80,15 @@ impl Recorder {
         let mut new = Vec::new();
 
         // If the program has diverged from its earlier output, discard the filter for good.
-        if log.filter.filter(bytes, is_alone, &mut new).is_err() {
+        if log
+            .filter
+            .filter(bytes, is_single_threaded, &mut new)
+            .is_err()
+        {
             self.warn_of_different_appends(&log.location);
             return None;
         }
+        // A difference that the filter can continue after only needs a warning.
         if log.filter.take_difference() {
             self.warn_of_different_appends(&log.location);
         }

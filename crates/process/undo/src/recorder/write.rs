@@ -83,15 +83,7 @@ impl WritePlan {
         };
         let range = start..start.saturating_add(write.length);
 
-        // Emulation must have the same effect as the thread's call. This process cannot read the
-        // source of a transfer such as `sendfile`, passes no `pwritev2` flags, has no aligned
-        // buffer for direct I/O, lacks the program's `RLIMIT_FSIZE`, and may be privileged enough
-        // to keep a set-user-ID bit that the write should clear.
-        let can_emulate = !write.is_transfer
-            && write.flags == 0
-            && !file.flags.contains(OFlags::DIRECT)
-            && range.end <= write.size_limit
-            && file.mode & (S_ISUID | S_ISGID) == 0;
+        let can_emulate = can_emulate(write, file, range.end);
         let method = if can_emulate && pattern == Pattern::Append && file.is_rolled_back {
             Method::FilteredAppend
         } else if can_emulate && write.length <= EMULATED_BYTES_MAX {
@@ -118,14 +110,12 @@ impl Recorder {
             return Ok(Outcome::Proceed);
         }
         let mut target = self.prepare_target(caller, &write.file)?;
+        // Kernel files, such as those in `/proc`, are never rolled back.
         if target.file_system == FileSystem::Virtual {
             return Ok(Outcome::Proceed);
         }
-        let is_output = self.root.output(target.stat.id).is_some();
-        if write.is_transfer && is_output && self.state().shared_logs.contains(target.stat.id) {
-            // After a rollback, repeated output must be dropped, which requires its bytes. Refuse
-            // calls such as `sendfile`, as the kernel does with `O_APPEND`, so that the program
-            // falls back to `write`.
+        if self.would_bypass_output_filter(write, target.stat.id) {
+            // Fail as `sendfile` does with `O_APPEND`, so that the program falls back to `write`.
             return Ok(Outcome::failure(EINVAL));
         }
 
@@ -143,33 +133,61 @@ impl Recorder {
         // program's `RLIMIT_FSIZE` is short for another reason.
         if plan.range.end <= write.size_limit
             && let Err(error) = self.check_write(&target, write, result)
+            && let Some(outcome) =
+                self.on_write_error(&mut target, write, &plan, before.position, result, error)?
         {
-            if !is_full(&error) {
-                return Ok(Outcome::Return(error_result(&error)));
-            }
-            if self.prepare_retry(&mut target, write, &plan, result)? {
-                // Restore the file offset. The error makes the thread repeat the call once a
-                // checkpoint has freed the backups.
-                (&write.file)
-                    .seek(SeekFrom::Start(before.position))
-                    .context(INSPECT)?;
-                return Err(error).context("write a file");
-            }
-            if result == write.length as i64 {
-                // Only the flush has failed, and has consumed the error that `close` would report.
-                return Ok(Outcome::Return(error_result(&error)));
-            }
+            return Ok(outcome);
         }
 
         // An overwrite under an `fcntl` lock is a database transaction, and other processes may
-        // write next. To tell their changes from the job's, the log needs the file server's
-        // timestamp after each write. Only a request reads it, so there is no grant.
+        // write next. Only the timestamp after each write separates their changes from the job's,
+        // and the fast path does not read it from a file server.
         let is_remote_transaction =
             lock == Some(Lock::Range) && target.file_system != FileSystem::Local;
         if !is_remote_transaction {
-            self.grant_writes(target, plan.pattern, plan.range.start)?;
+            self.try_grant_writes(target, plan.pattern, plan.range.start)?;
         }
         Ok(Outcome::Return(result))
+    }
+
+    /// Returns whether `write` would put bytes that this process cannot see into the job's output
+    /// file `id`, while the output that the program repeats after a rollback must be dropped.
+    fn would_bypass_output_filter(&self, write: &Write, id: FileId) -> bool {
+        let is_output = self.root.output(id).is_some();
+        write.copies_from_descriptor && is_output && self.state().shared_logs.contains(id)
+    }
+
+    /// Decides how the program continues after its `write` has returned `result`, and a check or a
+    /// flush has then found `error`. `old_position` is the file offset before the write.
+    ///
+    /// Returns an outcome that reports the error, or `None` if the program gets `result` itself.
+    /// Fails with a full-disk error to have the call retried after a checkpoint has freed space.
+    fn on_write_error(
+        &self,
+        target: &mut Target<'_>,
+        write: &Write,
+        plan: &WritePlan,
+        old_position: u64,
+        result: i64,
+        error: io::Error,
+    ) -> Result<Option<Outcome>> {
+        let report_error = Outcome::Return(error_result(&error));
+        if !is_full(&error) {
+            return Ok(Some(report_error));
+        }
+
+        let can_retry = self.prepare_retry(target, write, plan, result)?;
+        if can_retry {
+            (&write.file)
+                .seek(SeekFrom::Start(old_position))
+                .context(INSPECT)?;
+            return Err(error).context("write a file");
+        }
+
+        // If the write itself was complete, only the flush has failed. That has consumed the error
+        // that `close` would report, so the program must get it now.
+        let is_complete = result == write.length as i64;
+        Ok(is_complete.then_some(report_error))
     }
 
     /// Collects the state of the open file that a [`WritePlan`] for `write` depends on. `flags` are
@@ -188,7 +206,7 @@ impl Recorder {
             position,
             size,
             mode: target.stat.mode,
-            is_rolled_back: target.node.is_some(),
+            is_rolled_back: target.is_rolled_back(),
             continues_output,
         }
     }
@@ -204,12 +222,12 @@ impl Recorder {
         plan: &WritePlan,
     ) -> Result<i64> {
         if plan.method == Method::FilteredAppend {
-            let is_alone = caller.is_alone();
-            // `append` makes its own records, for each part of the program's buffer.
-            return write.emulate(|bytes| self.append(target, write, bytes, is_alone));
+            let is_single_threaded = caller.is_alone();
+            // `emulate` passes the program's buffer in parts, and `append` records each part.
+            return write.emulate(|bytes| self.append(target, write, bytes, is_single_threaded));
         }
         let size = target.stat.version.size;
-        self.save(target, plan.range.clone())?;
+        self.save_old_contents(target, plan.range.clone())?;
         self.begin_change(target, ChangeKind::Write, size.max(plan.range.end))?;
 
         // Note the changed bytes for the next checkpoint. A write beyond the end of the file also
@@ -241,10 +259,10 @@ impl Recorder {
         result: i64,
     ) -> Result<bool> {
         // A call that has written nothing can always be repeated.
-        let Ok(count @ 1..) = u64::try_from(result) else {
+        if result <= 0 {
             return Ok(true);
-        };
-        if write.is_transfer {
+        }
+        if write.copies_from_descriptor {
             // A call such as `splice` has already consumed the bytes from its source.
             return Ok(false);
         }
@@ -258,7 +276,8 @@ impl Recorder {
         let is_private = target
             .node
             .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
-        if !is_private || target.stat.version.size > old_size + count {
+        let has_foreign_bytes = target.stat.version.size > old_size + result as u64;
+        if !is_private || has_foreign_bytes {
             return Ok(false);
         }
         self.begin_change(target, ChangeKind::Undo, old_size)?;
@@ -268,7 +287,7 @@ impl Recorder {
     }
 
     /// Records and performs an append of `bytes` for the program, but drops those that the file
-    /// still has from before a rollback. `is_alone` means that the job has only one thread.
+    /// still has from before a rollback.
     ///
     /// The inner result is the program's, in which the dropped bytes count as written.
     fn append(
@@ -276,23 +295,27 @@ impl Recorder {
         target: &mut Target<'_>,
         write: &Write,
         bytes: &[u8],
-        is_alone: bool,
+        is_single_threaded: bool,
     ) -> Result<io::Result<usize>> {
         let id = target.stat.id;
         let size = target.stat.version.size;
-        let filtered = self.drop_repeated(id, bytes, is_alone);
-        let new = filtered.as_deref().unwrap_or(bytes);
-        if new.is_empty() {
+        let without_repeated = self.drop_repeated(id, bytes, is_single_threaded);
+        let new_bytes = without_repeated.as_deref().unwrap_or(bytes);
+        if new_bytes.is_empty() {
             return Ok(Ok(bytes.len()));
         }
 
         // Record the first bytes, by which a rollback can find this append among those of others.
         let head = Head {
             offset: size,
-            bytes: new[..new.len().min(HEAD_BYTES)].to_vec(),
+            bytes: new_bytes[..new_bytes.len().min(HEAD_BYTES)].to_vec(),
         };
-        self.begin_change(target, ChangeKind::Append(head), size + new.len() as u64)?;
-        let result = write_once(write, new);
+        self.begin_change(
+            target,
+            ChangeKind::Append(head),
+            size + new_bytes.len() as u64,
+        )?;
+        let result = write_once(write, new_bytes);
         if let Ok(count) = result {
             let appended = appended_range(write, size, count as u64);
             if appended.start != size {
@@ -301,16 +324,19 @@ impl Recorder {
                 let version = target.stat.version.with_size(appended.start);
                 self.record_event(id, Event::Foreign(version));
             }
-            self.confirm_append(id, appended);
+            self.record_own_append(id, appended);
         }
         self.end_change(target);
 
         // Report all bytes as written, except for those that a short write has left out.
-        Ok(result.map(|count| bytes.len().saturating_sub(new.len() - count)))
+        Ok(result.map(|written| {
+            let left_out = new_bytes.len() - written;
+            bytes.len().saturating_sub(left_out)
+        }))
     }
 
     /// Records that the job has appended `range` to file `id`.
-    pub(super) fn confirm_append(&self, id: FileId, range: Range<u64>) {
+    pub(super) fn record_own_append(&self, id: FileId, range: Range<u64>) {
         let change = Change {
             kind: ChangeKind::Append(Head::default()),
             size: range.end,
@@ -319,6 +345,21 @@ impl Recorder {
         self.record_event(id, Event::Changing(change));
         self.state().on_appended(id, range);
     }
+}
+
+/// Returns whether this process can make the program's `write` to `file`, which ends at the offset
+/// `end`, with the same effect as the program's own call.
+fn can_emulate(write: &Write, file: OpenFile, end: u64) -> bool {
+    // This process cannot read the source of a call such as `sendfile`, and passes no `pwritev2`
+    // flags.
+    let is_plain_write = !write.copies_from_descriptor && write.flags == 0;
+    // Its buffer is not aligned for direct I/O.
+    let needs_alignment = file.flags.contains(OFlags::DIRECT);
+    // The program's `RLIMIT_FSIZE` does not apply to it.
+    let exceeds_limit = end > write.size_limit;
+    // It may be privileged enough to keep a set-ID bit that the write should clear.
+    let has_set_id_bit = file.mode & (S_ISUID | S_ISGID) != 0;
+    is_plain_write && !needs_alignment && !exceeds_limit && !has_set_id_bit
 }
 
 /// Returns whether the kernel appends `write` to an open file with the status `flags`.
@@ -370,7 +411,7 @@ mod tests {
             (|_, file| file.position = 5, Seek, Emulate, 5),
             (|write, _| write.offset = Some(200), Seek, Emulate, 200),
             (|write, _| write.length = EMULATED_BYTES_MAX + 1, Extend, Execute, 100),
-            (|write, _| write.is_transfer = true, Extend, Execute, 100),
+            (|write, _| write.copies_from_descriptor = true, Extend, Execute, 100),
             (|write, _| write.size_limit = 109, Extend, Execute, 100),
             (|write, _| write.size_limit = 110, Extend, Emulate, 100),
             (|_, file| file.flags = OFlags::DIRECT, Extend, Execute, 100),
@@ -391,7 +432,7 @@ mod tests {
                 offset: None,
                 flags: 0,
                 size_limit: u64::MAX,
-                is_transfer: false,
+                copies_from_descriptor: false,
             };
             let mut file = OpenFile {
                 flags: OFlags::empty(),

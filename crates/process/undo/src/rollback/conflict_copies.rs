@@ -43,10 +43,9 @@ impl<'a> ConflictCopies<'a> {
         }
     }
 
-    /// Saves `ranges` of `file`, which the rollback is about to discard although another process
-    /// may have written them. The copy goes into a directory for the user, which the first call
-    /// creates. There it has the file's own path `name`, or a random suffix if that path is not
-    /// available.
+    /// Copies `ranges` of `file`, which the rollback is about to discard although another process
+    /// may have written them, into a directory for the user. The copy has the file's own path
+    /// `name` below that directory, or else a name with a random suffix.
     pub(super) fn salvage(
         &mut self,
         file: &File,
@@ -65,8 +64,11 @@ impl<'a> ConflictCopies<'a> {
         };
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
         let mut path = directory.join(relative);
-        if path.exists() || fs::create_dir_all(path.with_file_name("")).is_err() {
-            path = directory.join(conflict_name(name).path().file_name().unwrap_or_default());
+        let parent = path.with_file_name("");
+        let is_available = !path.exists() && fs::create_dir_all(parent).is_ok();
+        if !is_available {
+            let unique_name = conflict_name(name);
+            path = directory.join(unique_name.path().file_name().unwrap_or_default());
         }
         copy_sparse(file, ranges, &path)
     }
@@ -83,7 +85,7 @@ impl<'a> ConflictCopies<'a> {
         let copy = conflict_name(location);
         let name = root.describe(location);
         // Check that this host may still change the job's files.
-        self.context.journal.admit()?;
+        self.context.journal.wait_before_change()?;
         save(&root.resolve(&copy)).context(format_args!("preserve {name}"))?;
         self.set_aside
             .push(format!("{name} is preserved as {}", root.describe(&copy)));
@@ -108,34 +110,34 @@ pub(super) fn unattributed_bytes(
     size: u64,
 ) -> io::Result<RangeSet> {
     let whole_file = RangeSet::from(0..size);
-    // The bytes beyond the size that the job's last recorded write has left.
-    let unrecorded_tail = node.size()..size;
-    let Some(claim) = &node.claim else {
-        // Without a claim (a saved old state), the file is new and will be deleted. The tail
-        // suffices if the job has certainly created the file, and has not shared it under locks.
-        let is_only_tail_unknown =
-            !unrecorded_tail.is_empty() && !node.is_unattributed && !node.sharing.is_locked;
-        return Ok(if is_only_tail_unknown {
-            unrecorded_tail.into()
-        } else {
-            whole_file
-        });
+    let size_after_last_recorded_write = node.size();
+    let unrecorded_tail = size_after_last_recorded_write..size;
+    // A file that is written under locks is usually a database, of which a part is useless.
+    let is_database = node.sharing.is_locked;
+
+    let Some(old_state) = &node.claim else {
+        // The file did not exist at the checkpoint, and will be deleted.
+        let is_creator_unknown = node.is_unattributed;
+        if is_creator_unknown || is_database || unrecorded_tail.is_empty() {
+            return Ok(whole_file);
+        }
+        return Ok(unrecorded_tail.into());
     };
 
     let file = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
-    // The bytes that the rollback overwrites with their old contents.
-    let mut ranges = claim.contents.differences(root, &file, &whole_file)?;
-    if node.sharing.is_locked && node.access < Access::Mapped {
-        // A file that is written under locks is usually a database, of which a part is useless.
+    let overwritten = old_state.contents.differences(root, &file, &whole_file)?;
+    if is_database && node.access != Access::Mapped {
         return Ok(whole_file);
     }
-    // The rollback also truncates the file. If an unrecorded tail is the only unexplained change,
+    // The rollback also truncates the file. If the unrecorded tail is the only unexplained change,
     // that tail suffices. Otherwise, all bytes added since the checkpoint are in doubt.
-    if ranges.is_empty() && !unrecorded_tail.is_empty() {
-        ranges.insert(unrecorded_tail);
+    let truncated = if overwritten.is_empty() && !unrecorded_tail.is_empty() {
+        unrecorded_tail
     } else {
-        ranges.insert(claim.version.size..size);
-    }
+        old_state.version.size..size
+    };
+    let mut ranges = overwritten;
+    ranges.insert(truncated);
     Ok(ranges)
 }
 

@@ -18,26 +18,22 @@ pub(super) enum Verdict {
 }
 
 /// Decides whether the rollback undoes the job's changes to one file, leaves it as it is, or
-/// reports a conflict. `node` is what the undo log records about the file, and its `claim` is the
-/// state at the checkpoint. At present the file has `size` bytes, its latest change is by `author`,
-/// and `users` are the other processes that have it open.
+/// reports a conflict. `node` is what the undo log records about the file. At present the file has
+/// `size` bytes, its latest change is by `author`, and other processes (`users`) may have it open.
 pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
-    // Readers matter only if overwritten bytes are restored. Deletion does not affect an open
-    // descriptor, and a reader that follows a log expects truncation.
-    let restores_bytes = node
-        .claim
-        .as_ref()
-        .is_some_and(|claim| !claim.contents.is_empty());
-    let is_in_use = users == Users::Writers || (users == Users::Readers && restores_bytes);
+    let old_state = node.claim.as_ref();
+    let is_in_use = match users {
+        Users::None => false,
+        // Readers matter only if overwritten bytes are restored. Deletion does not affect an open
+        // descriptor, and a reader that follows a log expects truncation.
+        Users::Readers => old_state.is_some_and(|old| !old.contents.is_empty()),
+        Users::Writers => true,
+    };
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
 
-    // The shell's `>` truncates the file on standard output when the job is resumed, possibly so
-    // soon that it looks like the job's own write. Restoring the size would pad the file with
-    // zeros, so it stays, and is refilled from the checkpoint later.
-    let has_shrunk = node
-        .claim
-        .as_ref()
-        .is_some_and(|claim| size < claim.version.size);
+    // The shell's `>` truncates the job's standard output when the job is resumed. Restoring the
+    // size would pad the file with zeros, so it stays, and is refilled from the checkpoint later.
+    let has_shrunk = old_state.is_some_and(|old| size < old.version.size);
     if node.sharing.is_output && (is_shared || has_shrunk) {
         return Verdict::Stay;
     }
@@ -45,11 +41,11 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) {
         return Verdict::Stay;
     }
-    // A shared file that the job has only appended to can stay, because the program's repeated
-    // appends are dropped. That would lose lines if another process has cut them off.
-    let lacks_appended_bytes = node.appended.overlaps(size..u64::MAX);
-    let was_truncated_by_other = lacks_appended_bytes && author == Author::Other;
-    if is_shared && node.can_stay() && !was_truncated_by_other {
+    // A shared log can stay, because the program's repeated appends are dropped. That requires
+    // that the original appends are still in the file.
+    let is_append_only_log = node.can_stay_as_log();
+    let has_lost_appends = author == Author::Other && node.appended.overlaps(size..u64::MAX);
+    if is_shared && is_append_only_log && !has_lost_appends {
         return Verdict::Stay;
     }
 

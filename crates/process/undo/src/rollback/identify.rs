@@ -4,15 +4,15 @@
 //! object whose creation has no record by its timestamps.
 
 use crate::Stat;
-use crate::log::change_set::{Binding, ChangeSet, NodeId, Place};
+use crate::log::change_set::{ChangeSet, EntryState, NodeId, Place};
 use crate::stat::Time;
 
 /// An existing directory entry that a scan examines.
-pub(super) struct Sighting<'a> {
+pub(super) struct ExaminedEntry<'a> {
     pub(super) changes: &'a ChangeSet,
-    pub(super) place: &'a Place,
+    pub(super) entry: &'a Place,
     /// What the log records about the entry.
-    pub(super) binding: Binding,
+    pub(super) logged: EntryState,
     /// The object that the entry refers to now.
     pub(super) stat: &'a Stat,
 }
@@ -25,109 +25,115 @@ pub(super) enum Likelihood {
     Certainly,
 }
 
-impl Sighting<'_> {
-    /// Returns whether the directory entry under examination refers to the object that the undo log
-    /// knows as `id`. The caller has matched their inode numbers. That is not enough, because inode
-    /// numbers are reused, and are unique only within a file system.
+impl ExaminedEntry<'_> {
+    /// Returns whether this directory entry refers to the object that the undo log knows as `id`.
+    /// The caller has matched their inode numbers. That is not enough, because inode numbers are
+    /// reused, and are unique only within a file system.
     pub(super) fn is_object(&self, id: NodeId) -> bool {
-        let Self {
-            changes,
-            place,
-            binding,
-            stat,
-        } = *self;
-        let node = &changes[id];
-        let recorded = node.id.unwrap_or_default();
-        // According to the log, the entry referred to `id` at the checkpoint, or does so now.
-        let is_expected_here = binding.old == Some(id) || binding.current == Some(id);
-        // The creation times must match too, except for an old file under its expected name:
-        // overlayfs changes that time when it copies a file to the upper layer.
-        let is_same_inode = recorded.is_same_inode(stat.id) || (is_expected_here && !node.is_new());
-        // Device numbers differ between hosts, so the present one is useless. Instead, compare the
-        // recorded devices of the object and of the entry's directory.
-        let directory = changes[place.directory].id;
-        let is_on_same_device =
-            is_expected_here || directory.is_some_and(|parent| parent.device == recorded.device);
-        // If the job has created and deleted the object, a power failure can bring it back, but not
-        // with a later ctime. Without a creation time, that is the only sign of a reused inode.
-        let is_reused = node.is_new()
-            && node.names.is_empty()
-            && stat.version.changed > node.version.changed
-            && stat.id.created.is_none();
-        node.kind == stat.kind() && is_same_inode && is_on_same_device && !is_reused
+        let node = &self.changes[id];
+        if node.kind != self.stat.kind() || self.has_reused_inode_of(id) {
+            return false;
+        }
+        let logged_id = node.id.unwrap_or_default();
+        let has_same_inode_and_birth = logged_id.is_same_inode(self.stat.id);
+
+        let is_logged_under_this_name =
+            self.logged.old == Some(id) || self.logged.current == Some(id);
+        if is_logged_under_this_name {
+            // Overlayfs changes the birth time of an old file that it copies to the upper layer.
+            let existed_at_checkpoint = !node.is_new();
+            return has_same_inode_and_birth || existed_at_checkpoint;
+        }
+        // Device numbers differ between hosts, so compare two logged ones: those of the object and
+        // of this entry's directory.
+        let parent_id = self.changes[self.entry.directory].id;
+        has_same_inode_and_birth && parent_id.is_some_and(|id| id.device == logged_id.device)
+    }
+
+    /// Returns whether this entry's object has only reused the inode of `id`, which the job has
+    /// created and deleted again. Without birth times, the only sign of that is a later ctime.
+    fn has_reused_inode_of(&self, id: NodeId) -> bool {
+        let node = &self.changes[id];
+        let was_created_and_deleted = node.is_new() && node.names.is_empty();
+        let has_later_ctime = self.stat.version.changed > node.version.changed;
+        was_created_and_deleted && has_later_ctime && self.stat.id.created.is_none()
     }
 
     /// Returns the object that the log expects here, if it has the right file type.
     pub(super) fn expected_object(&self) -> Option<NodeId> {
-        self.binding
+        self.logged
             .current
             .filter(|id| self.changes[*id].kind == self.stat.kind())
     }
 
-    /// Returns whether the directory entry under examination refers to a copy of the object `id`,
-    /// which the undo log expects under this name but with another inode number.
+    /// Returns whether this directory entry refers to a copy of the object `id`, which the undo log
+    /// expects under this name but with another inode number.
     pub(super) fn is_copy_of(&self, id: NodeId) -> bool {
         let node = &self.changes[id];
-        let version = self.stat.version;
-        // The job has changed neither the name nor a file's contents, so there is nothing to
-        // compare.
-        let is_untouched = !self.binding.is_changed && (node.is_directory() || !node.is_tracked());
-        // A copy such as that of `cp -a` has the recorded size and modification time.
-        let has_version = node.is_tracked() && node.version.has_same_contents(version);
-        // If the job was killed during a write, the log has only a period for the modification
-        // time. The ctime of a copy lies outside that period.
-        let is_later_copy = version.size == node.size()
-            && self.changes.is_during_change(node, version.modified)
-            && !self.changes.is_during_change(node, version.changed);
-        is_untouched || has_version || is_later_copy
+        let present = self.stat.version;
+        let is_written_by_job = node.is_claimed_or_new();
+
+        // If the job has changed neither the name nor a file's contents, the name must suffice.
+        if !self.logged.is_changed && (node.is_directory() || !is_written_by_job) {
+            return true;
+        }
+        // A copy such as that of `cp -a` has the logged size and modification time.
+        if is_written_by_job && node.version.has_same_contents(present) {
+            return true;
+        }
+        // If the job was killed during a write, the log has only the period of that write. A copy
+        // preserves the mtime from that period, but gets a ctime outside it.
+        let is_during_last_write = |time| self.changes.is_during_change(node, time);
+        present.size == node.size()
+            && is_during_last_write(present.modified)
+            && !is_during_last_write(present.changed)
     }
 
-    /// Estimates from timestamps whether the job has created the directory entry under examination,
-    /// although the undo log does not say so. The job may have been killed during the call, or the
-    /// record may have been lost with its host.
-    ///
-    /// `birth` is the object's creation time, if known, and `changed` the time of its last change.
-    pub(super) fn is_made_by_job(&self, birth: Option<Time>, changed: Time) -> Likelihood {
-        let Self {
-            changes,
-            place,
-            binding,
-            stat,
-        } = *self;
-        let directory = &changes[place.directory];
-        let created = birth.unwrap_or(changed);
-        // These times must all fit the job's call. The last change of a directory is exempt,
-        // because other processes may add entries to a directory of the job.
-        let times = if stat.is_directory() {
+    /// Estimates whether the job has created this directory entry although the undo log does not
+    /// say so. The entry's object was `created` and last `changed` at the given times.
+    pub(super) fn likelihood_of_job_creation(&self, created: Time, changed: Time) -> Likelihood {
+        // The last change of a directory proves nothing, because others may add entries to it.
+        let times = if self.stat.is_directory() {
             [created, created]
         } else {
             [created, changed]
         };
 
-        // The log has the start of a call for this free name, but not its result.
-        let fits_unfinished_call = binding.is_pending
-            && binding.current.is_none()
-            && times
-                .iter()
-                .all(|time| changes.is_during_change(directory, *time));
-        // For such a name, the job creates an entry without waiting until the record is durable. A
-        // host that fails within a logged period, its lease, can therefore lose the record.
-        let name_needs_no_sync =
-            binding.is_changed || (directory.is_listed() && binding.old.is_none());
-        let fits_lost_lease = name_needs_no_sync
-            && times
-                .iter()
-                .all(|time| changes.may_be_unrecorded(directory, *time));
-
-        // An interrupted call leaves an empty object. One with data can only come from linking an
-        // `O_TMPFILE` file, so it is less certain, and is ruled out if other processes are known to
-        // change the directory.
-        if fits_unfinished_call && stat.version.size == 0 {
-            Likelihood::Certainly
-        } else if fits_lost_lease || (fits_unfinished_call && !directory.sharing.is_contended) {
+        if self.fits_interrupted_call(times) {
+            // An interrupted call leaves an empty object.
+            if self.stat.version.size == 0 {
+                return Likelihood::Certainly;
+            }
+            // Only linking an `O_TMPFILE` file leaves data. Another process is the better
+            // explanation if one is known to change the directory.
+            if !self.changes[self.entry.directory].sharing.is_contended {
+                return Likelihood::Possibly;
+            }
+        }
+        if self.fits_lost_record(times) {
             Likelihood::Possibly
         } else {
             Likelihood::No
         }
+    }
+
+    /// Returns whether the job was killed during a call for this entry's name, which was free, and
+    /// all `times` fall within that call.
+    fn fits_interrupted_call(&self, times: [Time; 2]) -> bool {
+        let directory = &self.changes[self.entry.directory];
+        let is_during_call = |time| self.changes.is_during_change(directory, time);
+        let was_free = self.logged.current.is_none();
+        self.logged.is_pending && was_free && times.into_iter().all(is_during_call)
+    }
+
+    /// Returns whether the job may have created this entry at `times`, with a record that was not
+    /// durable yet when the job's host failed.
+    fn fits_lost_record(&self, times: [Time; 2]) -> bool {
+        let directory = &self.changes[self.entry.directory];
+        // The job skips the wait for the record only if the log already has the name's old state.
+        let is_known_to_be_new = directory.is_listed() && self.logged.old.is_none();
+        let is_old_state_logged = self.logged.is_changed || is_known_to_be_new;
+        let is_in_unlogged_period = |time| self.changes.may_be_unrecorded(directory, time);
+        is_old_state_logged && times.into_iter().all(is_in_unlogged_period)
     }
 }

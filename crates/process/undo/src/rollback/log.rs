@@ -53,20 +53,22 @@ impl Log {
     /// Adds the present names of the files on the job's standard output and standard error to the
     /// changes to undo. The user may have renamed such a file, and the scan, which searches by
     /// name, would then miss it.
-    pub(super) fn follow_outputs(&mut self, root: &Root) {
+    pub(super) fn add_present_output_names(&mut self, root: &Root) {
         for output in root.outputs.iter().flatten() {
-            let recorded = self
+            // The identity under which the log knows this file, if the job has changed it.
+            let logged_id = self
                 .changes
                 .claimed()
                 .filter(|(_, node)| node.sharing.is_output)
                 .filter_map(|(_, node)| node.id)
                 .find(|id| id.is_same_inode(output.id));
-            // If the job was changing this very name when it failed, the log's records about the
-            // name must stand.
-            if let Some(id) = recorded
-                && let Some(location) = output.location(root)
-                && !self.changes.is_pending(&location)
-            {
+            let Some(id) = logged_id else { continue };
+            let Some(location) = output.location(root) else {
+                continue;
+            };
+            // If the job has failed while changing this very name, its own records take precedence.
+            let has_unfinished_change = self.changes.is_pending(&location);
+            if !has_unfinished_change {
                 self.changes
                     .apply(Record::Found(id, libc::S_IFREG, Some(location)));
             }

@@ -7,9 +7,11 @@
 mod apply;
 mod conflict_copies;
 pub(crate) mod conflict_plan;
+mod entry_plan;
 mod file_verdict;
 mod identify;
 mod log;
+mod lost_records;
 mod other_users;
 mod own_appends;
 pub(crate) mod scan;
@@ -82,8 +84,10 @@ impl Files {
         environment: &[OsString],
     ) -> Result<Self> {
         let is_job_start = checkpoint.is_none();
-        let open = checkpoint.as_ref().map_or(&[][..], |it| it.open);
-        let writable = checkpoint.as_ref().map_or(&[][..], |it| it.writable);
+        let (open, writable) = match &checkpoint {
+            Some(checkpoint) => (checkpoint.open, checkpoint.writable),
+            None => (&[][..], &[][..]),
+        };
         let snapshot = match &checkpoint {
             Some(checkpoint) => checkpoint.snapshot,
             None => &Snapshot {
@@ -92,12 +96,8 @@ impl Files {
             },
         };
 
-        // This host's NFS cache may predate the job's changes on another host, so refresh it. The
-        // marker is a hidden file that reveals whether the undo log is an outdated copy.
-        let marker = root.history.marker();
-        let used_files = open.iter().copied().chain(snapshot.catalog.files());
-        nfs::revalidate_all(&root, used_files.chain([&marker]));
-        Recovery::check_marker(&root, policy, snapshot)?;
+        refresh_nfs_cache(&root, open, snapshot);
+        Recovery::check_log_is_latest(&root, policy, snapshot)?;
 
         let journal = Arc::new(Journal::open(&root, &host)?);
         let shared_paths = SharedPaths::new(&root, policy);
@@ -122,11 +122,12 @@ impl Files {
         let scratch_space = snapshot.catalog.scratch_space.clone();
         let recorder = Recorder::new(restored_root, host, journal, policy, scratch_space)?;
         let mut files = Self::new(recorder);
-        // If the rollback has moved the job's directory, `publish_root` reports the new path.
+        // The rollback may have moved the job's directory. Set the path that the host knows, so
+        // that `publish_root` notices a difference and reports the new one.
         files.root_path = old_root_path;
         files.publish_root()?;
         recovery.finish(&mut files, policy, &snapshot.catalog);
-        files.adopt_snapshot(snapshot);
+        files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
         files.retain_write_ahead_logs(&snapshot.catalog)?;
         if is_job_start {
@@ -134,18 +135,18 @@ impl Files {
             files.add_staged()?;
         }
         // Stores to a mapping are not intercepted, so save those files before the program runs.
-        // There are no earlier backups to reuse, hence the empty arguments.
+        let (no_earlier_backups, no_unchanged_bytes) = (ChangeSet::default(), BTreeMap::new());
         files.save_mapped(
             writable.iter().copied(),
-            &ChangeSet::default(),
-            &BTreeMap::new(),
+            &no_earlier_backups,
+            &no_unchanged_bytes,
         )?;
         Ok(files)
     }
 
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
     /// been rolled back to that checkpoint.
-    fn adopt_snapshot(&mut self, snapshot: &Snapshot) {
+    fn restore_bookkeeping(&mut self, snapshot: &Snapshot) {
         self.has_protected_mapping = snapshot.has_protected_mapping;
         // The program may remember paths that the job's directory no longer has.
         if let Some(current) = &self.root_path {
@@ -157,16 +158,16 @@ impl Files {
         // An earlier rollback could not delete these directories. They count as absent until the
         // program repeats its `mkdir`.
         state.retained_directories = snapshot.retained_directories.clone();
-        // An anchor is a hard link outside scratch space to a file inside it. The files may have
-        // new inodes, so they are looked up by name.
+        // An anchor is a permanent hard link to a temporary file. A restored file may have a new
+        // inode, so look each one up by name.
         for anchor in &snapshot.anchors {
-            if let Some(id) = identify(&self.root, anchor) {
+            if let Some(id) = file_id_at(&self.root, anchor) {
                 state.hard_links.anchors.insert(id.inode, anchor.clone());
             }
         }
         // These filters drop the lines that the program appends to a shared log a second time.
         for (location, filter) in &snapshot.replays {
-            if let Some(id) = identify(&self.root, location) {
+            if let Some(id) = file_id_at(&self.root, location) {
                 state
                     .shared_logs
                     .restore(id, location.clone(), filter.clone());
@@ -174,37 +175,33 @@ impl Files {
         }
     }
 
-    /// Prepares the recorder after a rollback to the checkpoint at log position `position`. It
-    /// takes over the backup directories that older checkpoints need, and deletes the later ones.
-    /// It also learns which of the job's changes have stayed because other processes depend on
-    /// them, since the program is about to repeat these changes.
-    fn adopt_log(&self, log: Log, position: u64) -> Result<()> {
-        for (recorded_at, location) in log.backups {
-            if recorded_at < position {
-                self.recorder
-                    .backups
-                    .adopt(&self.root, location, recorded_at);
+    /// Takes over what the undo `log` records about earlier executions, after a rollback to the
+    /// checkpoint at log position `checkpoint_position`.
+    fn adopt_log(&self, log: Log, checkpoint_position: u64) -> Result<()> {
+        // Older checkpoints still need their backup directories, but the later ones are obsolete.
+        for (position, directory) in log.backups {
+            if position < checkpoint_position {
+                self.recorder.backups.adopt(&self.root, directory, position);
             } else {
-                backup::delete(&self.root.resolve(&location));
+                backup::delete(&self.root.resolve(&directory));
             }
         }
 
+        // A file server that has rejected writes before may be short of space.
+        let is_rejection = |note: &Note| matches!(note, Note::WritesLost);
+        self.recorder.state().space.is_cautious = log.notes.iter().any(is_rejection);
+        self.expect_repeated_changes(log.leftovers)
+    }
+
+    /// Informs the recorder of the job's changes that rollbacks have left in place (`leftovers`),
+    /// because the restored program will repeat them. Its repeated `mkdir` must then succeed, and
+    /// its repeated appends to a shared log must be dropped.
+    fn expect_repeated_changes(&self, leftovers: Vec<Leftovers>) -> Result<()> {
         let state = &mut *self.recorder.state();
-        // If a file server has rejected writes before, possibly for lack of space, expect that
-        // again.
-        state.space.is_cautious = log
-            .notes
-            .iter()
-            .any(|note| matches!(note, Note::WritesLost));
-        // The program's repeated `mkdir` must succeed, and its repeated appends must be dropped.
-        for Leftovers {
-            appends,
-            directories,
-        } in log.leftovers
-        {
-            state.retained_directories.extend(directories);
-            for (location, range, checksum) in appends {
-                if let Some(id) = identify(&self.root, &location)
+        for leftover in leftovers {
+            state.retained_directories.extend(leftover.directories);
+            for (location, range, checksum) in leftover.appends {
+                if let Some(id) = file_id_at(&self.root, &location)
                     && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
                 {
                     state.shared_logs.expect(id, location, &bytes);
@@ -216,12 +213,20 @@ impl Files {
         state
             .retained_directories
             .retain(|directory| !shared_paths.contains(directory));
-        // Other processes are known to write to these files.
+        // Other processes are known to write to the shared logs.
         for id in state.shared_logs.ids() {
-            state.neighbors.mark_contended(id);
+            state.other_writers.mark_contended(id);
         }
         Ok(())
     }
+}
+
+/// Refreshes this host's NFS cache, which may predate the job's changes on another host, for the
+/// `open` files, those that `snapshot` lists, and the hidden file with the undo log's position.
+fn refresh_nfs_cache(root: &Root, open: &[&Location], snapshot: &Snapshot) {
+    let marker = root.history.marker();
+    let used_files = open.iter().copied().chain(snapshot.catalog.files());
+    nfs::revalidate_all(root, used_files.chain([&marker]));
 }
 
 /// Returns the error for a backup that a rollback needs.
@@ -234,7 +239,7 @@ fn missing_backup(root: &Root, backup: &Location) -> Error {
 }
 
 /// Returns the identity of the object at `location`, if there is one.
-fn identify(root: &Root, location: &Location) -> Option<FileId> {
+fn file_id_at(root: &Root, location: &Location) -> Option<FileId> {
     Some(root.stat(location).ok()??.id)
 }
 
@@ -280,45 +285,67 @@ fn undo_once(
     open: &[&Location],
     started_at: Instant,
 ) -> Result<(Log, Recovery)> {
-    let Context {
-        root,
-        host,
-        journal,
-        policy,
-        snapshot,
-        ..
-    } = *context;
-    // End the previous attempt's period of changes and write out its records, so that they are read
-    // below.
-    journal.release();
-    journal.flush()?;
-    let mut log = Log::read(host, snapshot.log_position)?;
+    // Examine everything before the first change, so that a conflict leaves all files as they are.
+    let mut log = read_log(context)?;
+    let mut recovery = Recovery::new(context, &log)?;
+    let changes = std::mem::take(&mut log.changes);
+    let mut scan = Scan::new(context.root, changes, &recovery, context.snapshot)?;
+    let plan = Plan::new(context, &scan, &recovery)?;
+    // Retry for a while, because the other process may close the file.
+    if plan.has_file_in_use && started_at.elapsed() < IN_USE_TIMEOUT {
+        return Err(Error::Busy);
+    }
+
+    let mut conflicts = plan.conflicts.clone();
+    conflicts.extend(recovery.check_files(context, &scan, &plan, open)?);
+    let must_stop = !conflicts.is_empty() && context.policy.on_conflict == OnConflict::Stop;
+    // `Mutant::LateConflict` is a deliberate bug for tests, which stops only at the end.
+    if must_stop && !Mutant::LateConflict.is_active() {
+        return Err(context.policy.refusal(&conflicts));
+    }
+    warn_of_accepted_risks(context.host, &conflicts, &plan);
+
+    // The scan has reconstructed records that it assumes lost with the previous host. They are
+    // logged only now, because after a refusal that host could still supply the real ones.
+    for record in std::mem::take(&mut scan.inferred_records) {
+        context.journal.append(&record);
+    }
+    recovery.clean_up_scratch_copies(context, &scan)?;
+    // A node without an `id` is not a changed object, but only a directory on the path to one.
+    let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
+    if has_changes {
+        apply_and_record(context, scan, plan, &mut log)?;
+    }
+    if must_stop {
+        return Err(context.policy.refusal(&conflicts));
+    }
+    Ok((log, recovery))
+}
+
+/// Reads the changes since the checkpoint from the undo log. Fails if they cannot be undone.
+fn read_log(context: &Context<'_>) -> Result<Log> {
+    // An earlier attempt of this rollback may have changed files. Log that it has stopped, and
+    // write out its records, so that they are read too.
+    context.journal.end_lease();
+    context.journal.send_queued()?;
+
+    let mut log = Log::read(context.host, context.snapshot.log_position)?;
     if log.changes.is_forfeited {
         let text = "cannot roll back the program's files, because there was no space to record \
                     their old contents; start over with a new --dir";
         return Err(Error::Incompatible(text.to_owned()));
     }
-    log.follow_outputs(root);
+    log.add_present_output_names(context.root);
+    Ok(log)
+}
 
-    // Examine everything before the first change, so that a conflict leaves all files as they are.
-    let mut recovery = Recovery::new(context, &log)?;
-    let mut scan = Scan::new(root, std::mem::take(&mut log.changes), &recovery, snapshot)?;
-    let plan = Plan::new(context, &scan, &recovery)?;
-    // Another process has a file open. Retry for a while, because it may close the file.
-    if plan.may_improve && started_at.elapsed() < IN_USE_TIMEOUT {
-        return Err(Error::Busy);
-    }
-    let mut conflicts = plan.conflicts.clone();
-    conflicts.extend(recovery.check(context, &scan, &plan, open)?);
-    let must_stop = !conflicts.is_empty() && policy.on_conflict == OnConflict::Stop;
-    // Stop before any change. `Mutant::LateConflict` is a deliberate bug that only tests enable.
-    if must_stop && !Mutant::LateConflict.is_active() {
-        return Err(policy.refusal(&conflicts));
-    }
+/// Warns of the `conflicts` despite which a rollback continues, and of the shared logs in `plan`
+/// that may get duplicate lines.
+fn warn_of_accepted_risks(host: &dyn Host, conflicts: &[String], plan: &Plan) {
     if !conflicts.is_empty() {
         host.warn(format!(
             "continuing because of --on-conflict: {}",
-            summarize(&conflicts)
+            summarize(conflicts)
         ));
     }
     if let Some(logs) = name_first(&plan.incomplete_logs) {
@@ -327,24 +354,6 @@ fn undo_once(
              before its host was lost may appear twice"
         ));
     }
-
-    // The findings replace records that the scan assumes lost with the previous host. They are
-    // logged only now, because after a refusal that host could still supply the real ones.
-    for finding in std::mem::take(&mut scan.findings) {
-        journal.append(&finding);
-    }
-    // Delete outdated scratch files on this host, and log those that remain on the previous one.
-    recovery.change_host(context, &scan)?;
-    // A node without an identity is only a directory on some path.
-    let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
-    if has_changes {
-        apply_and_record(context, scan, plan, &mut log)?;
-    }
-    // Only `Mutant::LateConflict` gets here with a reason to stop.
-    if must_stop {
-        return Err(policy.refusal(&conflicts));
-    }
-    Ok((log, recovery))
 }
 
 /// Applies `plan`, and logs durably that the changes since the checkpoint are undone, so that no
@@ -356,20 +365,17 @@ fn apply_and_record(context: &Context<'_>, scan: Scan, plan: Plan, log: &mut Log
     } = *context;
     let applied = apply::apply(context, scan, plan)?;
     // Log that this process has stopped changing files.
-    journal.release();
+    journal.end_lease();
     journal.append(&Record::RolledBack(
         snapshot.log_position,
         applied.leftovers.clone(),
     ));
     journal.sync()?;
     log.leftovers.push(applied.leftovers);
-    // `adopt_log` deletes the directories whose log position follows the checkpoint, which
-    // `u64::MAX` always does.
-    log.backups.extend(
-        applied
-            .staging_directories
-            .into_iter()
-            .map(|directory| (u64::MAX, directory)),
-    );
+    // `adopt_log` deletes the backup directories that were logged after the checkpoint.
+    let after_every_checkpoint = u64::MAX;
+    for directory in applied.staging_directories {
+        log.backups.push((after_every_checkpoint, directory));
+    }
     Ok(())
 }

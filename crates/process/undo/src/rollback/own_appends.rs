@@ -1,5 +1,7 @@
 //! Distinguishes the job's bytes from those of other processes in a file that both append to.
 
+use std::ops::Range;
+
 use crate::log::change_set::{Access, ChangeSet, Node};
 use crate::output_files::MESSAGE_PREFIX;
 use crate::{Location, RangeSet, Root};
@@ -40,7 +42,7 @@ impl AppendedFile<'_> {
         let mut bytes = node.appended.clone();
         // The job may have failed during its last append. Other processes may have appended first,
         // so search for where its bytes have really landed.
-        if let Some(change) = &node.change
+        if let Some(change) = &node.unfinished_change
             && let Some(last) = change.find_append(root, location, size)
         {
             bytes.remove(last.intended);
@@ -49,29 +51,35 @@ impl AppendedFile<'_> {
         let Some(first) = bytes.within(0..size).next() else {
             return OwnAppends::default();
         };
-
-        // If the job's first append no longer has its recorded bytes, the file has been rotated.
-        let expected = node.first_append.as_deref().unwrap_or_default();
-        let compared = first.start..first.end.min(first.start + expected.len() as u64);
-        let present = root.read(location, compared);
-        if !present.is_ok_and(|present| expected.starts_with(&present)) {
+        if !self.still_has_first_append(&first) {
             return OwnAppends::default();
         }
 
-        // A failed host may have lost the records of the last appends. That cannot happen if other
-        // writers were known (`is_contended`), because each record is then synced first.
-        let may_lack_records = !node.sharing.is_contended && !self.changes.unrecorded.is_empty();
+        // A failed host may have lost the records of the last appends, unless the job knew of other
+        // writers and therefore synced each record first.
+        let has_host_failed = !self.changes.unrecorded_periods.is_empty();
+        let may_lack_records = has_host_failed && !node.sharing.is_contended;
+        let mut may_be_incomplete = false;
         if may_lack_records && node.sharing.is_output {
             // On standard output or standard error, count everything up to the end as the job's:
             // only the lines of the job's next start can follow its unrecorded ones.
             bytes.insert(first.start..size);
+        } else if may_lack_records {
+            may_be_incomplete = node.access == Access::Appended;
         }
         OwnAppends {
             bytes: bytes.within(0..size).collect(),
-            may_be_incomplete: may_lack_records
-                && !node.sharing.is_output
-                && node.access == Access::Appended,
+            may_be_incomplete,
         }
+    }
+
+    /// Returns whether the range `first` still starts with the logged bytes of the job's first
+    /// append. Otherwise, the file has been rotated.
+    fn still_has_first_append(&self, first: &Range<u64>) -> bool {
+        let logged = self.node.first_append.as_deref().unwrap_or_default();
+        let end = first.end.min(first.start + logged.len() as u64);
+        let present = self.root.read(self.location, first.start..end);
+        present.is_ok_and(|present| logged.starts_with(&present))
     }
 
     /// Returns the `plurix: ` lines that were added since the checkpoint to this file, which is on
@@ -80,7 +88,8 @@ impl AppendedFile<'_> {
     ///
     /// Returns `None` if there are none or too many, or if another process has added other text.
     pub(super) fn find_messages(&self) -> Option<Vec<u8>> {
-        let added = RangeSet::from(self.node.claim.as_ref()?.version.size..self.size);
+        let size_at_checkpoint = self.node.claim.as_ref()?.version.size;
+        let added = RangeSet::from(size_at_checkpoint..self.size);
         // The added bytes that the program itself has not written.
         let foreign = added.difference(&self.own_appends().bytes);
         if foreign.is_empty() || foreign.len() > MESSAGE_BYTES_MAX {

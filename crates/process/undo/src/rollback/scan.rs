@@ -4,12 +4,12 @@
 //! (invariant 5). The scan also reconstructs the records that were lost with a host (invariant 2).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs;
 
 use rustc_hash::FxHashMap;
 
-use super::identify::{Likelihood, Sighting};
+use super::identify::ExaminedEntry;
 use super::missing_backup;
 use crate::backup::{BackupName, keeping_time};
 use crate::error::Context as _;
@@ -17,15 +17,14 @@ use crate::inventory::{Recovery, is_own};
 use crate::location::is_hidden_name;
 use crate::log::change_set::{Author, ChangeSet, NodeId, Place, location_by};
 use crate::log::record::{Event, Record, hash_name};
-use crate::stat::Time;
-use crate::{Creation, Error, FileId, Location, Result, Root, Snapshot, Stat, nfs};
+use crate::{Error, FileId, Location, Result, Root, Snapshot, Stat, nfs};
 
 /// An object of the change set that exists.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) stat: Stat,
     /// The names that the program can see, and those among the backups.
-    pub(super) names: Vec<Place>,
+    pub(super) visible_names: Vec<Place>,
     pub(super) backups: Vec<Location>,
     /// Whether this is a copy of the recorded object.
     pub(super) is_copy: bool,
@@ -48,7 +47,7 @@ struct FoundBackup {
 
 /// What has become of the object that had a certain name at the checkpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Followed {
+pub(crate) struct Whereabouts {
     /// The object, if the change set has it.
     pub(crate) node: Option<NodeId>,
     /// Where the object is at present, unless it is known to be missing.
@@ -63,10 +62,10 @@ pub(crate) struct Scan {
     /// The existing entries. Each follows that of its directory.
     pub(super) entries: Vec<(Place, Occupant)>,
     /// The records with which a later attempt reaches the same conclusions.
-    pub(super) findings: Vec<Record>,
+    pub(super) inferred_records: Vec<Record>,
     by_inode: FxHashMap<u64, Vec<NodeId>>,
     /// Whether the user has copied the job's directory, so that only names identify its files.
-    is_copied: bool,
+    pub(super) is_working_directory_copy: bool,
     /// The directories that are found, but not visited yet.
     unvisited: Vec<NodeId>,
 }
@@ -75,7 +74,7 @@ impl Scan {
     /// Finds out where the files and directories that the job has changed (`changes`) are now.
     /// After a crash or an interrupted rollback, each may be under any name that it has had, or in
     /// a backup directory. Also reconstructs lost records from what is on disk, and collects them
-    /// in `findings`.
+    /// in `inferred_records`.
     pub(super) fn new(
         root: &Root,
         changes: ChangeSet,
@@ -86,71 +85,89 @@ impl Scan {
             changes,
             found: BTreeMap::new(),
             entries: Vec::new(),
-            findings: Vec::new(),
+            inferred_records: Vec::new(),
             by_inode: FxHashMap::default(),
-            is_copied: false,
+            is_working_directory_copy: false,
             unvisited: Vec::new(),
         };
-        // A lease is a logged period in which the job may change files. If the log lacks its end,
-        // the host has failed, and records from that period may be missing.
-        if scan.changes.lease.is_some() {
-            scan.conclude(Record::Released(None));
+        // If the log does not show that the job has stopped changing files, its host has failed.
+        // Record a stop at an unknown time, which marks the last records as possibly lost.
+        let has_host_failed = scan.changes.lease.is_some();
+        if has_host_failed {
+            scan.infer(Record::Released(None));
         }
         let backups = scan.read_backups(root)?;
-        for (id, node) in scan.changes.iter() {
-            if let Some(file) = node.id {
-                scan.by_inode.entry(file.inode).or_default().push(id);
-            }
-        }
+        scan.index_by_inode();
 
         // Search the visible names first, and then the backups.
         scan.add_top_directories(root)?;
         scan.visit_all(root, recovery)?;
-        // `add` retains the first object that it sees for a node. Originals therefore come first,
-        // and a backup that is a copy is used only if the original is lost.
+        scan.add_backups(root, recovery, backups)?;
+
+        delete_nfs_leftovers(root, snapshot);
+        scan.record_copies();
+        Ok(scan)
+    }
+
+    /// Fills `by_inode` with the objects that the undo log mentions.
+    fn index_by_inode(&mut self) {
+        for (id, node) in self.changes.iter() {
+            if let Some(file) = node.id {
+                self.by_inode.entry(file.inode).or_default().push(id);
+            }
+        }
+    }
+
+    /// Adds the objects that were found in backup directories to the scan, and searches those that
+    /// are directories. A backup that is only a copy of its object counts if the original is lost.
+    fn add_backups(
+        &mut self,
+        root: &Root,
+        recovery: &Recovery,
+        backups: Vec<FoundBackup>,
+    ) -> Result<()> {
+        // The first inode that is found for an object wins, so the originals come first.
         let (copies, originals): (Vec<_>, Vec<_>) = backups
             .into_iter()
-            .partition(|backup| scan.is_copy(backup.node, &backup.stat));
-        for FoundBackup {
-            node,
-            location,
-            stat,
-        } in originals.into_iter().chain(copies)
-        {
-            let found = scan.add(node, stat);
-            if found.stat.id == stat.id {
-                found.backups.push(location);
+            .partition(|backup| self.is_copy(backup.node, &backup.stat));
+        for backup in originals.into_iter().chain(copies) {
+            let found = self.note_found(backup.node, backup.stat);
+            let is_winning_inode = found.stat.id == backup.stat.id;
+            if is_winning_inode {
+                found.backups.push(backup.location);
             }
-            scan.visit_all(root, recovery)?;
+            self.visit_all(root, recovery)?;
         }
+        Ok(())
+    }
 
-        delete_hidden_names(root, snapshot);
-        // Record the new identities of copied objects, so that later records can refer to them.
-        for (id, found) in scan.found.iter().rev().filter(|(_, found)| found.is_copy) {
-            let original = scan.changes[*id].id.unwrap_or_default();
-            scan.findings
-                .push(Record::Object(original, Event::Copied(found.stat.id)));
+    /// Records the new identities of copied objects, so that later records can refer to them.
+    fn record_copies(&mut self) {
+        for (id, found) in self.found.iter().rev().filter(|(_, found)| found.is_copy) {
+            let original = self.changes[*id].id.unwrap_or_default();
+            let record = Record::Object(original, Event::Copied(found.stat.id));
+            self.inferred_records.push(record);
         }
-        Ok(scan)
     }
 
     /// Returns the present path of the object `id`: a name that the program can see if it has one,
     /// and otherwise a path in a backup directory. Returns `None` if the scan has not found it.
-    pub(crate) fn location(&self, id: NodeId) -> Option<Location> {
-        if let Some(visible) = location_by(id, |node| self.found.get(&node)?.names.first()) {
+    pub(crate) fn object_location(&self, id: NodeId) -> Option<Location> {
+        let first_name = |node: NodeId| self.found.get(&node)?.visible_names.first();
+        if let Some(visible) = location_by(id, first_name) {
             return Some(visible);
         }
         let found = self.found.get(&id)?;
-        match found.names.first() {
+        match found.visible_names.first() {
             // The object has a name, but a directory above it has been moved to a backup directory.
-            Some(place) => self.location_of(place),
+            Some(entry) => self.entry_location(entry),
             None => found.backups.first().cloned(),
         }
     }
 
-    /// Returns where the entry at `place` is at present.
-    pub(super) fn location_of(&self, place: &Place) -> Option<Location> {
-        Some(self.location(place.directory)?.child(&place.name))
+    /// Returns where `entry` is at present.
+    pub(super) fn entry_location(&self, entry: &Place) -> Option<Location> {
+        Some(self.object_location(entry.directory)?.child(&entry.name))
     }
 
     /// Returns the name by which the user knows the object `id`: its present `location`, or its old
@@ -163,10 +180,9 @@ impl Scan {
     }
 
     /// Returns where the object that had the path `location` at the checkpoint is now, and its node
-    /// if the undo log mentions it. Resolves the path one component at a time, with the entries
-    /// that each directory had at the checkpoint (`binding.old`), so that the job's later renames
-    /// are followed.
-    pub(crate) fn follow(&self, location: &Location) -> Followed {
+    /// if the undo log mentions it. Resolves the path one component at a time through the directory
+    /// entries as they were at the checkpoint, so that the job's later renames are followed.
+    pub(crate) fn locate_old_path(&self, location: &Location) -> Whereabouts {
         let path = location.path();
         let mut node = if path.has_root() {
             NodeId::ROOT
@@ -177,23 +193,24 @@ impl Scan {
         loop {
             let rest = names.as_path();
             let Some(name) = names.next() else {
-                return Followed {
+                return Whereabouts {
                     node: Some(node),
-                    location: self.location(node),
+                    location: self.object_location(node),
                 };
             };
-            let binding = self.changes.binding(node, name);
-            match binding.old {
-                Some(old) => node = old,
+            let logged = self.changes.entry_state(node, name);
+            let object_at_checkpoint = logged.old;
+            match object_at_checkpoint {
+                Some(child) => node = child,
                 // The job has created this name later, so nothing had the path at the checkpoint.
-                None if binding.is_changed => return Followed::default(),
+                None if logged.is_changed => return Whereabouts::default(),
                 // The log does not mention the rest of the path, which is therefore unchanged below
                 // the present location of `node`.
                 None => {
                     let location = self
-                        .location(node)
+                        .object_location(node)
                         .map(|directory| directory.child(rest.as_os_str()));
-                    return Followed {
+                    return Whereabouts {
                         node: None,
                         location,
                     };
@@ -203,7 +220,7 @@ impl Scan {
     }
 
     /// Returns the node of the existing file `id`.
-    pub(crate) fn find(&self, id: FileId) -> Option<NodeId> {
+    pub(crate) fn find_by_identity(&self, id: FileId) -> Option<NodeId> {
         let has_id = |node: &NodeId| {
             self.found
                 .get(node)
@@ -222,22 +239,18 @@ impl Scan {
         }
         // Copying changes timestamps, so they prove nothing for a copy. It counts as the job's if
         // it is a backup (which has no visible names), or has the recorded size.
-        if found.is_copy && (found.names.is_empty() || found.stat.version.size == node.size()) {
+        if found.is_copy
+            && (found.visible_names.is_empty() || found.stat.version.size == node.size())
+        {
             return Author::Job;
         }
         // An unexplained ctime can mean that another process has written the file and reset its
         // mtime.
-        let is_status_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
+        let is_ctime_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
         match self.changes.author(node, found.stat.version) {
-            Author::Job if node.is_unattributed || !is_status_explained => Author::Unknown,
+            Author::Job if node.is_unattributed || !is_ctime_explained => Author::Unknown,
             author => author,
         }
-    }
-
-    /// Applies a `record` that the log lacks, and retains it for the log.
-    fn conclude(&mut self, record: Record) {
-        self.findings.push(record.clone());
-        self.changes.apply(record);
     }
 
     /// Returns whether the object with `stat` has another inode than the one recorded for `id`.
@@ -249,7 +262,7 @@ impl Scan {
 
     /// Returns what is known about the present state of the object `id`. The first call for an
     /// object records `stat`, and queues a directory for `visit_all`. Later calls ignore `stat`.
-    fn add(&mut self, id: NodeId, stat: Stat) -> &mut Found {
+    fn note_found(&mut self, id: NodeId, stat: Stat) -> &mut Found {
         let is_copy = self.is_copy(id, &stat);
         self.found.entry(id).or_insert_with(|| {
             if stat.is_directory() {
@@ -257,24 +270,24 @@ impl Scan {
             }
             Found {
                 stat,
-                names: Vec::new(),
+                visible_names: Vec::new(),
                 backups: Vec::new(),
                 is_copy,
             }
         })
     }
 
-    /// Adds the job's working directory and `/`, where the search starts. Sets `is_copied` if the
-    /// user has replaced the working directory with a copy, in which inode numbers identify
-    /// nothing.
+    /// Adds the job's working directory and `/`, where the search starts. Also notes whether the
+    /// user has replaced the working directory with a copy, in which inode numbers prove nothing.
     fn add_top_directories(&mut self, root: &Root) -> Result<()> {
         for id in [NodeId::WORKING, NodeId::ROOT] {
             if let Some(stat) = stat(root, &self.changes.location(id).unwrap_or_default())? {
-                self.add(id, stat);
+                self.note_found(id, stat);
             }
         }
         let working = self.found.get(&NodeId::WORKING);
-        self.is_copied = !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
+        self.is_working_directory_copy =
+            !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
         Ok(())
     }
 
@@ -297,8 +310,8 @@ impl Scan {
                 else {
                     continue;
                 };
-                if let Some((parent, entry)) = backup.origin {
-                    self.conclude_deletion(parent, entry, backup.id, stat.kind());
+                if let Some((former_directory, former_name)) = backup.origin {
+                    self.infer_deletion(former_directory, former_name, backup.id, stat.kind());
                 }
                 if let Some(node) = self.changes.find(backup.id)
                     && !self.changes[node].is_new()
@@ -315,18 +328,6 @@ impl Scan {
         Ok(backups)
     }
 
-    /// Concludes that the job has deleted the entry `name` of `directory`, unless that is recorded.
-    /// The entry referred to the object `victim` of the file type `kind`.
-    fn conclude_deletion(&mut self, directory: FileId, name: &OsStr, victim: FileId, kind: u32) {
-        if let Some(node) = self.changes.find(directory)
-            && !self.changes.binding(node, name).is_changed
-            && let Some(parent) = self.changes.location(node)
-        {
-            self.conclude(Record::Found(victim, kind, Some(parent.child(name))));
-            self.conclude(Record::Object(directory, Event::Restoring(name.to_owned())));
-        }
-    }
-
     /// Visits the unvisited directories, and all that it finds in them.
     fn visit_all(&mut self, root: &Root, recovery: &Recovery) -> Result<()> {
         while let Some(directory) = self.unvisited.pop() {
@@ -338,16 +339,17 @@ impl Scan {
     /// Examines the entries of `directory` that the job has changed or may have created, and adds
     /// the existing ones to the scan.
     fn visit(&mut self, root: &Root, recovery: &Recovery, directory: NodeId) -> Result<()> {
-        let Some(parent) = self.location(directory) else {
+        let Some(parent) = self.object_location(directory) else {
             return Ok(());
         };
         let path = root.resolve(&parent);
         let is_local = nfs::is_local(&path);
-        // On NFS, this host's cache may predate the job's changes. A failed host also leaves
-        // `.nfsXXXX` names of the job's deleted files, which would keep the directory from being
-        // removed.
-        if !is_local && self.changes[directory].is_tracked() {
+        let is_changed_by_job = self.changes[directory].is_claimed_or_new();
+        if !is_local && is_changed_by_job {
+            // This host's NFS cache may predate the job's changes.
             nfs::revalidate(&path);
+            // A failed host leaves `.nfsXXXX` names of the job's deleted files, which would keep
+            // the directory from being removed.
             nfs::delete_silly_renamed(&path, |inode| self.by_inode.contains_key(&inode));
         }
 
@@ -356,10 +358,9 @@ impl Scan {
             if !is_local {
                 nfs::revalidate(&root.resolve(&location));
             }
-            // Ignore an outdated scratch file from an earlier execution here. `change_host` deletes
-            // it.
+            // A file that an earlier execution has left on this host is skipped, and deleted later.
             if let Some(stat) = stat(root, &location)?
-                && !recovery.is_stale(root, &location)
+                && !recovery.is_outdated_copy(root, &location)
             {
                 self.add_entry(root, Place::new(directory, name), &location, stat)?;
             }
@@ -378,166 +379,95 @@ impl Scan {
     ) -> Result<BTreeSet<OsString>> {
         let node = &self.changes[directory];
         let mut names = BTreeSet::from_iter(node.entries.keys().cloned());
-        // A failed host may have lost records of created entries. The log then has hashes of the
-        // directory's earlier names (`listing`), so the new ones can be found by reading it. All
-        // entries of a new directory matter, because they decide whether it can be deleted.
-        let may_lack_records = node.is_listed() && !self.changes.unrecorded.is_empty();
-        if node.is_new() || may_lack_records {
-            let is_old = |name: &OsStr| {
-                node.claim
-                    .as_ref()
-                    .is_some_and(|claim| claim.listing.contains(&hash_name(name)))
-            };
-            names.extend(
-                list(root, location)?
-                    .into_iter()
-                    .filter(|name| !is_old(name)),
-            );
+        // The directory must be read if the job has created it, because all of its entries decide
+        // whether it can be deleted, or if a failed host may have lost records of new entries.
+        let has_host_failed = !self.changes.unrecorded_periods.is_empty();
+        let can_recognize_new_names = node.is_listed();
+        if node.is_new() || (has_host_failed && can_recognize_new_names) {
+            let old_name_hashes = node.claim.as_ref().map(|old_state| &old_state.listing);
+            for name in list(root, location)? {
+                if !old_name_hashes.is_some_and(|hashes| hashes.contains(&hash_name(&name))) {
+                    names.insert(name);
+                }
+            }
         }
         names.retain(|name| !is_hidden_name(name));
         Ok(names)
     }
 
-    /// Adds the existing directory entry `place`, whose path is `location` and whose object has
+    /// Adds the existing directory entry, whose path is `location` and whose object has
     /// `stat`, to the scan. Classifies it as one of the objects in the undo log, or as another
     /// process's.
     fn add_entry(
         &mut self,
         root: &Root,
-        place: Place,
+        entry: Place,
         location: &Location,
         mut stat: Stat,
     ) -> Result<()> {
-        let binding = self.changes.binding_at(&place);
-        // If the job has not touched this directory's name and it is now a symbolic link, the user
-        // has moved the directory. Examine the link's target instead.
-        let should_be_directory = !binding.is_changed
-            && binding
-                .old
-                .is_some_and(|id| self.changes[id].is_directory());
-        if should_be_directory && stat.kind() == libc::S_IFLNK {
-            let parent = &self.found[&place.directory].stat;
+        let logged = self.changes.entry_state_at(&entry);
+        let (object_at_checkpoint, is_changed_by_job) = (logged.old, logged.is_changed);
+        // A directory that has become a symbolic link without the job's doing was moved by the
+        // user. Examine the link's target instead.
+        let was_directory = object_at_checkpoint.is_some_and(|id| self.changes[id].is_directory());
+        if was_directory && !is_changed_by_job && stat.kind() == libc::S_IFLNK {
+            let parent = &self.found[&entry.directory].stat;
             stat = follow_moved_directory(root, location, parent)?.unwrap_or(stat);
         }
 
-        let node = match self.recognize(&place, location, &stat) {
-            Some(id) if binding.is_changed || binding.old == Some(id) => Some(id),
-            // The log does not explain how the object has got this name, so the record may be lost.
-            known => self.find_unrecorded(&place, &stat, known),
+        let recognized = self.recognize(&entry, location, &stat);
+        let is_explained_by_log =
+            recognized.is_some() && (is_changed_by_job || recognized == object_at_checkpoint);
+        let node = if is_explained_by_log {
+            recognized
+        } else {
+            self.infer_unlogged_entry(&entry, &stat, recognized)
         };
         match node {
             Some(id) => {
-                self.entries.push((place.clone(), Occupant::Node(id)));
-                self.add(id, stat).names.push(place);
+                self.entries.push((entry.clone(), Occupant::Node(id)));
+                self.note_found(id, stat).visible_names.push(entry);
             }
-            None => self.entries.push((place, Occupant::Foreign(stat.kind()))),
+            None => self.entries.push((entry, Occupant::Foreign(stat.kind()))),
         }
         Ok(())
     }
 
-    fn sighting<'a>(&'a self, place: &'a Place, stat: &'a Stat) -> Sighting<'a> {
-        let binding = self.changes.binding_at(place);
-        Sighting {
+    pub(super) fn examine<'a>(&'a self, entry: &'a Place, stat: &'a Stat) -> ExaminedEntry<'a> {
+        let logged = self.changes.entry_state_at(entry);
+        ExaminedEntry {
             changes: &self.changes,
-            place,
-            binding,
+            entry,
+            logged,
             stat,
         }
     }
 
-    /// Returns the object of the undo log that the directory entry `place` refers to, or to a copy
-    /// of which it refers. `location` is the entry's path, and `stat` describes its present object.
-    fn recognize(&self, place: &Place, location: &Location, stat: &Stat) -> Option<NodeId> {
-        let sighting = self.sighting(place, stat);
+    /// Returns which of the objects in the undo log the directory entry refers to, either as the
+    /// original or as a copy. `location` is the entry's path, and `stat` its present metadata.
+    fn recognize(&self, entry: &Place, location: &Location, stat: &Stat) -> Option<NodeId> {
+        let examined = self.examine(entry, stat);
         // In a copy of the job's directory, all inode numbers are different, so only the name
         // counts.
-        if self.is_copied && location.path().is_relative() {
-            return sighting.expected_object();
+        if self.is_working_directory_copy && location.path().is_relative() {
+            return examined.expected_object();
         }
         // Several recorded objects can have had this inode number. Prefer the latest.
         if let Some(candidates) = self.by_inode.get(&stat.id.inode)
-            && let Some(id) = candidates.iter().rfind(|id| sighting.is_object(**id))
+            && let Some(id) = candidates.iter().rfind(|id| examined.is_object(**id))
         {
             return Some(*id);
         }
-        sighting
+        examined
             .expected_object()
-            .filter(|id| sighting.is_copy_of(*id))
-    }
-
-    /// Handles a directory entry `place` that the undo log does not explain. If the timestamps in
-    /// `stat` suggest that the job has made it and the record is lost, reconstructs the records,
-    /// and returns the object's node. Returns `None` if the entry is another process's.
-    ///
-    /// `known` is set if the log has the object under another name.
-    fn find_unrecorded(
-        &mut self,
-        place: &Place,
-        stat: &Stat,
-        known: Option<NodeId>,
-    ) -> Option<NodeId> {
-        // The creation time dates the entry only if the object was created under this name, and has
-        // not been copied. A copy of the job's directory preserves only the modification time.
-        let has_birth = stat.id.created.is_some() && known.is_none() && !self.is_copied;
-        let birth = has_birth.then(|| stat.id.birth_word() as Time);
-        let changed = if self.is_copied {
-            stat.version.modified
-        } else {
-            stat.version.changed
-        };
-        let likelihood = self.sighting(place, stat).is_made_by_job(birth, changed);
-
-        let user = rustix::process::geteuid();
-        let has_other_owner = stat.owner != user.as_raw() && !user.is_root();
-        // The job never moves or links an object from the checkpoint without a durable record.
-        let is_old = known.is_some_and(|id| !self.changes[id].is_new());
-        if likelihood == Likelihood::No || has_other_owner || is_old {
-            return None;
-        }
-
-        let directory = self.changes[place.directory].id?;
-        let id = match known {
-            Some(node) => self.changes[node].id?,
-            None => self.conclude_creation(stat, directory.device),
-        };
-        // Record that the job has changed the entry, and which object it refers to.
-        self.conclude(Record::Object(
-            directory,
-            Event::Restoring(place.name.clone()),
-        ));
-        self.conclude(Record::Object(
-            directory,
-            Event::Bound(place.name.clone(), Some(id)),
-        ));
-        // If the object is only possibly the job's, the rollback copies its data before deleting
-        // it.
-        if known.is_none() && likelihood == Likelihood::Possibly {
-            self.conclude(Record::Object(id, Event::Unattributed));
-        }
-        self.changes.find(id)
-    }
-
-    /// Reconstructs the lost record that the job has created the object with `stat`, and returns
-    /// the identity in that record. It has the number `device` that the file system had on the
-    /// job's former host, so that it matches the other records.
-    fn conclude_creation(&mut self, stat: &Stat, device: u64) -> FileId {
-        let id = FileId { device, ..stat.id };
-        // A rename of a directory always has a durable record, so this directory comes from
-        // `mkdir`.
-        let creation = if stat.is_directory() {
-            Creation::Directory
-        } else {
-            Creation::Other
-        };
-        self.conclude(Record::Created(id, stat.kind(), stat.version, creation));
-        id
+            .filter(|id| examined.is_copy_of(*id))
     }
 }
 
 /// Deletes the `.nfsXXXX` names of the files that the program had deleted, but still had open, at
 /// the checkpoint of `snapshot`. An NFS client removes such a name when the file is closed, which a
 /// failed host never does.
-fn delete_hidden_names(root: &Root, snapshot: &Snapshot) {
+fn delete_nfs_leftovers(root: &Root, snapshot: &Snapshot) {
     for (inode, location) in &snapshot.hidden {
         let directory = location.parent();
         let path = root.resolve(&directory);

@@ -128,7 +128,7 @@ impl Call {
                 offset,
                 flags: 0,
                 size_limit: u64::MAX,
-                is_transfer: false,
+                copies_from_descriptor: false,
             }),
             Self::Resize(size) => Operation::Resize(file()?, size),
             Self::PunchHole(at, length) => {

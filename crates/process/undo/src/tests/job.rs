@@ -184,8 +184,8 @@ impl Job {
     pub(super) fn become_lazy(&self) {
         let journal = &self.recorder().journal;
         let lazy_since = journal.lease().and_then(|it| it.lazy_since);
-        journal.renew(lazy_since.or(Some(crate::stat::now())));
-        journal.require();
+        journal.renew_lease(lazy_since.or(Some(crate::stat::now())));
+        journal.require_sync();
     }
 
     pub(super) fn call(&mut self, call: Call, rights: Rights) -> Result<()> {

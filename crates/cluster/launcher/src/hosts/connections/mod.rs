@@ -66,7 +66,7 @@ pub(crate) struct Host {
     /// The agent's latest report of its stations.
     pub(crate) stations: Option<StationList>,
     /// Set once the agent has stopped its processes, after a drain or at the end of the run.
-    pub(crate) has_left: bool,
+    pub(crate) has_stopped: bool,
     pub(crate) last_seen: Duration,
     /// Set if the host cannot run stations.
     is_retired: bool,
@@ -74,7 +74,7 @@ pub(crate) struct Host {
     is_leaving: bool,
     link: Option<Link>,
     /// Set until the link has delivered its last event.
-    is_linked: bool,
+    is_link_open: bool,
     requests: Option<Sink<Request>>,
     reconnects: u32,
 }
@@ -93,6 +93,11 @@ impl Host {
         if let Some(send) = &self.requests {
             send(request);
         }
+    }
+
+    /// Returns the delay before the next reconnection, which doubles with each failed attempt.
+    fn reconnect_delay(&self) -> Duration {
+        LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << self.reconnects.min(16)))
     }
 
     /// Whether the host is up, and has not answered the latest request.
@@ -115,18 +120,18 @@ pub(crate) struct Connections {
     pub(crate) dir: Option<PathBuf>,
     pub(crate) hosts: Vec<Host>,
     /// The id in the names of the run's agents.
-    run: u64,
+    daemon_name_prefix: u64,
     /// The identity of this executable.
     identity: String,
     /// The job, once its cluster has fully started or this launcher has attached to it.
     pub(crate) job: Option<Job>,
     /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
     /// running.
-    pub(crate) is_owner: bool,
+    pub(crate) may_stop_job: bool,
     /// Whether another launcher has started the job.
     pub(crate) has_attached: bool,
     /// Set once this launcher is about to stop the job.
-    is_holding: bool,
+    is_stopping_job: bool,
     /// What [`poll`](Self::poll) has left for its caller, with the times of arrival.
     pub(crate) pending: Vec<(Instant, Input)>,
     pub(crate) clock: ActiveClock,
@@ -172,13 +177,13 @@ impl Connections {
         Ok(Self {
             hosts: config.names.iter().map(|it| Host::new(it)).collect(),
             config,
-            run: dir.as_ref().map_or_else(random, hash),
+            daemon_name_prefix: dir.as_ref().map_or_else(random, hash),
             dir,
             identity: String::new(),
             job: None,
-            is_owner: false,
+            may_stop_job: false,
             has_attached: false,
-            is_holding: false,
+            is_stopping_job: false,
             pending: Vec::new(),
             clock: ActiveClock::new(),
             heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
@@ -206,12 +211,12 @@ impl Connections {
         let requests = Some(Agent::spawn(job.clone(), 0, site, replies)?.requests);
         self.hosts.push(Host {
             state: State::Up,
-            is_linked: true,
+            is_link_open: true,
             requests,
             ..Host::new("localhost")
         });
         self.job = Some(job);
-        self.is_owner = true;
+        self.may_stop_job = true;
         // A thread cannot be lost, so it sends no heartbeats.
         self.heartbeat_timeout = Duration::MAX;
         Ok(())
@@ -222,8 +227,8 @@ impl Connections {
     }
 
     /// Keeps the agents running until this launcher stops them.
-    pub(crate) fn hold(&mut self) {
-        self.is_holding = true;
+    pub(crate) fn defer_agent_exits(&mut self) {
+        self.is_stopping_job = true;
         for host in &self.hosts {
             host.send(Request::Hold);
         }
@@ -239,18 +244,18 @@ impl Connections {
             hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
         };
         let name = self.hosts[index].name.clone();
-        let has_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
-        // `is_holding` means that this launcher is already stopping the job.
-        if is_leaving && !self.is_holding && has_quorum {
+        let keeps_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
+        if is_leaving && !self.is_stopping_job && keeps_quorum {
             let text = format!("host {name} has received a stop signal");
             self.pending.push(notice(text));
             return;
         }
 
-        // If the job can be resumed, and this launcher owns it or is still starting it, ask the
-        // agents to keep running until this launcher has taken the final checkpoint.
-        if self.dir.is_some() && (self.is_owner || self.job.is_none()) {
-            self.hold();
+        // The agents must keep running until this launcher has taken the final checkpoint.
+        let is_resumable = self.dir.is_some();
+        let is_starting = self.job.is_none();
+        if is_resumable && (self.may_stop_job || is_starting) {
+            self.defer_agent_exits();
         }
         let cause = StopCause::Reported(format!("host {name}"));
         self.pending.push((Instant::now(), Input::Stop(cause)));
@@ -272,13 +277,13 @@ impl Connections {
         // The daemon's name identifies the run and the host, so a reconnection finds the same
         // daemon.
         let hash = crc32fast::hash(host.name.as_bytes());
-        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
+        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.daemon_name_prefix);
         let events = move |event| inputs(Input::Link(index, event));
         let open = |script| Link::open(&self.config.shell, &host.name, script, events);
         match bootstrap_script(&self.identity, &arguments).and_then(open) {
             Ok(link) => {
                 host.link = Some(link);
-                host.is_linked = true;
+                host.is_link_open = true;
                 host.state = State::Connecting;
             }
             Err(error) => host.problem = format!("cannot start the remote shell: {error}"),
@@ -314,7 +319,7 @@ impl Connections {
         match event {
             LinkEvent::Closed(problem) => {
                 host.requests = None;
-                host.is_linked = false;
+                host.is_link_open = false;
                 self.mark_lost(index, State::Closed, problem);
                 return Ok(());
             }
@@ -363,22 +368,8 @@ impl Connections {
         let events = &mut self.pending;
         let name = host.name.clone();
         match reply {
-            // The first message of each connection, so forget the state of an earlier one.
-            Reply::Hello(running_job) => {
-                host.state = State::Up;
-                host.running_job = running_job;
-                host.is_retired = false;
-                host.is_leaving = false;
-                host.has_left = false;
-                if host.reconnects > 0 {
-                    events.push(notice(format!("reconnected to host {name}")));
-                }
-                if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
-                    self.adopt(layout);
-                }
-                self.send_job(index);
-            }
-            Reply::Layout(layout) => self.adopt(*layout),
+            Reply::Hello(running_job) => self.on_hello(index, running_job),
+            Reply::Layout(layout) => self.adopt_layout(*layout),
             // Only an agent that runs the job sends this, so any reconnection has succeeded.
             Reply::Stations(stations) => {
                 host.stations = Some(stations);
@@ -386,24 +377,15 @@ impl Connections {
             }
             Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
             Reply::Stopped => {
-                host.has_left = true;
+                host.has_stopped = true;
                 // A local agent has no remote shell whose end would still be reported.
-                host.is_linked = !is_local;
+                host.is_link_open = !is_local;
             }
             Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
             Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
             Reply::Failed(failure) if is_local => return Err(failure.into()),
             Reply::Failed(problem) => self.on_host_failed(index, &problem)?,
-            // The host can no longer run stations.
-            Reply::Retired(reason) => {
-                host.is_retired = true;
-                let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
-                if !self.hosts.iter().any(is_usable) {
-                    bail!(Hosts: "no host is left that can run stations; on host {name}, {reason}");
-                }
-                let text = format!("moving the stations of host {name} to other hosts: {reason}");
-                events.push(warning(text));
-            }
+            Reply::Retired(reason) => self.on_retired(index, &reason)?,
             // Another launcher has stopped the job before this one could attach to it.
             Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
                 bail!(Refused: "the job on host {name} has ended");
@@ -414,6 +396,42 @@ impl Connections {
             // Any other reply answers a request, and the code that has sent the request takes it.
             answer => host.answer = Some(answer),
         }
+        Ok(())
+    }
+
+    /// Handles the first message on a new connection to host number `index`, in which its agent
+    /// names the job that it runs, if any. Resets what an earlier connection has reported, and
+    /// sends the agent this launcher's job.
+    fn on_hello(&mut self, index: usize, running_job: Option<Box<Job>>) {
+        let host = &mut self.hosts[index];
+        host.state = State::Up;
+        host.running_job = running_job;
+        host.is_retired = false;
+        host.is_leaving = false;
+        host.has_stopped = false;
+        if host.reconnects > 0 {
+            let text = format!("reconnected to host {}", host.name);
+            self.pending.push(notice(text));
+        }
+
+        // The job's hosts and page servers may have changed while this launcher was disconnected.
+        if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
+            self.adopt_layout(layout);
+        }
+        self.send_job(index);
+    }
+
+    /// Handles the report that host number `index` has retired: it can no longer run stations,
+    /// because of `reason`. Warns the user, or fails if no other host can take the stations over.
+    fn on_retired(&mut self, index: usize, reason: &Failure) -> Result<()> {
+        self.hosts[index].is_retired = true;
+        let name = &self.hosts[index].name;
+        let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
+        if !self.hosts.iter().any(is_usable) {
+            bail!(Hosts: "no host is left that can run stations; on host {name}, {reason}");
+        }
+        let text = format!("moving the stations of host {name} to other hosts: {reason}");
+        self.pending.push(warning(text));
         Ok(())
     }
 
@@ -434,7 +452,7 @@ impl Connections {
         Ok(())
     }
 
-    fn adopt(&mut self, layout: Layout) {
+    fn adopt_layout(&mut self, layout: Layout) {
         if self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
             self.follow_layout();
         }
@@ -466,7 +484,7 @@ impl Connections {
             } else if !is_drained && is_excluded {
                 // The job includes a host that this launcher had excluded, so use it again.
                 host.reconnects = 0;
-                host.state = if host.is_linked {
+                host.state = if host.is_link_open {
                     State::Connecting
                 } else {
                     State::Closed
@@ -479,16 +497,17 @@ impl Connections {
     /// the host instead if it is not part of the job. Does nothing while the cluster is still
     /// forming, because `self.job` is set only afterwards.
     pub(crate) fn send_job(&mut self, index: usize) {
-        let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
+        let Some(job) = &self.job else {
             return;
         };
+        let host = &mut self.hosts[index];
         // The host's position in the job can differ from its index among the connections.
-        match (job.host_index(&host.name)).filter(|_| !job.is_drained(&host.name)) {
-            Some(position) => host.send(Request::Start {
+        match job.host_index(&host.name) {
+            Some(position) if !job.is_drained(&host.name) => host.send(Request::Start {
                 job: Box::new(job.clone()),
                 host: position,
             }),
-            None => host.exclude("it is not part of the running job".to_owned()),
+            _ => host.exclude("it is not part of the running job".to_owned()),
         }
     }
 
@@ -501,7 +520,8 @@ impl Connections {
             return;
         }
         // Without a job, the run is still starting, and the start-up reports the problem itself.
-        if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
+        let is_news = host.state == State::Up || state == State::Excluded;
+        if self.job.is_some() && is_news {
             let text = format!("lost host {}: {problem}", host.name);
             self.pending.push(warning(text));
         }
@@ -515,7 +535,7 @@ impl Connections {
     fn apply_timeouts(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let silence = self.clock.now() - host.last_seen;
-        let reconnect_delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
+        let is_shell_hung = silence > LINK_TIMEOUT.max(self.heartbeat_timeout);
         match host.state {
             State::Up if silence > self.heartbeat_timeout => {
                 let timeout = format_duration(self.heartbeat_timeout);
@@ -525,8 +545,7 @@ impl Connections {
             // because killing it would cancel the job step. Slurm ends the step itself if the node
             // is down.
             State::Connecting | State::Silent
-                if silence > LINK_TIMEOUT.max(self.heartbeat_timeout)
-                    && self.config.shell != Shell::Slurm =>
+                if is_shell_hung && self.config.shell != Shell::Slurm =>
             {
                 if let Some(link) = &host.link {
                     link.kill();
@@ -540,7 +559,7 @@ impl Connections {
                 )));
                 host.state = State::Excluded;
             }
-            State::Closed if self.job.is_some() && silence >= reconnect_delay => {
+            State::Closed if self.job.is_some() && silence >= host.reconnect_delay() => {
                 host.reconnects += 1;
                 self.open(index);
             }

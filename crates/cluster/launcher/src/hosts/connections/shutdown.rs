@@ -28,12 +28,12 @@ pub(crate) enum FinalBackup {
 
 impl Connections {
     /// Stops the job on all hosts, waits for the agents and any final `backup`, and closes the
-    /// remote shells. Reports to `emit` whatever could not be confirmed. A launcher that is not the
-    /// job's owner only disconnects, and leaves the job running.
+    /// remote shells. Reports to `emit` whatever could not be confirmed. A launcher that may not
+    /// stop the job only disconnects, and leaves the job running.
     pub(crate) fn shut_down(&mut self, backup: FinalBackup, emit: impl Fn(Instant, Event)) {
         let has_backup = backup == FinalBackup::Expected;
         let mut unconfirmed_hosts = self.request_stop();
-        if !self.is_owner && self.config.shell == Shell::Slurm {
+        if !self.may_stop_job && self.config.shell == Shell::Slurm {
             // Leave the srun processes running, because killing them would end the job's steps.
             return;
         }
@@ -45,7 +45,7 @@ impl Connections {
         };
         self.await_agents(timeout, &emit);
         unconfirmed_hosts.extend(self.close_links());
-        if !self.is_owner {
+        if !self.may_stop_job {
             return;
         }
         if has_backup
@@ -64,7 +64,7 @@ impl Connections {
         }
     }
 
-    /// Asks the agents to stop the job. A launcher that is not the job's owner only closes its
+    /// Asks the agents to stop the job. A launcher that may not stop the job only closes its
     /// connections. Returns the names of the job's hosts that are unreachable.
     fn request_stop(&mut self) -> Vec<String> {
         // Without a majority of the hosts, this launcher may be cut off from a healthy job. It then
@@ -72,14 +72,14 @@ impl Connections {
         // the partition has healed, and end that job.
         let job = self.job.as_ref();
         let is_drained = |host: &Host| job.is_some_and(|job| job.is_drained(&host.name));
-        let counted = self.hosts.iter().filter(|host| !is_drained(host)).count();
+        let in_job = self.hosts.iter().filter(|host| !is_drained(host)).count();
         let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
-        let has_majority = 2 * up > counted;
+        let has_majority = 2 * up > in_job;
 
         let mut unreachable = Vec::new();
         for host in &mut self.hosts {
             let is_up = host.state == State::Up;
-            if self.is_owner && (is_up || has_majority) {
+            if self.may_stop_job && (is_up || has_majority) {
                 host.send(Request::Stop);
             } else if host.state != State::Excluded {
                 // Dropping the sender closes the connection without stopping the agent.
@@ -103,7 +103,7 @@ impl Connections {
             let now = self.clock.now();
             let is_stopping = |host: &Host| {
                 let is_reachable = host.requests.is_some() || host.state == State::Up;
-                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
+                host.is_link_open && is_reachable && now - host.last_seen < self.heartbeat_timeout
             };
             if now - started_at > timeout || !self.hosts.iter().any(is_stopping) {
                 return;
@@ -114,6 +114,7 @@ impl Connections {
                 if !self.is_local() {
                     return;
                 }
+                // A local run has exactly one host.
                 self.hosts[0].send(Request::Kill);
             }
             match self.inbox.recv_timeout(WAIT_MAX) {
@@ -133,10 +134,10 @@ impl Connections {
     /// exit and its last reports matter. Returns the event to show to the user, if there is one.
     fn handle_while_stopping(&mut self, index: usize, event: LinkEvent) -> Option<Event> {
         match event {
-            LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
+            LinkEvent::Closed(_) => self.hosts[index].is_link_open = false,
             // A local agent has no remote shell whose end could be awaited, so forget the host now.
             LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
-            LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_left = true,
+            LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_stopped = true,
             LinkEvent::Reply(Reply::BackupFailed(failure)) => {
                 return Some(Event::BackupFailed(failure));
             }
@@ -152,7 +153,7 @@ impl Connections {
         let started_at = self.clock.now();
         let mut running = Vec::new();
         for host in &mut self.hosts {
-            if host.is_linked && host.state == State::Up {
+            if host.is_link_open && host.state == State::Up {
                 running.push(host.name.clone());
             }
             // Dropping the sender closes the shell's standard input.
@@ -162,7 +163,7 @@ impl Connections {
             };
             // A shell that has closed its output is about to exit, so wait briefly instead of
             // killing it.
-            while !host.is_linked
+            while !host.is_link_open
                 && !link.has_exited()
                 && self.clock.now() - started_at < EXIT_TIMEOUT
             {
@@ -177,7 +178,7 @@ impl Connections {
     fn is_backup_unconfirmed(&self, job: &Job) -> bool {
         let votes = |host: &Host| job.servers.iter().any(|it| job.hosts[it.host] == host.name);
         let mut voters = self.hosts.iter().filter(|it| self.is_local() || votes(it));
-        let has_backup = voters.clone().any(|it| it.has_left);
-        voters.any(|it| !it.has_left && (it.state == State::Up || !has_backup))
+        let has_backup = voters.clone().any(|it| it.has_stopped);
+        voters.any(|it| !it.has_stopped && (it.state == State::Up || !has_backup))
     }
 }

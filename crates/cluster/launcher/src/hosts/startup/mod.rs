@@ -11,6 +11,7 @@
 //! without that host. To resume from a data directory, the most recent replica seeds a new
 //! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
 
+mod connection_tests;
 mod plan;
 
 use std::cmp::Reverse;
@@ -21,7 +22,6 @@ use std::time::{Duration, Instant};
 
 use plurix::Status;
 
-use super::addresses::{Endpoint, Search, choose, misses, reach};
 use super::connections::{Host, State};
 use super::default_page_servers;
 use crate::clock::format_duration;
@@ -47,10 +47,17 @@ const FORM_FAILURE_TIMEOUTS: u32 = 10;
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const STATUS_PERIOD: Duration = Duration::from_millis(25);
 
+/// What to assume about the hosts that are not up, when looking for a running job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SilentHosts {
+    MayRunJob,
+    DoNotCount,
+}
+
 /// A host that has answered [`Request::Prepare`].
 struct Prepared {
     /// The index among the connections.
-    index: usize,
+    connection: usize,
     info: HostInfo,
 }
 
@@ -62,18 +69,15 @@ struct Addresses {
     all: Vec<(usize, IpAddr)>,
 }
 
-/// The hosts that have failed a connection test, by their index among the connections, and why.
-type Problems = Vec<(usize, String)>;
-
 /// Brings up the job's cluster on the run's hosts, or attaches to the cluster that already runs
 /// there. Returns the handle for connecting to its page servers.
 pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
     // The id under which this run reserves the data directory on each host.
-    let lease = random();
-    let mut startup = Startup { run, lease };
+    let lease_id = random();
+    let mut startup = Startup { run, lease_id };
     startup.connect()?;
     // Assume that unreachable hosts still run the job, so that no second copy of it is started.
-    if let Some(job) = startup.running_job(|host| host.state != State::Up) {
+    if let Some(job) = startup.running_job(SilentHosts::MayRunJob) {
         return startup.attach(job);
     }
     // Without a majority of the hosts, `launch` fails and explains why.
@@ -82,8 +86,8 @@ pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
     }
     // Each unsuccessful attempt excludes a host, so this loop ends.
     loop {
-        if let Some(connection) = startup.launch()? {
-            return Ok(connection);
+        if let Some(cluster) = startup.launch()? {
+            return Ok(cluster);
         }
     }
 }
@@ -91,18 +95,18 @@ pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
 struct Startup<'a, 'b> {
     run: &'a mut Run<'b>,
     /// The id of this run in its leases on the data directory.
-    lease: u64,
+    lease_id: u64,
 }
 
 impl Startup<'_, '_> {
-    fn up(&self) -> Vec<usize> {
+    fn hosts_up(&self) -> Vec<usize> {
         let hosts = &self.run.remote.hosts;
         let is_up = |index: &usize| hosts[*index].state == State::Up;
         (0..hosts.len()).filter(is_up).collect()
     }
 
     fn has_majority(&self) -> bool {
-        2 * self.up().len() > self.run.remote.hosts.len()
+        2 * self.hosts_up().len() > self.run.remote.hosts.len()
     }
 
     fn names(&self, indices: &[usize]) -> Vec<String> {
@@ -126,8 +130,7 @@ impl Startup<'_, '_> {
             let awaited = hosts.filter(|it| it.state == State::Connecting);
             let awaited = awaited.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
-            // `|_| false` counts no unanswered host towards the job's quorum.
-            if awaited.is_empty() || self.running_job(|_| false).is_some() {
+            if awaited.is_empty() || self.running_job(SilentHosts::DoNotCount).is_some() {
                 return Ok(());
             }
             if now > REPORT_AFTER && !is_reported {
@@ -141,14 +144,15 @@ impl Startup<'_, '_> {
 
     /// Returns a job that some host reports as running, if a quorum of its page servers may still
     /// be alive. A page server counts if its host reports the job, if this run does not list its
-    /// host and so cannot know, or if its host satisfies `may_run`.
-    fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
+    /// host and so cannot know, or if its host is not up and `silent` is `MayRunJob`.
+    fn running_job(&self, silent: SilentHosts) -> Option<Job> {
         let hosts = &self.run.remote.hosts;
         let may_be_alive = |job: &Job, name: &str| {
             let Some(host) = hosts.iter().find(|it| it.name == name) else {
                 return true;
             };
-            host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
+            let reports_job = host.running_job.as_ref().is_some_and(|it| it.id == job.id);
+            reports_job || (silent == SilentHosts::MayRunJob && host.state != State::Up)
         };
         let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
         let job = reported.find(|job| job.has_quorum(|name| may_be_alive(job, name)));
@@ -162,9 +166,9 @@ impl Startup<'_, '_> {
         let hosts = job.hosts.join(",");
         let listed = &self.run.remote.config.names;
         // The command must list the job's original hosts, but not those added or drained since.
+        let mut original_hosts = job.hosts[..job.initial_hosts].iter();
         ensure!(
-            (job.hosts[..job.initial_hosts].iter())
-                .all(|it| listed.contains(it) || job.is_drained(it)),
+            original_hosts.all(|it| listed.contains(it) || job.is_drained(it)),
             Hosts: "a job with this --dir is running on {hosts}; list all these hosts to attach to \
              it"
         );
@@ -189,13 +193,13 @@ impl Startup<'_, '_> {
 
         self.run.remote.job = Some(job.clone());
         // A host that has lost the job, for example in a reboot, starts its part again.
-        for index in self.up() {
+        for index in self.hosts_up() {
             self.run.remote.send_job(index);
         }
         self.run.remote.follow_layout();
         // Any status shows that there is a leader, and no particular host is required.
-        let connection = self.await_cluster(&job, &[], |_| true)?;
-        Ok(connection.expect("no host is required"))
+        let cluster = self.await_cluster(&job, &[], |_| true)?;
+        Ok(cluster.expect("no host is required"))
     }
 
     /// Has the agent on each host that is up acquire a [`Lease`](crate::directory_lease::Lease),
@@ -207,7 +211,7 @@ impl Startup<'_, '_> {
             return Ok(());
         };
         let dir = dir.into();
-        let run = self.lease;
+        let run = self.lease_id;
         let recipients = self.send_all(&Request::Reserve { dir, run });
         let started_at = self.run.remote.clock.now();
 
@@ -218,9 +222,11 @@ impl Startup<'_, '_> {
             let waited = self.run.poll(Duration::MAX)? - started_at;
             for index in &recipients {
                 let answer = &mut self.run.remote.hosts[*index].answer;
-                // Leave only `Reserved` in place, so that a host with any other answer stays
-                // awaited.
-                match answer.take_if(|it| !matches!(it, Reply::Reserved)) {
+                if matches!(answer, Some(Reply::Reserved)) {
+                    continue;
+                }
+                // Taking any other answer keeps the host awaited.
+                match answer.take() {
                     Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
                     Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
                         self.run.view.print(Level::Warnings, text);
@@ -237,7 +243,7 @@ impl Startup<'_, '_> {
             };
             is_complete = !recipients.iter().any(is_awaited) || waited > timeout;
         }
-        self.exclude_awaited("its agent could not reserve --dir in time");
+        self.exclude_unanswered("its agent could not reserve --dir in time");
         Ok(())
     }
 
@@ -247,25 +253,25 @@ impl Startup<'_, '_> {
     fn launch(&mut self) -> Result<Option<Cluster>> {
         self.exclude_lost()?;
         // This launcher starts the job, so it must also stop the job when the run ends.
-        self.run.remote.is_owner = true;
+        self.run.remote.may_stop_job = true;
         let Some(prepared) = self.prepare()? else {
             return Ok(None);
         };
-        let up = self.up();
+        let up = self.hosts_up();
         let Some(addresses) = self.choose_servers(&prepared)? else {
             return Ok(None);
         };
         let job = self.plan(&up, &prepared, &addresses)?;
 
-        // `host` is the position within the job, and `index` that among the connections.
-        for (host, index) in up.iter().enumerate() {
+        // The job numbers its hosts in the order of `up`.
+        for (host, connection) in up.iter().enumerate() {
             let job = Box::new(job.clone());
-            self.run.remote.hosts[*index].send(Request::Start { job, host });
+            self.run.remote.hosts[*connection].send(Request::Start { job, host });
         }
-        let cluster = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
+        let cluster = self.await_cluster(&job, &up, |status| have_all_joined(&job, status))?;
         match cluster {
             Some(_) => self.commit(job, &up)?,
-            None => self.check_seed_remains(&job, &up)?,
+            None => self.fail_if_seed_excluded(&job, &up)?,
         }
         Ok(cluster)
     }
@@ -276,11 +282,11 @@ impl Startup<'_, '_> {
     fn prepare(&mut self) -> Result<Option<Vec<Prepared>>> {
         let dir = self.run.remote.dir.clone().map(OsString::from);
         let recipients = self.send_all(&Request::Prepare { dir });
-        let Some(answers) = self.collect(&recipients)? else {
+        let Some(answers) = self.collect_answers(&recipients)? else {
             return Ok(None);
         };
         let prepared = answers.into_iter().filter_map(|answer| match answer {
-            (index, Reply::Prepared(info)) => Some(Prepared { index, info }),
+            (connection, Reply::Prepared(info)) => Some(Prepared { connection, info }),
             _ => None,
         });
         let mut prepared = Vec::from_iter(prepared);
@@ -292,7 +298,7 @@ impl Startup<'_, '_> {
     /// After a failed attempt to start `job`, fails if the host of its seed was excluded. The seed
     /// is the replica from which the job resumes, so a retry without it could silently discard the
     /// job's progress. `up` maps the job's hosts to their indices among the connections.
-    fn check_seed_remains(&self, job: &Job, up: &[usize]) -> Result<()> {
+    fn fail_if_seed_excluded(&self, job: &Job, up: &[usize]) -> Result<()> {
         for seed in job.servers.iter().filter(|it| it.is_seed) {
             let Host {
                 name,
@@ -336,7 +342,7 @@ impl Startup<'_, '_> {
         let lost = hosts.iter().filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
         let lost: Vec<_> = lost.collect();
-        let up = self.up().len();
+        let up = self.hosts_up().len();
         let all = hosts.len();
         ensure!(
             self.has_majority(),
@@ -366,7 +372,7 @@ impl Startup<'_, '_> {
 
     /// Sends a request to all hosts that are up, and returns those hosts.
     fn send_all(&mut self, request: &Request) -> Vec<usize> {
-        let up = self.up();
+        let up = self.hosts_up();
         for index in &up {
             let host = &mut self.run.remote.hosts[*index];
             host.answer = None;
@@ -376,7 +382,7 @@ impl Startup<'_, '_> {
     }
 
     /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
-    fn collect(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
+    fn collect_answers(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
         let answer = |index: &usize| {
             let host = &mut self.run.remote.hosts[*index];
@@ -392,108 +398,17 @@ impl Startup<'_, '_> {
         while self.run.remote.hosts.iter().any(Host::is_awaited) {
             if self.run.poll(Duration::MAX)? > deadline {
                 let timeout = format_duration(ANSWER_TIMEOUT);
-                self.exclude_awaited(&format!("its agent did not answer within {timeout}"));
+                self.exclude_unanswered(&format!("its agent did not answer within {timeout}"));
             }
         }
         Ok(())
     }
 
-    fn exclude_awaited(&mut self, problem: &str) {
+    fn exclude_unanswered(&mut self, problem: &str) {
         let hosts = self.run.remote.hosts.iter_mut();
         for host in hosts.filter(|it| it.is_awaited()) {
             host.exclude(problem.to_owned());
         }
-    }
-
-    /// Has all `prepared` hosts test their connections to each other, and chooses the hosts and
-    /// addresses of the voting page servers. Returns `None` if a host was lost, or was excluded
-    /// because of a failed test. The caller then starts over without that host.
-    fn choose_servers(&mut self, prepared: &[Prepared]) -> Result<Option<Addresses>> {
-        let endpoints = Vec::from_iter(prepared.iter().map(|it| it.info.endpoint.clone()));
-        let mut problems = Vec::new();
-        // The quick test may miss a slow address that all hosts reach, so repeat a failed test
-        // thoroughly before excluding any host.
-        for search in [Search::Quick, Search::Thorough] {
-            let recipients = self.send_all(&Request::Reach {
-                endpoints: endpoints.clone(),
-                is_thorough: search == Search::Thorough,
-            });
-            let from_launcher = reach(&endpoints, search)?;
-            let Some(answers) = self.collect(&recipients)? else {
-                return Ok(None);
-            };
-            match self.evaluate_tests(prepared, &endpoints, &from_launcher, &answers) {
-                Ok(addresses) => return Ok(Some(addresses)),
-                Err(found) => problems = found,
-            }
-        }
-        for (index, problem) in problems {
-            self.run.remote.hosts[index].exclude(problem);
-        }
-        Ok(None)
-    }
-
-    /// Evaluates the connection tests: chooses the voting page servers, and the best address of
-    /// each of the `prepared` hosts. `from_launcher` and the hosts' `answers` list the addresses of
-    /// each of the `endpoints` that they have reached. Unless every machine reaches every voter,
-    /// fails with the hosts to exclude.
-    fn evaluate_tests(
-        &self,
-        prepared: &[Prepared],
-        endpoints: &[Endpoint],
-        from_launcher: &[Vec<IpAddr>],
-        answers: &[(usize, Reply)],
-    ) -> Result<Addresses, Problems> {
-        let reached = answers.iter().filter_map(|answer| match answer {
-            (index, Reply::Reached(reached)) => Some((*index, reached.as_slice())),
-            _ => None,
-        });
-        let (testers, from_hosts): (Vec<_>, Vec<_>) = reached.unzip();
-        let count = self.run.config.page_servers as usize;
-        let voters = choose(endpoints, from_launcher, &from_hosts, count);
-        let describe = |target: &Prepared, addresses: &[IpAddr]| {
-            let name = &self.run.remote.hosts[target.index].name;
-            let port = target.info.endpoint.port;
-            format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
-        };
-
-        let mut problems = Vec::new();
-        // The launcher reaches too few hosts, so blame those that it cannot reach.
-        if voters.len() < count {
-            for (host, reached) in prepared.iter().zip(from_launcher) {
-                if reached.is_empty() {
-                    let problem = describe(host, &host.info.endpoint.addresses);
-                    problems.push((host.index, format!("this machine {problem}")));
-                }
-            }
-            return Err(problems);
-        }
-        // Blame each host that cannot reach one of the voters.
-        for (tester, reached) in testers.into_iter().zip(&from_hosts) {
-            let is_missed =
-                |(voter, address): &&(usize, IpAddr)| !reached[*voter].contains(address);
-            if let Some((voter, address)) = voters.iter().find(is_missed) {
-                problems.push((tester, describe(&prepared[*voter], &[*address])));
-            }
-        }
-        if !problems.is_empty() {
-            return Err(problems);
-        }
-
-        // Any host may get a store-only server, at the address that the fewest hosts fail to reach.
-        let best_address = |(host, endpoint): (usize, &Endpoint)| {
-            let addresses = endpoint.addresses.iter();
-            Some((
-                host,
-                *addresses.min_by_key(|it| misses(&from_hosts, host, it))?,
-            ))
-        };
-        let all = endpoints
-            .iter()
-            .enumerate()
-            .filter_map(best_address)
-            .collect();
-        Ok(Addresses { voters, all })
     }
 
     /// Waits until the leader's status satisfies `is_ready` and, for a new cluster, until all shard
@@ -514,8 +429,8 @@ impl Startup<'_, '_> {
         let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
         // Copying a resumed heap to the other page servers can take any time, so in that case the
         // deadline is set only once the status is ready.
-        let is_copying = job.is_resumed && !job.is_committed;
-        let mut deadline = (!is_copying).then_some(started_at + timeout);
+        let is_copying_heap = job.is_resumed && !job.is_committed;
+        let mut deadline = (!is_copying_heap).then_some(started_at + timeout);
         loop {
             let now = self.run.poll(Duration::MAX)?;
             let hosts = &self.run.remote.hosts;
@@ -528,10 +443,7 @@ impl Startup<'_, '_> {
             if let Some((_, status)) = &stall.status
                 && is_ready(status)
             {
-                // Wait for all stores, because a resumed team would consider the shards of a late
-                // store lost.
-                let is_missing = |it: &&Server| !job.is_committed && !it.stores_shards(status);
-                let Some(server) = job.all_servers().find(is_missing) else {
+                let Some(server) = awaited_store(job, status) else {
                     stall.reset(now);
                     return Ok(Some(cluster));
                 };
@@ -553,8 +465,17 @@ impl Startup<'_, '_> {
     }
 }
 
+/// Returns a page server of a starting `job` whose shard store does not report to the leader yet. A
+/// resumed program would consider the shards of such a store lost.
+fn awaited_store<'a>(job: &'a Job, status: &Status) -> Option<&'a Server> {
+    if job.is_committed {
+        return None;
+    }
+    job.all_servers().find(|it| !it.stores_shards(status))
+}
+
 /// Whether all page servers vote, and all agents and stations have joined.
-fn is_complete(job: &Job, status: &Status) -> bool {
+fn have_all_joined(job: &Job, status: &Status) -> bool {
     let mut members = job.stations().chain((0..job.hosts.len()).map(agent_number));
     job.servers.iter().all(|it| it.votes(status)) && members.all(|it| is_connected(status, it))
 }

@@ -18,33 +18,37 @@ use crate::random;
 #[derive(Clone, Copy)]
 struct Seed<'a> {
     /// Index into the list of [`Prepared`] hosts.
-    host: usize,
+    prepared_index: usize,
     replica: &'a Replica,
 }
 
 impl Startup<'_, '_> {
     /// Builds the description of a new cluster's job: its page servers at the chosen `addresses`,
-    /// the host of each station, and its TLS keys. `up` lists the participating hosts by their
-    /// index among the connections, and `prepared` has what they have reported about themselves.
+    /// the host of each station, and its TLS keys. `job_hosts` lists the participating hosts by
+    /// their index among the connections, and `prepared` has what they have reported about
+    /// themselves.
     pub(super) fn plan(
         &self,
-        up: &[usize],
+        job_hosts: &[usize],
         prepared: &[Prepared],
         addresses: &Addresses,
     ) -> Result<Job> {
         let config = &self.run.config;
         // The seed is the replica of an earlier run from which the job resumes, if any.
         let seed = self.choose_seed(prepared, &addresses.voters)?;
-        let mut job = Job::new(random(), self.names(up), config.settings.clone());
+        let mut job = Job::new(random(), self.names(job_hosts), config.settings.clone());
         job.dir = self.run.remote.dir.clone().map(OsString::from);
-        job.lease = self.lease;
+        job.lease = self.lease_id;
         job.is_resumed = seed.is_some();
-        add_voters(&mut job, up, prepared, &addresses.voters, seed);
+        add_voters(&mut job, job_hosts, prepared, &addresses.voters, seed);
 
         // Assign the stations round-robin to the entries of the host list, skipping excluded hosts.
-        let slots = self.run.remote.config.slots.iter();
-        let slots = slots.filter_map(|index| position_in_job(up, *index));
-        job.homes = slots.cycle().take(config.stations as usize).collect();
+        let entries = self.run.remote.config.slots.iter();
+        let usable_hosts = entries.filter_map(|connection| position_in_job(job_hosts, *connection));
+        job.homes = usable_hosts
+            .cycle()
+            .take(config.stations as usize)
+            .collect();
 
         // All hosts share one certificate, which names all their addresses.
         let ips = prepared.iter().flat_map(|it| &it.info.endpoint.addresses);
@@ -53,16 +57,19 @@ impl Startup<'_, '_> {
 
         // An executable can later move only to CPUs with all extensions of the one it starts on.
         if config.is_unmodified && !job.is_resumed {
-            let cpu =
-                |index: &usize| Some(&prepared.iter().find(|it| it.index == *index)?.info.cpu);
-            let cpus = Vec::from_iter(up.iter().filter_map(cpu));
+            let find = |connection: &usize| prepared.iter().find(|it| it.connection == *connection);
+            let cpus = Vec::from_iter(job_hosts.iter().filter_map(find).map(|it| &it.info.cpu));
             if let Some(warning) = job.start_on_portable_cpu(&cpus) {
                 self.run.view.warning(warning);
             }
         }
 
-        let count = config.shard_servers.map_or(up.len(), |it| it as usize);
-        job.plan_stores(&store_candidates(up, prepared, &addresses.all), count);
+        // By default, every host gets a page server that stores checkpoint shards.
+        let server_count = config
+            .shard_servers
+            .map_or(job_hosts.len(), |it| it as usize);
+        let candidates = store_candidates(job_hosts, prepared, &addresses.all);
+        job.plan_stores(&candidates, server_count);
         Ok(job)
     }
 
@@ -74,21 +81,26 @@ impl Startup<'_, '_> {
         prepared: &'a [Prepared],
         voters: &[(usize, IpAddr)],
     ) -> Result<Option<Seed<'a>>> {
-        let name_of = |host: &Prepared| &self.run.remote.hosts[host.index].name;
+        let name_of = |host: &Prepared| &self.run.remote.hosts[host.connection].name;
         // `prepared` is sorted with the most recent replica first, so the lowest index is the best.
-        if let Some(host) = voters.iter().map(|(host, _)| *host).min()
-            && let Some(replica) = &prepared[host].info.replica
+        let best_voter = voters.iter().map(|(index, _)| *index).min();
+        if let Some(prepared_index) = best_voter
+            && let Some(replica) = &prepared[prepared_index].info.replica
         {
             replica.check_same_job(prepared.iter().flat_map(|it| &it.info.replica))?;
             let text = format!(
                 "resuming from the heap {} in --dir on host {}",
                 replica.name,
-                name_of(&prepared[host])
+                name_of(&prepared[prepared_index])
             );
             self.run.view.print(Level::Warnings, text);
-            return Ok(Some(Seed { host, replica }));
+            return Ok(Some(Seed {
+                prepared_index,
+                replica,
+            }));
         }
 
+        // No voter has a replica. If any other host has one, that host is first in `prepared`.
         if prepared[0].info.replica.is_some() {
             let host = name_of(&prepared[0]);
             bail!(
@@ -111,25 +123,26 @@ impl Startup<'_, '_> {
 
 /// Adds a voting page server to `job` for each of the `voters`, which are indices into `prepared`
 /// with an IP address. The `seed`, from whose replica the job resumes, keeps its directory, and the
-/// others get new ones. `up` maps the job's hosts to their indices among the connections.
+/// others get new ones. `job_hosts` has the connection index of each of the job's hosts.
 fn add_voters(
     job: &mut Job,
-    up: &[usize],
+    job_hosts: &[usize],
     prepared: &[Prepared],
     voters: &[(usize, IpAddr)],
     seed: Option<Seed<'_>>,
 ) {
     job.voter_count = voters.len();
-    for (number, &(voter, ip)) in (1..).zip(voters) {
-        let Prepared { index, info } = &prepared[voter];
-        let seed = seed.filter(|seed| seed.host == voter);
+    for (number, &(prepared_index, ip)) in (1..).zip(voters) {
+        let Prepared { connection, info } = &prepared[prepared_index];
+        let seed = seed.filter(|seed| seed.prepared_index == prepared_index);
         let name = match seed {
             Some(seed) => seed.replica.name.clone(),
             None => format!("server-{number}-{:08x}", job.id as u32),
         };
         // A standalone page server has the number 0.
         let number = if voters.len() == 1 { 0 } else { number };
-        let host = position_in_job(up, *index).expect("only hosts that are up were surveyed");
+        let host = position_in_job(job_hosts, *connection)
+            .expect("only hosts that are job_hosts were surveyed");
         let address = SocketAddr::new(ip, info.endpoint.port);
         job.servers.push(Server {
             is_seed: seed.is_some(),
@@ -140,16 +153,17 @@ fn add_voters(
 
 /// Lists the hosts that can run a shard store, in the order of the job's hosts. Each has the
 /// address that its store would use, and the old directories with checkpoint shards that it can
-/// access. `addresses` holds indices into `prepared`, and `up` maps the job's hosts to connections.
+/// access. `addresses` holds indices into `prepared`, and `job_hosts` maps the job's hosts to
+/// connections.
 fn store_candidates<'a>(
-    up: &[usize],
+    job_hosts: &[usize],
     prepared: &'a [Prepared],
     addresses: &[(usize, IpAddr)],
 ) -> Vec<Candidate<'a>> {
-    let candidates = addresses.iter().filter_map(|&(host, ip)| {
-        let Prepared { index, info } = &prepared[host];
+    let candidates = addresses.iter().filter_map(|&(prepared_index, ip)| {
+        let Prepared { connection, info } = &prepared[prepared_index];
         Some(Candidate {
-            host: position_in_job(up, *index)?,
+            host: position_in_job(job_hosts, *connection)?,
             address: SocketAddr::new(ip, info.endpoint.port),
             shard_dirs: &info.shard_dirs,
         })
@@ -159,7 +173,7 @@ fn store_candidates<'a>(
     candidates
 }
 
-/// Converts an `index` among the connections to one among the job's hosts, which are those `up`.
-fn position_in_job(up: &[usize], index: usize) -> Option<usize> {
-    up.iter().position(|other| *other == index)
+/// Converts an `index` among the connections to one among the job's hosts, which `job_hosts` lists.
+fn position_in_job(job_hosts: &[usize], index: usize) -> Option<usize> {
+    job_hosts.iter().position(|other| *other == index)
 }

@@ -30,22 +30,22 @@ pub(crate) struct Markov {
     /// The recent faults, each with the computing time since the previous one.
     faults: VecDeque<(Key, Micros)>,
     /// Number of faults that have been forgotten, and the number of each key's latest fault.
-    forgotten: usize,
-    latest: BTreeMap<Key, usize>,
+    dropped_faults: usize,
+    latest_number: BTreeMap<Key, usize>,
 }
 
 impl Markov {
     /// Records a fault, and returns the faults that closely followed the same fault last time, so
     /// that their pages can be prefetched.
     ///
-    /// `position` identifies the place in the program at which the current phase has begun. `gap`
-    /// is the computing time since the previous fault.
+    /// Faults are the same only at the same `position` in the program, which its latest barriers
+    /// identify. `time_since_previous` is the computing time since the previous fault.
     pub(crate) fn on_fault(
         &mut self,
         position: u64,
         page: Pages,
         access: Access,
-        gap: Micros,
+        time_since_previous: Micros,
     ) -> Vec<(Pages, Access)> {
         let key = Key {
             position,
@@ -54,12 +54,12 @@ impl Markov {
         };
 
         // Faults are numbered consecutively, including those that have left the bounded history.
-        let number = self.forgotten + self.faults.len();
-        let followers = match self.latest.insert(key, number) {
+        let number = self.dropped_faults + self.faults.len();
+        let followers = match self.latest_number.insert(key, number) {
             Some(previous) => self.followers(previous, position),
             None => Vec::new(),
         };
-        self.faults.push_back((key, gap));
+        self.faults.push_back((key, time_since_previous));
         if self.faults.len() > HISTORY {
             self.forget_oldest();
         }
@@ -75,9 +75,9 @@ impl Markov {
         let mut followers = Vec::new();
         let mut elapsed = 0;
         // Sequence numbers also count the faults that have been dropped from the front.
-        let next_index = number + 1 - self.forgotten;
-        for (key, gap) in self.faults.range(next_index..).take(DEPTH) {
-            elapsed += gap;
+        let next_index = number + 1 - self.dropped_faults;
+        for (key, time_since_previous) in self.faults.range(next_index..).take(DEPTH) {
+            elapsed += time_since_previous;
             if key.position != position || elapsed > HORIZON {
                 break;
             }
@@ -89,18 +89,19 @@ impl Markov {
     /// Removes the oldest fault, and its key unless that has occurred again.
     fn forget_oldest(&mut self) {
         if let Some((oldest, _)) = self.faults.pop_front() {
-            if self.latest.get(&oldest) == Some(&self.forgotten) {
-                self.latest.remove(&oldest);
+            if self.latest_number.get(&oldest) == Some(&self.dropped_faults) {
+                self.latest_number.remove(&oldest);
             }
-            self.forgotten += 1;
+            self.dropped_faults += 1;
         }
     }
 
     /// Returns whether a read fault on `page` is among the last `DEPTH` faults, and at most
-    /// `HORIZON` of computing time before the latest one. A write fault then belongs to that read.
+    /// `HORIZON` of computing time before the latest one. A write fault on the page is then
+    /// treated as part of the same read-modify-write.
     pub(crate) fn has_just_read(&self, page: Pages) -> bool {
         let mut elapsed = 0;
-        for (key, gap) in self.faults.iter().rev().take(DEPTH) {
+        for (key, time_since_previous) in self.faults.iter().rev().take(DEPTH) {
             if elapsed > HORIZON {
                 break;
             }
@@ -108,8 +109,7 @@ impl Markov {
                 return true;
             }
 
-            // A fault's `gap` is the time before it, so it counts only for the earlier faults.
-            elapsed += gap;
+            elapsed += time_since_previous;
         }
         false
     }

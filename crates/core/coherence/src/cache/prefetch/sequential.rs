@@ -11,6 +11,8 @@ const WINDOW_MAX: u32 = 512;
 /// Maximum growth of the window per fault, in pages. It limits how far a sweep overshoots into the
 /// data of other nodes.
 const GROWTH_MAX: u32 = 32;
+/// The tolerance with which the detector compares page numbers.
+const EXACT: u64 = 0;
 
 /// The sweeps over consecutive pages, for reading and for writing.
 #[derive(Debug, Default)]
@@ -19,62 +21,70 @@ pub(crate) struct Sequential(ByAccess<Detector<STREAMS>>);
 impl Sequential {
     /// Records a fault at `address`, and returns the consecutive page numbers to fetch for it.
     ///
-    /// The node already has the `gap` pages directly below that address, so an ascending sweep may
-    /// have passed them without a fault.
-    pub(crate) fn on_fault(&mut self, address: u64, access: Access, gap: u32) -> Stream {
+    /// The node already has the `cached_below` pages directly below that address, so an ascending
+    /// sweep may have passed them without a fault.
+    pub(crate) fn on_fault(&mut self, address: u64, access: Access, cached_below: u32) -> Stream {
         let detector = &mut self.0[access];
         let page = (address / PAGE_BYTES) as i64;
 
         // If an earlier sweep has started at this page, assume that it repeats, and request up to
         // 64 of its pages together.
-        let request = match detector.repeat(page, BLOCK_PAGES) {
-            Some(repeated) => repeated,
-            None => continue_or_start(detector, page, gap),
-        };
+        let request = detector
+            .repeat(page, BLOCK_PAGES)
+            .or_else(|| continue_sweep(detector, page, cached_below))
+            .unwrap_or_else(|| start_sweep(detector, page));
         detector.record_miss(page);
         request
     }
 }
 
-/// Returns the pages to fetch for a miss on page number `page`, and records them in `detector`.
+/// Returns the pages to fetch for a miss on page number `page`, and records them in `detector`, if
+/// the miss continues a known sweep over consecutive pages. Each such request is larger than the
+/// previous one (its `window` grows).
 ///
-/// If the miss continues a known sweep over consecutive pages, the number of fetched pages (the
-/// window) grows. The sweep may have ended up to `gap` pages earlier, because those pages are
-/// cached and cause no miss. Otherwise, a new sweep starts with a small window.
-fn continue_or_start(detector: &mut Detector<STREAMS>, page: i64, gap: u32) -> Stream {
-    // The detector's tolerance: page numbers must match exactly.
-    const EXACT: u64 = 0;
-    let request = |stride, window| Stream {
-        first: page,
-        stride,
-        window,
-    };
-    for end in (page - i64::from(gap)..=page).rev() {
-        let Some((sweep, _)) = detector.stream(end, EXACT) else {
+/// The `cached_below` pages directly below `page` cause no miss, so a sweep may have passed them.
+fn continue_sweep(
+    detector: &mut Detector<STREAMS>,
+    page: i64,
+    cached_below: u32,
+) -> Option<Stream> {
+    for skipped in 0..=i64::from(cached_below) {
+        let sweep_end = page - skipped;
+        let Some((sweep, _)) = detector.stream(sweep_end, EXACT) else {
             continue;
         };
-        // Only an established ascending sweep may bridge a gap. A single earlier miss is no
-        // evidence that the thread has passed the cached pages.
-        let is_established_ascent = sweep.stride * i64::from(sweep.window) > 1;
-        if end == page || is_established_ascent {
-            let window = sweep.next_window(WINDOW_MAX.min(sweep.window + GROWTH_MAX));
-            let continued = request(sweep.stride, window);
-            detector.record_request(end, EXACT, continued);
-            return continued;
+
+        // A single earlier miss is no evidence that the thread has passed the cached pages.
+        let has_ascended_several_pages = sweep.stride * i64::from(sweep.window) > 1;
+        if skipped == 0 || has_ascended_several_pages {
+            let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
+            let request = Stream {
+                first: page,
+                stride: sweep.stride,
+                window: sweep.next_window(window_max),
+            };
+            detector.record_request(sweep_end, EXACT, request);
+            return Some(request);
         }
     }
+    None
+}
 
-    // A sweep descends if the two pages above have recently missed. Its first request then includes
-    // the page below. Any other miss fetches only its own page.
+/// Returns the pages to fetch for a miss on page number `page` that continues no known sweep over
+/// memory, and records them in `detector` as the start of a new sweep.
+///
+/// If the two pages above have recently missed, the sweep descends, and the page below is fetched
+/// too. Any other miss fetches only its own page.
+fn start_sweep(detector: &mut Detector<STREAMS>, page: i64) -> Stream {
     let longest_ignored_stride = 0;
     let is_descending = detector.stride(page, EXACT, longest_ignored_stride) == Some(-1);
-    let started = if is_descending {
-        request(-1, 2)
-    } else {
-        request(1, 1)
+    let request = Stream {
+        first: page,
+        stride: if is_descending { -1 } else { 1 },
+        window: if is_descending { 2 } else { 1 },
     };
-    detector.record_request(page, EXACT, started);
-    started
+    detector.record_request(page, EXACT, request);
+    request
 }
 
 #[cfg(test)]

@@ -29,19 +29,22 @@ impl Strides {
         const SAME_PAGE: u64 = PAGE_BYTES - 1;
         let detector = &mut self.0[access];
         let address = address as i64;
-        let request = |stride, window| Stream {
+
+        // Strides of up to about a page are left to the sequential prefetcher.
+        let longest_ignored_stride = PAGE_BYTES + TOLERANCE;
+        let (stride, window) = if let Some((known, _)) = detector.stream(address, SAME_PAGE) {
+            (known.stride, known.next_window(DEPTH_MAX))
+        } else if let Some(stride) = detector.stride(address, TOLERANCE, longest_ignored_stride) {
+            // A new stream begins with two addresses.
+            (stride, 2)
+        } else {
+            // There is no pattern, so nothing is prefetched.
+            (0, 0)
+        };
+        let request = Stream {
             first: address + stride,
             stride,
             window,
-        };
-        let request = if let Some((stream, _)) = detector.stream(address, SAME_PAGE) {
-            request(stream.stride, stream.next_window(DEPTH_MAX))
-        } else if let Some(stride) = detector.stride(address, TOLERANCE, PAGE_BYTES + TOLERANCE) {
-            // A new stream. Strides of up to about a page are left to the sequential prefetcher.
-            request(stride, 2)
-        } else {
-            // There is no pattern, so nothing is prefetched.
-            request(0, 0)
         };
 
         if request.window == 0 {

@@ -74,7 +74,8 @@ pub(crate) fn unwind(tracee: Tracee, registers: &mut Registers) -> io::Result<Fr
     // and may have changed them. Before that, they are still intact.
     if registers.instruction_pointer() - HANDLER >= SAVED {
         let stack = registers.stack_pointer();
-        let [number, site, arguments @ .., saved_owner]: [u64; 9] = tracee.read(stack - FRAME)?;
+        let saved_words: [u64; 9] = tracee.read(stack - FRAME)?;
+        let [number, site, arguments @ .., saved_owner] = saved_words;
         // The result register, `rax`, has the call's number at the entry.
         registers.set_result(number as i64);
         // The handler is entered with the address of the program's `syscall` instruction in `rcx`.

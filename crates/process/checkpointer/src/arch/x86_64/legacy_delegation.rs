@@ -12,8 +12,11 @@ pub(crate) const OPEN_CALLS: [c_long; 1] = [SYS_open];
 /// The calls besides `clone` and `clone3` that start a process.
 pub(crate) const FORK_CALLS: [c_long; 2] = [SYS_fork, SYS_vfork];
 
-/// Returns the memory that a legacy call accesses, or `None` if `number` is not a legacy call that
-/// a deputy can execute. The arguments are named `a` to `d`, in the order of the manual page.
+/// Returns the memory that an x86-only legacy call reads and writes. If a thread on another host
+/// makes the call, a local *deputy* thread executes it, and needs that memory.
+///
+/// Returns `None` for a call that is not listed. `a` to `d` are the arguments in the order of the
+/// manual page, and the constants are sizes in bytes.
 pub(crate) fn buffers(number: c_long, arguments: [u64; 6]) -> Option<Vec<Buffer>> {
     let [a, b, c, d, ..] = arguments;
     Some(match number {

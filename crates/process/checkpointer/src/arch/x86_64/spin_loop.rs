@@ -184,10 +184,9 @@ fn is_fence(instruction: &Instruction) -> bool {
 fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
     let is_read = |access| matches!(access, OpAccess::Read | OpAccess::CondRead);
     let mut factory = InstructionInfoFactory::new();
-    let mut loads = false;
-    // The registers that an iteration reads before it writes them, and those that it writes.
-    let mut inputs = BTreeSet::new();
-    let mut outputs = BTreeSet::new();
+    let mut reads_memory = false;
+    let mut read_before_written = BTreeSet::new();
+    let mut written = BTreeSet::new();
     for instruction in body {
         // Calls, returns and unconditional jumps out of the loop disqualify it.
         let can_continue_loop = match instruction.flow_control() {
@@ -207,22 +206,24 @@ fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
             if !info.used_memory().iter().all(|it| is_read(it.access())) {
                 return false;
             }
-            loads |= !info.used_memory().is_empty();
+            reads_memory |= !info.used_memory().is_empty();
         }
 
         for used in info.used_registers() {
             let register = used.register().full_register();
-            if used.access() != OpAccess::Write && !outputs.contains(&register) {
-                inputs.insert(register);
+            if used.access() != OpAccess::Write && !written.contains(&register) {
+                read_before_written.insert(register);
             }
         }
-        let written = info
+        let writes = info
             .used_registers()
             .iter()
             .filter(|it| !is_read(it.access()));
-        outputs.extend(written.map(|it| it.register().full_register()));
+        written.extend(writes.map(|it| it.register().full_register()));
     }
-    loads && inputs.is_disjoint(&outputs)
+    // A register in both sets gets its value from the previous iteration.
+    let carries_value = !read_before_written.is_disjoint(&written);
+    reads_memory && !carries_value
 }
 
 #[cfg(test)]

@@ -195,10 +195,8 @@ pub(crate) fn return_from_handler(
 ) -> Result<()> {
     const ACTION: &str = "return from a signal handler";
     // The stack has a `ucontext_t`, in which this field points to the frame's XSAVE area.
-    let pointer = ptrace::registers(tracee.tid)
-        .context(ACTION)?
-        .stack_pointer()
-        + AREA_POINTER;
+    let entry_registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    let pointer = entry_registers.stack_pointer() + AREA_POINTER;
     let Some((layout, area)) = foreign_area(layouts, tracee, pointer) else {
         // The frame has this CPU's layout, so the kernel can restore it.
         return Ok(());

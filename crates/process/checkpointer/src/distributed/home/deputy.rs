@@ -18,8 +18,8 @@ use plurix_coherence::Futexes;
 
 use super::signals::{Disposition, STOP_SIGNALS};
 use super::syscall_delegation::{ACTION, Delegation, Stage};
-use super::{Home, NO_SIGNAL, Phase, Recall, Thread};
-use crate::arch::stub;
+use super::{Home, NO_SIGNAL, Phase, StopReason, Thread};
+use crate::arch::{Context, stub};
 use crate::distributed::message::ToNode;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
@@ -62,8 +62,9 @@ impl Home {
         let task = tree.tasks.get(tid);
         task.is_paused = false;
 
-        // The tracer's record of a call with a timeout (`timed_wait`) does not apply to the sleep
-        // in the stub. If that call has no result yet, keep the record until the call continues.
+        // `timed_wait` lets the tracer resume an interrupted call with the rest of its timeout.
+        // Take it from the tracer, which would apply it to the sleep in the stub. If the call has
+        // no result yet, save it here until the call continues.
         if let Some(thread) = self.threads.get_mut(&tid)
             && let Some(timed_wait) = task.timed_wait.take()
             && thread.result.is_none()
@@ -124,7 +125,7 @@ impl Home {
     /// for a thread that runs on a node, so it cannot run a handler now.
     ///
     /// Unless the program ignores the signal, this saves it, and requests that all threads stop and
-    /// return their registers (a *recall*), after which it is delivered.
+    /// return their registers, after which it is delivered.
     fn on_deputy_signal(&mut self, tid: Pid) -> Result<()> {
         let info = ptrace::signal_info(tid).context(ACTION)?;
         // As in the kernel, SIGCONT discards the pending stop signals of all threads.
@@ -136,10 +137,9 @@ impl Home {
             }
         }
 
-        // A stop signal from outside the job is passed to the companion's parent instead.
-        if crate::sys::stop_signals::intercept(&info)
-            || Disposition::of(tid, info.signal)? == Disposition::Ignored
-        {
+        // A stop signal from outside the job goes to the tracer's parent instead of the program.
+        let is_intercepted = crate::sys::stop_signals::intercept(&info);
+        if is_intercepted || Disposition::of(tid, info.signal)? == Disposition::Ignored {
             return Ok(());
         }
 
@@ -150,7 +150,7 @@ impl Home {
         // This keeps the thread from continuing after a futex call before it has handled the
         // signal.
         self.peers.send(node, ToNode::Signaled(tid))?;
-        self.request_recall(Recall::Signal);
+        self.request_stop(StopReason::Signal);
         Ok(())
     }
 
@@ -160,16 +160,18 @@ impl Home {
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
+
         let may_park = match self.calls.by_tid.get(&tid).map(Delegation::stage) {
+            // The deputy is free only if its call has just ended.
             Some(Stage::Executing { .. }) => self.on_call_interrupted(tree, tid)?,
             // The call is about to start, which requires a stopped deputy.
             Some(Stage::Waiting { .. }) => false,
-            // The call only waits for the nodes.
+            // The call waits for pages or for answers from the nodes, and not for the deputy.
             Some(Stage::Pinning | Stage::Updating { .. }) => true,
             None => {
                 // Use the idle deputy to `madvise` away the pages that have moved to the nodes.
                 if self.should_free_pages() {
-                    let mut batch = self.memory.free(&self.cache);
+                    let mut batch = self.memory.take_madvise_calls(&self.cache);
                     tree.events.run(self.deputy(tid), &mut batch)?;
                 }
                 true
@@ -192,20 +194,7 @@ impl Home {
             tree.events.wait_for(tid)?;
         }
 
-        // The new thread must continue where the program has called `clone`, and not in the
-        // deputy's stub. Only its stack and TLS pointers come from the kernel, and `clone` returns
-        // zero in it.
-        let inherited = self
-            .calls
-            .by_tid
-            .get(&parent)
-            .and_then(Delegation::inherited);
-        let mut context = inherited.ok_or(Error::Gone)?;
-        context
-            .registers
-            .set_stack_and_tls(&ptrace::registers(tid).context(ACTION)?);
-        context.registers.finish_syscall(0);
-
+        let context = self.context_of_new_thread(parent, tid)?;
         let mut thread = Thread::new(self.placement.place(tid, self.peers.len()));
         if self.phase == Phase::Distributed {
             self.peers.send(
@@ -217,7 +206,7 @@ impl Home {
                 },
             )?;
         } else {
-            // The threads are being stopped, so the new one counts as stopped already.
+            // The threads are being stopped, so only store the registers, as for the others.
             thread.context = Some(context);
         }
         self.threads.insert(tid, thread);
@@ -227,6 +216,20 @@ impl Home {
             self.request_gather(None);
         }
         self.park(tree, tid)
+    }
+
+    /// Returns the registers with which the program's new thread `tid` starts. It must continue
+    /// where the thread `parent` has called `clone`, and not in the injected stub that has executed
+    /// that call. Only its stack and TLS pointers therefore come from the kernel.
+    fn context_of_new_thread(&self, parent: Pid, tid: Pid) -> Result<Context> {
+        let call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
+        let mut context = call.inherited().ok_or(Error::Gone)?;
+        let from_kernel = ptrace::registers(tid).context(ACTION)?;
+        context.registers.set_stack_and_tls(&from_kernel);
+
+        // `clone` returns zero in the new thread.
+        context.registers.finish_syscall(0);
+        Ok(context)
     }
 
     /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.
@@ -250,9 +253,9 @@ impl Home {
         self.peers.send(thread.node, ToNode::Exit(tid))?;
 
         // The kernel has cleared the word at `tid_address` (`CLONE_CHILD_CLEARTID`), but the
-        // joining threads wait in the nodes' futex queues, where its wake-up does not reach them. A
-        // waiter that is stopped before this message arrives repeats its wait, and finds the word
-        // changed.
+        // joining threads wait on the nodes, where the kernel's wake-up does not reach them. Have
+        // the node that manages this futex wake them. A waiter that is stopped first loses nothing,
+        // because it repeats its wait, and finds the word changed.
         let manager = Futexes::manager(tid_address, self.peers.ids().end);
         self.peers.send(manager, ToNode::WakeAll(tid_address))
     }

@@ -10,7 +10,7 @@ use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToNode};
 use crate::distributed::openmp::Team;
-use crate::distributed::{REPORT_PERIOD_MIN, now};
+use crate::distributed::{IMMEDIATELY, REPORT_PERIOD_MIN, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Vdso;
 use crate::procfs;
@@ -34,8 +34,8 @@ impl Home {
     }
 
     /// Moves the threads of the most suitable process from this host (the *home*) to the nodes, if
-    /// that process has run here long enough. Otherwise, sets the times in `self.schedule` at which
-    /// the event loop calls this again.
+    /// that process has run here long enough, which is until `retry_at`. Otherwise, sets `check_at`
+    /// to the time at which the event loop calls this again.
     pub(super) fn try_to_distribute(
         &mut self,
         tree: &mut ProcessTree,
@@ -57,8 +57,14 @@ impl Home {
         }
 
         // Whenever the threads next run at home, the next check is due immediately.
-        self.schedule.check_at = 0;
+        self.schedule.check_at = IMMEDIATELY;
+        self.distribute(tree, host, pid)
+    }
 
+    /// Moves the threads of process `pid` from this host to the nodes. If the process cannot be
+    /// distributed in its present state, warns the user, lets it continue here, and schedules a
+    /// further attempt.
+    fn distribute(&mut self, tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid) -> Result<()> {
         // With far more threads than cores, distribution is slower. It still happens if the program
         // needs the memory of the other hosts.
         let is_oversubscribed = self.is_oversubscribed(tree.tasks.threads(pid).len());
@@ -108,6 +114,7 @@ impl Home {
         tree.pause_locally(host)?;
         let (layout, vdso) = inspect_process(tree, pid)?;
         check_paused_threads(tree, pid)?;
+
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         Tracee::main(pid)
             .read_bytes(vdso.range.start, &mut code)
@@ -116,6 +123,8 @@ impl Home {
         // The nodes start without mappings, so all of the program's count as changes.
         let regions = Layout::default().changes(&layout);
         self.memory = Memory::new(pid, layout, vdso.range.clone());
+
+        // The process's own memory joins the coherence protocol, as the first owner of all pages.
         self.cache = Cache::new(MEMORY, self.options.invalidation);
         self.enter(Phase::Paused);
 
@@ -151,10 +160,12 @@ impl Home {
     fn start_threads(&mut self, tree: &mut ProcessTree) -> Result<()> {
         let contexts = read_contexts(tree, self.memory.pid)?;
         let mut team = Team::read(self.memory.pid);
-        self.placement
-            .retain(|tid| tree.tasks.by_id.contains_key(&tid));
+        let still_exists = |tid: Pid| tree.tasks.by_id.contains_key(&tid);
+        self.placement.retain(still_exists);
         self.enter(Phase::Distributed);
-        self.has_new_team = false;
+        self.needs_new_placement = false;
+
+        // Hand out pages again, if a checkpoint has stopped that.
         self.cache.thaw();
 
         // The members of an OpenMP team are placed by their number in the team. Its primary thread
@@ -165,36 +176,44 @@ impl Home {
         self.announce_round(&team, &team_nodes)?;
         self.monitor.on_round(&self.peers, &members);
 
-        for (tid, mut context) in contexts {
-            // An interrupted system call must be restartable without this kernel's state.
-            tree.tasks.get(tid).resolve_restart(&mut context.registers);
-            restart_futex_wait(&mut context.registers);
-
-            // Threads outside the OpenMP team are placed by rank, a number that each thread gets
-            // when it is first placed. Team members get one too, so that they have a node when the
-            // team ends.
-            let node_by_rank = self.placement.place(tid, self.peers.len());
+        for (tid, context) in contexts {
+            // Every thread gets a default node, which applies while it is not in the team.
+            let default_node = self.placement.place(tid, self.peers.len());
             let node = match members.iter().position(|member| *member == tid) {
                 Some(0) => self.primary.node,
-                Some(id) => team_nodes[id],
-                None => node_by_rank,
+                Some(number) => team_nodes[number],
+                None => default_node,
             };
-            let thread = self.threads.entry(tid).or_insert(Thread::new(node));
-            thread.node = node;
-
-            // The rest of the timeout, if the thread was stopped in a timed futex wait.
-            let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
-            self.peers.send(
-                node,
-                ToNode::Start {
-                    id: tid,
-                    context: Box::new(context),
-                    timeout,
-                },
-            )?;
-            self.park(tree, tid)?;
+            self.start_thread(tree, tid, context, node)?;
         }
         Ok(())
+    }
+
+    /// Sends the registers (`context`) of the paused thread `tid` to `node`, which runs the thread
+    /// from now on. The original thread is *parked*: it sleeps until it must execute a system call.
+    fn start_thread(
+        &mut self,
+        tree: &mut ProcessTree,
+        tid: Pid,
+        mut context: Context,
+        node: NodeId,
+    ) -> Result<()> {
+        // An interrupted system call must be restartable without this kernel's state.
+        tree.tasks.get(tid).resolve_restart(&mut context.registers);
+        restart_futex_wait(&mut context.registers);
+
+        let thread = self.threads.entry(tid).or_insert(Thread::new(node));
+        thread.node = node;
+
+        // The rest of the timeout, if the thread was stopped in a timed futex wait.
+        let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
+        let start = ToNode::Start {
+            id: tid,
+            context: Box::new(context),
+            timeout,
+        };
+        self.peers.send(node, start)?;
+        self.park(tree, tid)
     }
 
     /// Sends [`ToNode::Round`] with a new number to all nodes.

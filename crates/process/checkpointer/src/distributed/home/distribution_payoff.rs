@@ -39,7 +39,7 @@ pub(super) struct Totals {
     /// Time waiting for pages, and for messages that end a futex call.
     pub(super) communicating: Micros,
     /// The part of that time for pages that a node receives for the first time.
-    pub(super) cold_misses: Micros,
+    pub(super) cold_miss_time: Micros,
     pub(super) pushed_pages: u64,
 }
 
@@ -56,7 +56,7 @@ impl Totals {
         Self {
             computing: self.computing - earlier.computing,
             communicating: self.communicating - earlier.communicating,
-            cold_misses: self.cold_misses - earlier.cold_misses,
+            cold_miss_time: self.cold_miss_time - earlier.cold_miss_time,
             pushed_pages: self.pushed_pages - earlier.pushed_pages,
         }
     }
@@ -72,18 +72,21 @@ impl Totals {
         // The number of cores that the threads would keep busy at home, where those that wait for
         // communication here would compute too.
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
+        let time_at_home = computing / parallelism;
 
-        // A thread that waits at a barrier for pushed pages looks idle, so that communication is
-        // not measured, and is estimated from the number of pages instead.
+        // Pages that arrive at a barrier cause no measurable wait, so their cost is estimated.
         let pushing = TRANSFER_COST * self.pushed_pages as f64;
 
-        // At home, the work would take `computing / parallelism`. A loss is at most the time of the
-        // communication, because the rest is idle time, which the home would have as well.
-        let gain = (computing / parallelism - elapsed).max(-communicating - pushing);
+        // A loss is at most the time of the communication, because the rest is idle time, which the
+        // home would have as well.
+        let loss_max = communicating + pushing;
+        let mut gain = (time_at_home - elapsed).max(-loss_max);
 
-        // Fetching pages for the first time is a one-off cost. It is therefore deducted from a
-        // loss, but never turns that loss into a gain.
-        let gain = gain.max((gain + self.cold_misses as f64).min(0.0));
+        // Fetching pages for the first time is a one-off cost, so it excuses that much of a loss.
+        if gain < 0.0 {
+            gain = (gain + self.cold_miss_time as f64).min(0.0);
+        }
+
         let is_much_slower = THRASHING_SLOWDOWN * computing / parallelism < elapsed;
         Estimate {
             gain,
@@ -98,15 +101,15 @@ pub(super) struct Balance {
     start: Micros,
     totals: Totals,
     /// The time that distribution has saved, in microseconds. A loss is negative.
-    gain: f64,
-    /// The highest value of `gain` in this distribution.
-    peak: f64,
+    total_gain: f64,
+    /// The highest value of `total_gain` in this distribution.
+    peak_gain: f64,
     /// The time that has been lost since the threads have begun to thrash.
-    thrashing: f64,
+    thrashing_loss: f64,
     /// The largest number of cached pages in this distribution.
-    pages: u64,
+    peak_pages: u64,
     /// The CPU time outside spin loops in this distribution.
-    computed: Micros,
+    computing_time: Micros,
     /// The ratio of the latest stay, or zero if distribution has paid since.
     stay_factor: Micros,
     /// Whether the nodes learn to push pages, which makes the first iterations slower.
@@ -115,7 +118,7 @@ pub(super) struct Balance {
 
 impl Balance {
     /// Starts a window, so that the time before `now` does not count.
-    pub(super) fn restart(&mut self, now: Micros, totals: Totals) {
+    pub(super) fn start_window(&mut self, now: Micros, totals: Totals) {
         self.start = now;
         self.totals = totals;
     }
@@ -132,21 +135,22 @@ impl Balance {
         if !self.is_learning {
             return LOSS_MIN + moving;
         }
-        let limit = self.computed.max(self.start / LEARNING_ONE_IN);
+        let limit = self.computing_time.max(self.start / LEARNING_ONE_IN);
         let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
         LOSS_MIN + moving.max(learning)
     }
 
     /// Returns how much more may be lost. Earlier gains replace the tolerance instead of adding to
     /// it, so that a program which has gained ends no slower than at home.
-    fn margin(&self, pages: u64) -> f64 {
-        self.gain + (self.tolerance(pages) - self.peak).max(0.0)
+    fn remaining_tolerance(&self, pages: u64) -> f64 {
+        self.total_gain + (self.tolerance(pages) - self.peak_gain).max(0.0)
     }
 
     /// Returns how often the nodes must report, so that a window cannot lose much more than is
     /// tolerated.
     pub(super) fn report_period(&self) -> Micros {
-        let factor = (self.margin(self.pages) as Micros / 8 / REPORT_PERIOD_MIN).max(1);
+        let factor =
+            (self.remaining_tolerance(self.peak_pages) as Micros / 8 / REPORT_PERIOD_MIN).max(1);
         (REPORT_PERIOD_MIN << factor.ilog2()).min(REPORT_PERIOD_MAX)
     }
 
@@ -164,36 +168,43 @@ impl Balance {
         pages: u64,
     ) -> Option<Micros> {
         let window = totals.since(self.totals);
-        let Estimate { gain, is_thrashing } = window.estimate(now - self.start, cpus);
-        self.restart(now, totals);
-        self.computed += window.computing;
-        self.pages = self.pages.max(pages);
-
-        // Gains are times in microseconds, and a loss is negative. The sum is capped, so that an
-        // early gain cannot excuse losses forever.
-        self.gain = (self.gain + gain).min(GAIN_MAX);
-        self.peak = self.peak.max(self.gain);
-
-        // The loss of the consecutive windows in which the home would have been several times
-        // faster.
-        self.thrashing = if is_thrashing {
-            self.thrashing - gain
-        } else {
-            0.0
-        };
+        let estimate = window.estimate(now - self.start, cpus);
+        self.start_window(now, totals);
+        self.computing_time += window.computing;
+        self.peak_pages = self.peak_pages.max(pages);
+        self.add_estimate(estimate);
 
         // The tolerated loss is about the cost of moving the threads and their pages.
         let tolerance = self.tolerance(pages);
-        if self.gain > tolerance {
+        if self.total_gain > tolerance {
             // Distribution has paid, so the exponential backoff of the stays at home starts over.
             self.stay_factor = 0;
         }
-        let is_loss_tolerable = self.margin(pages) > 0.0;
-        let is_thrashing_tolerable = self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64;
+
+        // Earlier gains make up for later losses, but not for a long period of thrashing.
+        let is_loss_tolerable = self.remaining_tolerance(pages) > 0.0;
+        let moving_cost = PAGE_COST * pages as f64;
+        let is_thrashing_tolerable = self.thrashing_loss < THRASHING_MAX + moving_cost;
         if is_loss_tolerable && is_thrashing_tolerable {
             return None;
         }
         Some(self.end_distribution(tolerance, pages))
+    }
+
+    /// Adds the time that distributing the threads has saved in one measurement window to the
+    /// totals. A loss is a negative `gain`. The threads *thrash* if one host would have been
+    /// several times faster.
+    fn add_estimate(&mut self, Estimate { gain, is_thrashing }: Estimate) {
+        // The sum is capped, so that an early gain cannot excuse losses forever.
+        self.total_gain = (self.total_gain + gain).min(GAIN_MAX);
+        self.peak_gain = self.peak_gain.max(self.total_gain);
+
+        // Only consecutive windows of thrashing add up.
+        if is_thrashing {
+            self.thrashing_loss -= gain;
+        } else {
+            self.thrashing_loss = 0.0;
+        }
     }
 
     /// Resets the measurements after running the threads on several nodes has proved slower than on
@@ -205,18 +216,18 @@ impl Balance {
         // The loss is the decline from the highest gain, or that of the recent thrashing. It is
         // capped, because a single long stall, as during a network outage, is not typical of the
         // program.
-        let loss = (self.peak - self.gain)
-            .max(self.thrashing)
-            .min(2.0 * tolerance);
+        let decline = self.peak_gain - self.total_gain;
+        let loss = decline.max(self.thrashing_loss).min(2.0 * tolerance);
+        let cost_of_attempt = (loss + TRANSFER_COST * pages as f64) as Micros;
 
         // Back off exponentially after consecutive failures.
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
-        self.pages = 0;
-        self.computed = 0;
-        self.gain = 0.0;
-        self.peak = 0.0;
-        self.thrashing = 0.0;
-        self.stay_factor * (loss + TRANSFER_COST * pages as f64) as Micros
+        self.peak_pages = 0;
+        self.computing_time = 0;
+        self.total_gain = 0.0;
+        self.peak_gain = 0.0;
+        self.thrashing_loss = 0.0;
+        self.stay_factor * cost_of_attempt
     }
 }
 
@@ -255,11 +266,11 @@ mod tests {
 
     #[test]
     fn only_cold_misses_and_idle_time_are_excused() {
-        let gathers = |cold_misses, communicating, pushed_pages| {
+        let gathers = |cold_miss_time, communicating, pushed_pages| {
             let totals = Totals {
                 computing: 0,
                 communicating,
-                cold_misses,
+                cold_miss_time,
                 pushed_pages,
             };
             Balance::default()

@@ -7,10 +7,12 @@ use plurix_coherence::{MEMORY, Micros, NodeId, NodeState};
 use rustix::event::{PollFd, PollFlags};
 
 use super::syscall_delegation::Delegation;
-use super::{Home, Phase, Recall};
+use super::{Home, Phase, StopReason};
 use crate::distributed::message::{Body, Envelope, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;
-use crate::distributed::{HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, credit, earliest, now, wait};
+use crate::distributed::{
+    HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, earliest, now, send_budget, wait,
+};
 use crate::error::{Error, Result};
 use crate::procfs;
 use crate::sys::Pid;
@@ -42,11 +44,9 @@ impl Home {
     pub(crate) fn retry_delay(&self) -> Option<Duration> {
         // An overdue check is being held up by something else, such as a pause. A short delay then
         // avoids a busy loop.
-        let delay = self
-            .schedule
-            .check_at
-            .checked_sub(now())
-            .unwrap_or(REPORT_PERIOD_MIN);
+        let delay_if_overdue = REPORT_PERIOD_MIN;
+        let until_check = self.schedule.check_at.checked_sub(now());
+        let delay = until_check.unwrap_or(delay_if_overdue);
         self.peers
             .has_remote()
             .then_some(Duration::from_micros(delay))
@@ -69,23 +69,21 @@ impl Home {
             return Ok(false);
         }
         self.run_until(tree, host, Some(wake), |home, tree| {
-            Ok(home.must_end_round() || tree.has_ended())
+            Ok(home.must_stop_threads() || tree.has_ended())
         })?;
-        if !self.must_end_round() {
+        let is_woken_or_ended = !self.must_stop_threads();
+        if is_woken_or_ended {
             return Ok(true);
         }
-
-        // A round lasts from starting the threads on the nodes until they stop, for example for a
-        // signal or to return to this host.
-        self.end_round(tree, host)?;
+        self.stop_and_handle_reason(tree, host)?;
         self.resume(tree)?;
         Ok(false)
     }
 
     /// Returns whether the threads must stop: to be placed again, to exit, or to return to their
     /// deputies.
-    fn must_end_round(&self) -> bool {
-        self.has_new_team || self.exiting.is_some() || self.is_recall_due()
+    fn must_stop_threads(&self) -> bool {
+        self.needs_new_placement || self.exiting.is_some() || self.is_stop_due()
     }
 
     /// Handles events until `is_done` holds.
@@ -111,7 +109,7 @@ impl Home {
             self.gather_if_slower(host)?;
 
             // Do all work that needs no waiting, so that `is_done` sees its effects.
-            let deadline = self.settle(tree, host)?;
+            let deadline = self.do_pending_work(tree, host)?;
             self.monitor
                 .warn_if_communication_dominates(&self.peers, &self.options, host);
             if is_done(self, tree)? {
@@ -157,7 +155,7 @@ impl Home {
             }
         }
         if ready[usize::from(HOME_NODE)] {
-            self.with_node(Node::on_faults)?;
+            self.with_home_node(Node::on_faults)?;
         }
         if ready[children_index] {
             // Clear the notification first, so that an event during the loop sets it again.
@@ -171,50 +169,62 @@ impl Home {
 
     /// Does all work that needs no waiting, until none is left, and then flushes the messages to
     /// the nodes. Returns the time at which to call this again, unless an event comes first.
-    pub(super) fn settle(
+    pub(super) fn do_pending_work(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
     ) -> Result<Option<Micros>> {
-        // The credit is the number of bytes of pages that may be sent. It is zero while a
-        // connection is congested.
-        let initial_credit = credit(self.peers.connections());
+        // The number of bytes of pages that may be sent. It is zero while a connection is
+        // congested.
+        let initial_budget = send_budget(self.peers.connections());
+        let (deadline, last_budget) = self.advance_until_idle(tree, host)?;
+        self.peers.flush()?;
+
+        // Threads that have passed a barrier resume only now, so that they do not delay the
+        // messages that other nodes are waiting for.
+        self.with_home_node(Node::resume_released)?;
+
+        // If the flush has ended a congestion, the pages and the checkpoint's upload orders that
+        // were held back can be sent immediately.
+        let was_congested = initial_budget == 0 || last_budget == 0 || self.snapshot.has_orders();
+        if was_congested && send_budget(self.peers.connections()) > 0 {
+            return Ok(Some(IMMEDIATELY));
+        }
+        Ok(earliest(deadline, self.report_deadline()))
+    }
+
+    /// Handles the `ptrace` events and the messages that are queued in this process, and advances
+    /// its state machines, until these steps no longer create work for each other.
+    ///
+    /// Returns the next deadline, and how many bytes of pages the last pass was allowed to send.
+    fn advance_until_idle(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<(Option<Micros>, usize)> {
         loop {
+            // A step that creates further work sets one of these flags again.
             self.has_work = false;
             self.peers.has_new_inbox = false;
+
             while let Some((tid, stop)) = tree.events.next_deferred() {
                 self.on_event(tree, host, tid, stop)?;
             }
             self.deliver_inbox(tree)?;
-            let credit_left = credit(self.peers.connections());
-            let deadline = self.advance(tree, credit_left)?;
+            let budget = send_budget(self.peers.connections());
+            let deadline = self.advance(tree, budget)?;
 
-            // These steps can create work for each other, which sets one of these flags.
-            if self.has_work || self.peers.has_new_inbox || tree.events.has_deferred() {
-                continue;
+            let has_more = self.has_work || self.peers.has_new_inbox || tree.events.has_deferred();
+            if !has_more {
+                return Ok((deadline, budget));
             }
-
-            self.peers.flush()?;
-
-            // Threads that have passed a barrier resume only now, so that they do not delay the
-            // messages that other nodes are waiting for.
-            self.with_node(Node::resume_released)?;
-
-            // If the flush has ended a congestion, the delayed work can continue immediately.
-            // Unsent upload orders for a checkpoint are a sign of congestion too.
-            let was_congested =
-                initial_credit == 0 || credit_left == 0 || self.snapshot.has_orders();
-            if was_congested && credit(self.peers.connections()) > 0 {
-                return Ok(Some(IMMEDIATELY));
-            }
-            return Ok(earliest(deadline, self.report_deadline()));
         }
     }
 
     /// Passes the queued messages to node 0.
     pub(super) fn deliver_inbox(&mut self, tree: &mut ProcessTree) -> Result<()> {
         for message in self.peers.take_inbox() {
-            self.with_node(|node| node.receive(&mut tree.events, message))?;
+            self.with_home_node(|node| node.receive(&mut tree.events, message))?;
         }
         Ok(())
     }
@@ -223,17 +233,17 @@ impl Home {
     /// the threads), the original process's memory, the delegated system calls, and the transfers
     /// for a checkpoint. Returns the earliest of their deadlines.
     ///
-    /// Node 0 and the memory each send about `credit` bytes of pages at most.
-    fn advance(&mut self, tree: &mut ProcessTree, credit: usize) -> Result<Option<Micros>> {
-        let mut deadline = self.with_node(|node| node.advance(credit))?;
+    /// Node 0 and the memory each send about `send_budget` bytes of pages at most.
+    fn advance(&mut self, tree: &mut ProcessTree, send_budget: usize) -> Result<Option<Micros>> {
+        let mut deadline = self.with_home_node(|node| node.advance(send_budget))?;
         while let Some(message) = self.node.as_mut().and_then(Node::poll) {
             self.on_message(tree, HOME_NODE, message)?;
         }
-        deadline = earliest(deadline, self.advance_memory(credit)?);
+        deadline = earliest(deadline, self.advance_memory(send_budget)?);
         deadline = earliest(deadline, self.advance_calls(tree)?);
 
-        // The threads cannot stop while they wait for room in node 0's snapshot buffer, so keep
-        // draining that buffer.
+        // During a checkpoint, a thread's write can wait for room in node 0's copy-on-write buffer.
+        // Such a thread cannot stop, so keep draining that buffer.
         if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
             self.snapshot.request_pages(&mut self.peers)?;
         }
@@ -242,13 +252,13 @@ impl Home {
     }
 
     /// Lets the original process's memory, which takes part in the coherence protocol as the cache
-    /// `MEMORY`, serve about `credit` bytes of page requests. Queues the resulting messages for the
-    /// nodes, and returns the cache's next deadline.
-    fn advance_memory(&mut self, credit: usize) -> Result<Option<Micros>> {
+    /// `MEMORY`, serve about `send_budget` bytes of page requests. Queues the resulting messages
+    /// for the nodes, and returns the cache's next deadline.
+    fn advance_memory(&mut self, send_budget: usize) -> Result<Option<Micros>> {
         // No thread computes in this memory, so its state is always idle.
         let deadline = self
             .cache
-            .advance(&mut self.memory, now(), NodeState::Idle, credit)?;
+            .advance(&mut self.memory, now(), NodeState::Idle, send_budget)?;
         while let Some((receiver, message)) = self.cache.poll() {
             let envelope = Envelope {
                 round: self.round,
@@ -277,7 +287,7 @@ impl Home {
                 && procfs::process_and_parent(tid).is_some_and(|(pid, _)| pid == self.memory.pid)
         };
         if self.node.as_ref().is_some_and(|it| it.owns(tid)) {
-            self.with_node(|node| node.on_event(&tree.events, tid, stop))
+            self.with_home_node(|node| node.on_event(&tree.events, tid, stop))
         } else if self.threads.contains_key(&tid) || is_new_deputy() {
             self.on_deputy_event(tree, host, tid, stop)
         } else {
@@ -301,12 +311,14 @@ impl Home {
                 return Err(Error::NodeLost(text));
             }
             // This flag makes the event loop stop the threads and place them again.
-            ToHome::TeamChanged => self.has_new_team = true,
+            ToHome::TeamChanged => self.needs_new_placement = true,
             ToHome::SerialCost(cost) => {
-                // OpenMP's primary thread fetches much data in serial code. If it now moves to that
-                // data, the transfers that its node has just learned to predict will not repeat.
-                if self.primary.on_cost(cost) {
-                    self.has_new_team = true;
+                // OpenMP's primary thread fetches much data in serial code. It may be faster to
+                // move the thread to that data.
+                let is_moving = self.primary.on_cost(cost);
+                if is_moving {
+                    // The transfers that its node has just learned to predict will not repeat.
+                    self.needs_new_placement = true;
                     self.peers.send(node, ToNode::Unlearn)?;
                 }
             }
@@ -329,7 +341,7 @@ impl Home {
                 self.calls.by_tid.insert(tid, Delegation::new(*call));
             }
             ToHome::Gather(reason) => self.request_gather(Some(reason)),
-            ToHome::Fault(tid, info) => self.on_fault(tid, info),
+            ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
             ToHome::Stopped {
                 threads,
                 team,
@@ -340,13 +352,12 @@ impl Home {
                 for stopped in threads {
                     self.on_thread_stopped(stopped);
                 }
-                self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
+                self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
             }
             ToHome::Report(report) => self.on_report(tree, node, *report)?,
             ToHome::Profile(pages) => {
-                // Answers to `GetProfile` are counted in the same field as those to `Stop`.
                 peer.pages.extend(pages);
-                self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
+                self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
             }
         }
         Ok(())
@@ -368,17 +379,19 @@ impl Home {
 
     /// Handles a signal, such as `SIGSEGV`, that an instruction of thread `tid` has raised on its
     /// node. Signals are delivered only by the original process, so this requests that the threads
-    /// stop and return their registers to it (a *recall*).
-    fn on_fault(&mut self, tid: Pid, info: SignalInfo) {
+    /// stop and return their registers to it.
+    fn on_fault_signal(&mut self, tid: Pid, info: SignalInfo) {
         // After a breakpoint, the node has moved the thread back to that instruction. All threads
         // then move home (a gather), where it traps again, so no signal needs to be saved.
-        let (fault, recall) = if info.signal == libc::SIGTRAP {
-            (None, Recall::Gather(None))
+        let (fault, stop_reason) = if info.signal == libc::SIGTRAP {
+            (None, StopReason::Gather(None))
         } else {
-            (Some(info), Recall::Signal)
+            (Some(info), StopReason::Signal)
         };
-        self.threads.entry(tid).and_modify(|it| it.fault = fault);
-        self.request_recall(recall);
+        self.threads
+            .entry(tid)
+            .and_modify(|it| it.fault_signal = fault);
+        self.request_stop(stop_reason);
     }
 
     /// Stores the registers and the futex wait of a thread that its node has stopped and sent home.
@@ -388,10 +401,10 @@ impl Home {
             return;
         };
 
-        // `thread.result` is the result of the deputy's latest system call. It still applies only
-        // if the thread was waiting for it, and not in a futex call, when it stopped. Otherwise,
-        // the thread has already received it.
-        let awaits_deputy = stopped.awaits_result && stopped.waiter.is_none();
+        // `thread.result` is a copy of the result of the deputy's latest system call. Keep it only
+        // if the thread stopped before receiving it. Futex waits do not involve the deputy.
+        let is_in_futex_wait = stopped.waiter.is_some();
+        let awaits_deputy = stopped.awaits_result && !is_in_futex_wait;
         if !awaits_deputy {
             thread.result = None;
         }

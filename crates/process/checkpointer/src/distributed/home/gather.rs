@@ -7,7 +7,7 @@ use plurix_coherence::{Cache, Claim};
 use super::deputy::Deputies;
 use super::primary_thread::Primary;
 use super::spin_yield::SpinSearch;
-use super::{ALL_SIGNALS, Home, NO_SIGNAL, Phase, Recall, signals};
+use super::{ALL_SIGNALS, Home, NO_SIGNAL, Phase, StopReason, signals};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;
 use crate::distributed::node::{RESERVE_BYTES, result_of};
@@ -31,7 +31,7 @@ impl Home {
     /// Stops the distributed threads for a checkpoint. They may have to be gathered meanwhile.
     pub(crate) fn pause(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         if self.phase == Phase::Distributed {
-            self.end_round(tree, host)?;
+            self.stop_and_handle_reason(tree, host)?;
             if self.phase == Phase::Paused {
                 self.freeze(tree, host)?;
             }
@@ -39,38 +39,61 @@ impl Home {
         Ok(())
     }
 
-    /// Stops the threads on all nodes, and handles any pending reason for that: the exit of the
-    /// process, or a [`Recall`]. A recall delivers signals, or *gathers* the threads, which means
-    /// that they continue on this host with all pages.
+    /// Stops the threads on all nodes, and handles the pending reason for that, if any: exits the
+    /// process, delivers signals, or *gathers* the threads, which moves them here with all pages.
     ///
-    /// Afterwards, the phase is `Paused` if the pages are still on the nodes, and `Local` if the
-    /// threads have been gathered or the process has ended.
-    pub(super) fn end_round(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+    /// Afterwards, the phase is `Paused` if the pages are still on the nodes, and otherwise
+    /// `Local`.
+    pub(super) fn stop_and_handle_reason(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<()> {
         let start = now();
         self.stop_threads(tree, host)?;
         if let Some(tid) = self.exiting {
-            return self.exit(tree, host, tid);
+            return self.exit_process(tree, host, tid);
         }
 
-        // Nothing is pending, as in a pause for a checkpoint, or the recall must wait until a
+        // Nothing is pending, as in a pause for a checkpoint, or the reason must wait until a
         // checkpoint has read its pages.
-        if !self.is_recall_due() {
+        if !self.is_stop_due() {
             return Ok(());
         }
 
-        // A gather has a `reason` if the program has done something that works only on one host.
-        // The reason is shown to the user, after the words "the program".
-        let is_routine = self.recall == Some(Recall::Gather(None));
-        let reason = if let Some(Recall::Gather(reason)) = self.recall.take() {
-            reason
-        } else if self.deliver_signals(tree, host, start)? {
-            // The signals were delivered without moving the pages.
-            return Ok(());
+        if let Some(StopReason::Gather(reason)) = self.stop_reason.take() {
+            let is_forced_by_program = reason.is_some();
+            self.gather_and_warn(tree, host, reason)?;
+            if is_forced_by_program {
+                // A recording of memory accesses, if any, will lack those that follow on this host.
+                Record::mark_gap()?;
+            }
         } else {
-            // Delivering the signals requires a gather.
-            None
-        };
+            let is_delivered_in_place = self.deliver_signals(tree, host, start)?;
+            if is_delivered_in_place {
+                return Ok(());
+            }
+
+            // The signals force a gather, which also leaves a gap in a recording.
+            self.gather_and_warn(tree, host, None)?;
+            Record::mark_gap()?;
+        }
+        self.schedule.on_gathered(now() - start);
+        self.clear(tree)
+    }
+
+    /// Moves the paused threads and all pages to this host, or fails if the pages do not fit.
+    ///
+    /// `reason` is what the program has done that works only on one host, if anything. It is shown
+    /// to the user, and is phrased to follow "the program".
+    fn gather_and_warn(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        reason: Option<String>,
+    ) -> Result<()> {
         if !self.fits_at_home() {
+            // Signals are the usual cause of a gather that is necessary, but has no reason.
             let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
             return Err(Error::Incompatible(format!(
                 "the program {reason}, which requires all of its memory on one host; resume the \
@@ -78,19 +101,14 @@ impl Home {
             )));
         }
 
+        // The nodes are cleared after the gather, so fetch their measurements now.
         self.collect_profile(tree, host)?;
         self.gather(tree, host)?;
         if let Some(reason) = reason {
             let text = format!("the program's threads return to one station whenever it {reason}");
             self.warn(host, text);
         }
-        if !is_routine {
-            // The program itself has forced this gather. If its memory accesses are being recorded,
-            // note that those which follow on this host will be missing.
-            Record::mark_gap()?;
-        }
-        self.schedule.on_gathered(now() - start);
-        self.clear(tree)
+        Ok(())
     }
 
     /// Stops the threads on all nodes, and loads their registers into their *deputies*, the
@@ -99,40 +117,48 @@ impl Home {
     fn stop_threads(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         // The nodes stop first. The deputies keep serving system calls meanwhile.
         self.enter(Phase::Stopping);
-        self.unconfirmed_stops = self.peers.len();
+        self.unanswered_nodes = self.peers.len();
         self.peers.broadcast(|| ToNode::Stop)?;
-        self.serve_until(tree, host, |home| home.unconfirmed_stops == 0)?;
+        self.serve_until(tree, host, |home| home.unanswered_nodes == 0)?;
 
         self.enter(Phase::Pausing);
         self.run_until(tree, host, None, Self::stop_all_deputies)?;
 
-        // A futex wake-up may have been in transit when the waiter's node stopped. The waking node
-        // has reported it too, so complete the wait here, or the wake-up would be lost.
+        self.complete_ended_waits();
+        for tid in Vec::from_iter(self.threads.keys().copied()) {
+            self.load_deputy(tree, tid)?;
+        }
+        self.enter(Phase::Paused);
+        self.merge_team_state()
+    }
+
+    /// Gives the stopped threads the results of the futex waits that other nodes have ended.
+    ///
+    /// A wake-up may still have been in transit when the waiter's node stopped, and would then be
+    /// lost. The waking node has therefore also reported it here, in `ended_waits`.
+    fn complete_ended_waits(&mut self) {
         for (waiter, outcome) in std::mem::take(&mut self.ended_waits) {
+            // A thread that is no longer in this wait has received the wake-up.
             if let Some(thread) = self.threads.get_mut(&waiter.thread)
                 && thread.waiter == Some(waiter)
             {
                 thread.result = Some(result_of(outcome));
             }
         }
-        for tid in Vec::from_iter(self.threads.keys().copied()) {
-            self.load_deputy(tree, tid)?;
-        }
+    }
 
-        self.enter(Phase::Paused);
-
-        // Each node has its own copy of the OpenMP team's barrier state. Merge them into the
-        // process, based on the copy of the node that has run the primary thread. A planned move of
-        // that thread takes effect for the next start.
+    /// Merges the stopped nodes' copies of the OpenMP team's barrier state into the original
+    /// process, based on the copy of the node that has run the team's primary thread.
+    fn merge_team_state(&mut self) -> Result<()> {
         let copies = Vec::from_iter(self.peers.iter_mut().map(|it| std::mem::take(&mut it.team)));
         let primary_node = self.primary.node;
-        self.primary.node = self.primary.target.take().unwrap_or(primary_node);
-        Team::merge(
-            &copies,
-            primary_node,
-            self.memory.pid,
-            self.peers.home().cpus.count(),
-        )
+
+        // A planned move of the primary thread takes effect when the threads start again.
+        if let Some(target) = self.primary.target.take() {
+            self.primary.node = target;
+        }
+        let home_cpus = self.peers.home().cpus.count();
+        Team::merge(&copies, primary_node, self.memory.pid, home_cpus)
     }
 
     /// Interrupts the running deputies. Returns whether all have stopped, and all nodes know the
@@ -179,14 +205,14 @@ impl Home {
             "running threads would take their pages back"
         );
 
-        // Stop handing out pages, and claim write access to all those of which a node has a copy,
-        // which fetches them and retains (pins) them. The pin is never released, because the caller
-        // discards the whole cache.
+        // Stop handing out pages.
         self.cache.freeze();
-        let pages = Vec::from_iter(self.cache.shared(0..u64::MAX));
-        let pin = self
-            .cache
-            .pin(pages.into_iter().map(|it| (it, Claim::Write)));
+
+        // Pinning pages for writing takes them from the nodes, and keeps them here. The pin is
+        // never released, because the caller discards the whole cache.
+        let on_nodes = Vec::from_iter(self.cache.shared(0..u64::MAX));
+        let claims = on_nodes.into_iter().map(|pages| (pages, Claim::Write));
+        let pin = self.cache.pin(claims);
         self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
 
         // Restore what was held back for each thread: the state of its call with a timeout, and its
@@ -213,7 +239,7 @@ impl Home {
         // This drops the undelivered messages for node 0.
         self.peers.take_inbox();
         self.cache = Cache::default();
-        self.recall = None;
+        self.stop_reason = None;
         self.exiting = None;
         self.unconfirmed_maps = 0;
         self.spin_search = SpinSearch::default();
@@ -242,7 +268,12 @@ impl Home {
 
     /// Executes the `exit_group` call that thread `tid` has made on its node, and waits until the
     /// process has ended. The pages on the nodes are discarded without being fetched.
-    fn exit(&mut self, tree: &mut ProcessTree, host: &mut dyn Host, tid: Pid) -> Result<()> {
+    fn exit_process(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+    ) -> Result<()> {
         self.collect_profile(tree, host)?;
 
         // The paused original thread already has the call's argument in its registers. It makes the

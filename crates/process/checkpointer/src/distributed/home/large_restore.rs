@@ -35,14 +35,15 @@ impl Home {
     /// The `unloaded` pages are read from the checkpoint `source` in steps of `STEP_BYTES`. Each
     /// step is written into the process, handed to the node with the most free memory, and freed
     /// here before the next one.
-    fn scatter(
+    fn load_through_process(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         source: &mut dyn PageSource,
         unloaded: Unloaded,
     ) -> Result<()> {
-        if !self.prepare_nodes(tree, host, unloaded.pid)? {
+        let has_remote_nodes = self.prepare_nodes(tree, host, unloaded.pid)?;
+        if !has_remote_nodes {
             return Err(too_small());
         }
 
@@ -53,8 +54,8 @@ impl Home {
             home.peers.iter().all(|it| it.report.available > 0)
         })?;
         let available = self.peers.iter().map(|it| it.report.available);
-        let mut rooms = Vec::from_iter(available.map(|it| it.saturating_sub(RESERVE_BYTES)));
-        if rooms.iter().sum::<u64>() < unloaded.pages.len() {
+        let mut free_bytes = Vec::from_iter(available.map(|it| it.saturating_sub(RESERVE_BYTES)));
+        if free_bytes.iter().sum::<u64>() < unloaded.pages.len() {
             return Err(too_small());
         }
 
@@ -65,18 +66,27 @@ impl Home {
         for step in unloaded.pages.chunks(STEP_BYTES) {
             memory::load(source, &step, |range, bytes| main.write(range.start, bytes))?;
 
-            // `rooms` has the remaining free memory of each node, indexed by its id.
-            let largest = (0..).zip(&mut rooms).max_by_key(|(_, room)| **room);
-            let (node, room): (NodeId, _) = largest.ok_or_else(too_small)?;
-            *room = room.saturating_sub(step.len());
+            let node = reserve_on_emptiest_node(&mut free_bytes, step.len())?;
             for pages in step.iter().flat_map(Pages::covering) {
                 self.cache.give(pages, node);
             }
+
+            // Wait until the pages have been sent, and then free them with injected `madvise`
+            // calls.
             self.serve_until(tree, host, |home| home.cache.is_idle())?;
-            tree.events.run(main, &mut self.memory.free(&self.cache))?;
+            tree.events
+                .run(main, &mut self.memory.take_madvise_calls(&self.cache))?;
         }
         self.resume(tree)
     }
+}
+
+/// Returns the node with the most `free_bytes`, which are indexed by node id, and deducts `bytes`.
+fn reserve_on_emptiest_node(free_bytes: &mut [u64], bytes: u64) -> Result<NodeId> {
+    let emptiest = (0..).zip(free_bytes).max_by_key(|(_, free)| **free);
+    let (node, free): (NodeId, _) = emptiest.ok_or_else(too_small)?;
+    *free = free.saturating_sub(bytes);
+    Ok(node)
 }
 
 impl ProcessTree {
@@ -101,7 +111,7 @@ impl ProcessTree {
         let Some(unloaded) = self.unloaded.take() else {
             return Ok(());
         };
-        match self.with_home(|home, tree| home.scatter(tree, host, source, unloaded)) {
+        match self.with_home(|home, tree| home.load_through_process(tree, host, source, unloaded)) {
             // A program that cannot be distributed normally keeps running on this host. This one
             // does not fit here, so the error becomes fatal.
             Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(

@@ -66,7 +66,7 @@ impl Memory {
     ///
     /// Pages that `cache` has received again meanwhile are kept. Ranges beyond `FREE_CALLS_MAX`
     /// remain for the next call.
-    pub(super) fn free(&mut self, cache: &Cache) -> Batch {
+    pub(super) fn take_madvise_calls(&mut self, cache: &Cache) -> Batch {
         let evicted = std::mem::take(&mut self.evicted);
         let pages = evicted
             .iter()
@@ -91,13 +91,15 @@ impl Memory {
         // Stack pages are always read, because that makes the kernel grow the stack's mapping over
         // them, which a checkpoint needs.
         let stack = Pages::within(pages.block, &self.layout.stack).mask;
-        let anonymous = self.unneeded(pages);
-        let candidates = anonymous & !stack;
-        let Some(pagemap) = self.pagemap.as_ref().filter(|_| candidates != 0) else {
+        let candidates = self.anonymous(pages) & !stack;
+        if candidates == 0 {
+            return 0;
+        }
+        let Some(pagemap) = &self.pagemap else {
             return 0;
         };
 
-        // The file has one word of flags for each page of the address space.
+        // The file has one word of flags for each page. Read those of the 64-page block of `pages`.
         let mut entries = [0_u64; BLOCK_PAGES];
         let offset = pages.block * size_of_val(&entries) as u64;
         if pagemap
@@ -109,10 +111,19 @@ impl Memory {
         let exists = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
 
         // Bit `n` is set if page `n` of the block is neither in memory nor swapped out.
-        let absent = entries
-            .iter()
-            .rfold(0, |mask, entry| mask << 1 | u64::from(entry & exists == 0));
+        let mut absent = 0;
+        for (n, entry) in entries.iter().enumerate() {
+            absent |= u64::from(entry & exists == 0) << n;
+        }
         candidates & absent
+    }
+
+    /// Returns the mask of those `pages` that belong to no file.
+    fn anonymous(&self, pages: Pages) -> u64 {
+        let block = pages.with(!0).ranges();
+        let anonymous = block.flat_map(|range| self.layout.anonymous.within(range));
+        let masks = anonymous.map(|range| Pages::within(pages.block, &range).mask);
+        pages.mask & masks.fold(0, |all, mask| all | mask)
     }
 }
 
@@ -134,10 +145,11 @@ impl Frames for Memory {
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             let written = main.write(address, page);
 
-            // A failure is also harmless for a page of zeros. Such a page can lie beyond the end of
-            // a mapped file, where it was only prefetched, and cannot have been written.
+            // A failure is harmless for an unmapped page, and for a page of zeros. The latter can
+            // lie beyond the end of a mapped file, where it was only prefetched.
             let is_mapped = layout.find(address).is_some();
-            if is_mapped && page.iter().any(|byte| *byte != 0) {
+            let would_lose_data = is_mapped && page.iter().any(|byte| *byte != 0);
+            if would_lose_data {
                 written.context("write to the program's memory")?;
             }
         }
@@ -176,7 +188,7 @@ impl Frames for Memory {
     fn evict(&mut self, pages: Pages) -> Result<()> {
         // `ps` reads the command line and the environment from the top of the stack.
         let top = self.layout.stack.end.saturating_sub(BLOCK_BYTES)..self.layout.stack.end;
-        let anonymous = pages.with(self.unneeded(pages) & !Pages::within(pages.block, &top).mask);
+        let anonymous = pages.with(self.anonymous(pages) & !Pages::within(pages.block, &top).mask);
         self.evicted.extend(anonymous.ranges());
         self.evicted_bytes += anonymous.bytes() as u64;
         Ok(())
@@ -188,11 +200,6 @@ impl Frames for Memory {
 
     /// Pages of files stay, because freeing them gains nothing.
     fn unneeded(&self, pages: Pages) -> u64 {
-        let block = pages.with(!0).ranges();
-        let anonymous = block.flat_map(|range| self.layout.anonymous.within(range));
-        pages.mask
-            & anonymous.fold(0, |mask, range| {
-                mask | Pages::within(pages.block, &range).mask
-            })
+        self.anonymous(pages)
     }
 }

@@ -115,6 +115,9 @@ impl Phase {
     /// stopped (`Pausing`), and `Paused`. Any phase can lead back to `Local`, or to `Ended` after a
     /// failure, which is final.
     fn can_precede(self, next: Self) -> bool {
+        if self == Self::Ended {
+            return false;
+        }
         matches!(
             (self, next),
             (Self::Local | Self::Pausing, Self::Paused)
@@ -122,13 +125,13 @@ impl Phase {
                 | (Self::Distributed, Self::Stopping)
                 | (Self::Stopping, Self::Pausing)
                 | (_, Self::Local | Self::Ended)
-        ) && self != Self::Ended
+        )
     }
 }
 
 /// Why the threads return to their deputies. A later variant includes the earlier ones.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Recall {
+enum StopReason {
     /// A thread enters or leaves a signal handler.
     Signal,
     /// The threads are gathered, with a reason to show to the user.
@@ -151,7 +154,7 @@ struct Thread {
     /// The signals that its deputy has received, and the one that its instruction has raised. They
     /// are delivered once the threads have stopped.
     signals: Vec<SignalInfo>,
-    fault: Option<SignalInfo>,
+    fault_signal: Option<SignalInfo>,
 }
 
 impl Thread {
@@ -166,7 +169,7 @@ impl Thread {
             timed_wait: None,
             context: None,
             signals: Vec::new(),
-            fault: None,
+            fault_signal: None,
         }
     }
 }
@@ -189,7 +192,7 @@ pub struct Home {
     /// Number of outstanding answers to [`ToNode::Map`].
     unconfirmed_maps: usize,
     /// Number of outstanding answers to [`ToNode::Stop`] or [`ToNode::GetProfile`].
-    unconfirmed_stops: usize,
+    unanswered_nodes: usize,
 
     threads: BTreeMap<Pid, Thread>,
     placement: Placement,
@@ -200,9 +203,9 @@ pub struct Home {
     ended_waits: Vec<(Waiter, Outcome)>,
 
     /// Set if the threads must return to their deputies.
-    recall: Option<Recall>,
+    stop_reason: Option<StopReason>,
     /// Whether the members of the OpenMP team, or their nodes, must change.
-    has_new_team: bool,
+    needs_new_placement: bool,
     /// The thread that has called `exit_group`.
     exiting: Option<Pid>,
     /// A signal before this time gathers the threads.
@@ -252,15 +255,15 @@ impl Home {
             node: Some(Node::new(&mut Events::default(), &offer)?),
             peers: Peers::new(options.name.clone()),
             unconfirmed_maps: 0,
-            unconfirmed_stops: 0,
+            unanswered_nodes: 0,
             threads: BTreeMap::new(),
             placement: Placement::new(options.team_size),
             primary: Primary::default(),
             calls: Calls::default(),
             deputies: Deputies::default(),
             ended_waits: Vec::new(),
-            recall: None,
-            has_new_team: false,
+            stop_reason: None,
+            needs_new_placement: false,
             exiting: None,
             next_delivery_at: 0,
             memory: Memory::default(),
@@ -310,7 +313,7 @@ impl Home {
     }
 
     /// Calls a method of node 0. The end of its shadow process is not the end of the program.
-    fn with_node<T>(&mut self, method: impl FnOnce(&mut Node) -> Result<T>) -> Result<T> {
+    fn with_home_node<T>(&mut self, method: impl FnOnce(&mut Node) -> Result<T>) -> Result<T> {
         method(self.node.as_mut().ok_or(Error::Gone)?).map_err(|error| match error {
             Error::Gone => Error::NodeLost("its threads were killed".to_owned()),
             error => error,
@@ -328,19 +331,19 @@ impl Home {
 
     /// Schedules the return of all threads and pages to the home.
     fn request_gather(&mut self, reason: Option<String>) {
-        self.request_recall(Recall::Gather(reason));
+        self.request_stop(StopReason::Gather(reason));
     }
 
-    /// Schedules `recall`, unless one that includes it is already pending.
-    fn request_recall(&mut self, recall: Recall) {
-        self.recall = self.recall.take().max(Some(recall));
+    /// Schedules a stop for `reason`, unless one that includes it is already pending.
+    fn request_stop(&mut self, reason: StopReason) {
+        self.stop_reason = self.stop_reason.take().max(Some(reason));
         self.has_work = true;
     }
 
     /// Returns whether the threads must return to their deputies now. A snapshot must end first,
     /// because it delays the pages that it contains.
-    fn is_recall_due(&self) -> bool {
-        self.recall.is_some() && !self.snapshot.is_active()
+    fn is_stop_due(&self) -> bool {
+        self.stop_reason.is_some() && !self.snapshot.is_active()
     }
 
     /// Shows a warning, unless it has been shown before.

@@ -46,7 +46,7 @@ impl Monitor {
 
     /// Starts measuring a round, whose OpenMP team has these `members`.
     pub(super) fn on_round(&mut self, peers: &Peers, members: &[Pid]) {
-        self.balance.restart(now(), totals(peers));
+        self.balance.start_window(now(), totals(peers));
         self.balance.is_learning = !members.is_empty();
     }
 
@@ -161,7 +161,7 @@ fn totals(peers: &Peers) -> Totals {
         totals.computing += usage.computing;
         totals.communicating += usage.faulting + usage.locking + usage.wake_latency;
         totals.pushed_pages += usage.pushed_pages;
-        totals.cold_misses += usage.cold_misses;
+        totals.cold_miss_time += usage.cold_misses;
     }
     totals
 }
@@ -203,8 +203,9 @@ impl Home {
     /// *gathered*, which moves them here with all pages. Also adapts how often the nodes report.
     pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
         // A measurement window spans two report periods, so that every node has reported in it.
-        let is_due = now() >= self.monitor.balance.start() + 2 * self.monitor.report_period;
-        if !is_due || self.phase != Phase::Distributed || self.recall.is_some() {
+        let window_end = self.monitor.balance.start() + 2 * self.monitor.report_period;
+        let is_running = self.phase == Phase::Distributed && self.stop_reason.is_none();
+        if now() < window_end || !is_running {
             return Ok(());
         }
 
@@ -221,17 +222,17 @@ impl Home {
 
         let totals = totals(&self.peers);
 
-        // Discard the window if it must not cause a gather. A checkpoint in progress distorts it,
-        // and would also slow down this host alone. Threads that spin without yielding would be
-        // slower here than estimated.
-        if !may_gather || self.snapshot.is_active() || self.would_spin_at_home() {
-            self.monitor.balance.restart(now(), totals);
+        // The estimate is too optimistic about this host during a checkpoint, which would slow it
+        // down too, and if threads would spin here without yielding. Discard such a window.
+        let is_misleading = || self.snapshot.is_active() || self.would_spin_at_home();
+        if !may_gather || is_misleading() {
+            self.monitor.balance.start_window(now(), totals);
             return Ok(());
         }
         let cpus = Cpus::capacity(&self.peers.cpus());
         let pages = self.peers.resident_bytes() / PAGE_BYTES;
-        if let Some(stay) = self.monitor.balance.update(now(), totals, cpus, pages) {
-            self.schedule.retry_at = now() + stay;
+        if let Some(time_at_home) = self.monitor.balance.update(now(), totals, cpus, pages) {
+            self.schedule.retry_at = now() + time_at_home;
             self.request_gather(None);
 
             // The following warning replaces the general one about communication.

@@ -35,7 +35,10 @@ impl Placement {
         let node = match self.team_size {
             // With a known number of threads, each node gets a range of consecutive ranks, because
             // neighboring threads tend to share data. Otherwise, the ranks are dealt round-robin.
-            Some(size) if size.get() > nodes => rank % size * nodes / size,
+            Some(size) if size.get() > nodes => {
+                let rank_in_team = rank % size;
+                rank_in_team * nodes / size
+            }
             _ => rank % nodes,
         };
         node as NodeId

@@ -46,20 +46,13 @@ impl Primary {
             self.moves = 0;
             self.reports.clear();
         }
+        let threshold = self.reports_per_move();
         let reports = self.reports.entry(cost.node).or_default();
         *reports += 1;
-
-        // The first move of a section needs more reports after each past failure. Later moves need
-        // few, but their threshold doubles every four moves. In a long section, the thread
-        // therefore settles, and its pages come to it.
-        let threshold = match self.moves {
-            0 => DEPARTURE_REPORTS.saturating_mul(BACKOFF.saturating_pow(self.failures)),
-            moves => 2_u64.saturating_pow(moves / 4),
-        };
-        if *reports < threshold || self.target.is_some() {
+        let is_already_moving = self.target.is_some();
+        if *reports < threshold || is_already_moving {
             return false;
         }
-
         self.reports.clear();
 
         // A thread that still stalls after a move needs the pages of several nodes, so moving has
@@ -74,6 +67,18 @@ impl Primary {
         };
         self.target = (target != self.node).then_some(target);
         self.target.is_some()
+    }
+
+    /// Returns how many reports of fetched data it takes until OpenMP's primary thread moves to
+    /// that data, given its `moves` so far in the current serial section.
+    fn reports_per_move(&self) -> u64 {
+        if self.moves == 0 {
+            // The thread hesitates longer after each move that has not helped.
+            DEPARTURE_REPORTS.saturating_mul(BACKOFF.saturating_pow(self.failures))
+        } else {
+            // This doubles every four moves, so that the thread eventually stays on one node.
+            2_u64.saturating_pow(self.moves / 4)
+        }
     }
 }
 

@@ -54,7 +54,7 @@ impl ProcessTree {
             _ => method(&mut home, self),
         };
         if result.is_err() && home.phase != Phase::Local {
-            home.end(self, &result);
+            home.kill_after_error(self, &result);
         }
         self.home = Some(home);
         result
@@ -67,7 +67,7 @@ impl Home {
     ///
     /// `Error::Gone` means that something else has already ended that process. The job's other
     /// processes then continue locally. After any other error, the whole job is killed.
-    fn end<T>(&mut self, tree: &mut ProcessTree, result: &Result<T>) {
+    fn kill_after_error<T>(&mut self, tree: &mut ProcessTree, result: &Result<T>) {
         // The job was already killed after an earlier error.
         if self.phase == Phase::Ended {
             return;

@@ -22,9 +22,9 @@ impl Home {
             return Ok(());
         }
         self.profiled_maps = procfs::maps(self.memory.pid)?;
-        self.unconfirmed_stops = self.peers.len();
+        self.unanswered_nodes = self.peers.len();
         self.peers.broadcast(|| ToNode::GetProfile)?;
-        self.serve_until(tree, host, |home| home.unconfirmed_stops == 0)
+        self.serve_until(tree, host, |home| home.unanswered_nodes == 0)
     }
 
     /// Returns the nodes' measurements, with the mappings and `allocations` that name their

@@ -103,8 +103,9 @@ impl Schedule {
             _ => now(),
         };
         self.waiting = Some((pid, since));
-        let is_urgent = options.always_distributes || options.is_profiling;
-        if is_urgent || self.is_short_of_memory || Team::is_loaded(pid) {
+
+        let is_requested = options.always_distributes || options.is_profiling;
+        if is_requested || self.is_short_of_memory || Team::is_openmp_program(pid) {
             return 0;
         }
 
@@ -112,8 +113,9 @@ impl Schedule {
         // all threads but the main one.
         let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
         let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
-        let delay = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES * DELAY_PER_PAGE;
-        (since + delay.min(DELAY_MAX)).saturating_sub(now())
+        let data_pages = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES;
+        let delay = (data_pages * DELAY_PER_PAGE).min(DELAY_MAX);
+        (since + delay).saturating_sub(now())
     }
 
     /// Keeps the threads at home for a while, after gathering them has taken `duration`.

@@ -139,45 +139,68 @@ impl Home {
         paused_at: Micros,
     ) -> Result<bool> {
         let fits_at_home = self.fits_at_home();
+        let is_frequent = paused_at < self.next_delivery_at;
         for tid in Vec::from_iter(self.threads.keys().copied()) {
-            let tracee = self.deputy(tid);
-            let registers = ptrace::registers(tid).context(ACTION)?;
-            let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-
-            // `fault` is a signal that an instruction has raised. A gather is preferred for it,
-            // because the thread then repeats the instruction, and gets the kernel's exact signal.
-            let can_repeat_fault = thread.fault.is_some() && fits_at_home;
-            // A handler that has interrupted the vDSO returns to code that differs between hosts.
-            if can_repeat_fault || tree.tasks.get(tid).is_in_vdso_signal() {
+            let is_done = self.deliver_to_thread(tree, host, tid, fits_at_home, is_frequent)?;
+            if !is_done {
                 return Ok(false);
-            }
-            if let Some(fault) = thread.fault.take() {
-                thread.signals.insert(0, fault);
-            }
-
-            if let Some(info) = thread.signals.first() {
-                let pending = Pending {
-                    disposition: Disposition::of(tid, info.signal)?,
-                    is_blocked: ptrace::signal_mask(tid).context(ACTION)? & mask_of(info.signal)
-                        != 0,
-                    is_frequent: paused_at < self.next_delivery_at,
-                };
-                let delivery = pending.classify(fits_at_home);
-                let is_delivered = self.deliver_first_signal(tree, host, tid, delivery)?;
-                if !is_delivered {
-                    return Ok(false);
-                }
-            } else if registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn {
-                // The thread is returning from a handler, for which the kernel reads the signal
-                // frame.
-                let frame = signal_frame::read_by_sigreturn(&registers);
-                self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
             }
         }
 
-        // A signal before this time counts as frequent, which bounds the share of the time that is
-        // spent in these pauses.
+        // A signal before this time counts as frequent, and makes the threads move here. That
+        // bounds the share of the time that is spent in these pauses.
         self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
+        Ok(true)
+    }
+
+    /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
+    /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
+    ///
+    /// Returns `false` if all threads and pages should first move to this host (a *gather*). That
+    /// depends on whether the program `fits_at_home`, and on whether signals are frequent.
+    fn deliver_to_thread(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+        fits_at_home: bool,
+        is_frequent: bool,
+    ) -> Result<bool> {
+        let tracee = self.deputy(tid);
+        let registers = ptrace::registers(tid).context(ACTION)?;
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+
+        // After a gather, a faulting instruction is repeated, and raises the kernel's exact signal.
+        if thread.fault_signal.is_some() && fits_at_home {
+            return Ok(false);
+        }
+
+        // A handler that has interrupted the vDSO returns to code that differs between hosts.
+        if tree.tasks.get(tid).is_in_vdso_signal() {
+            return Ok(false);
+        }
+
+        if let Some(fault) = thread.fault_signal.take() {
+            thread.signals.insert(0, fault);
+        }
+        if let Some(info) = thread.signals.first() {
+            let disposition = Disposition::of(tid, info.signal)?;
+            let blocked_signals = ptrace::signal_mask(tid).context(ACTION)?;
+            let pending = Pending {
+                disposition,
+                is_blocked: blocked_signals & mask_of(info.signal) != 0,
+                is_frequent,
+            };
+            return self.deliver_first_signal(tree, host, tid, pending.classify(fits_at_home));
+        }
+
+        let is_leaving_handler =
+            registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn;
+        if is_leaving_handler {
+            // The kernel reads the signal frame, so its pages must be here.
+            let frame = signal_frame::read_by_sigreturn(&registers);
+            self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
+        }
         Ok(true)
     }
 
@@ -217,7 +240,8 @@ impl Home {
                         not fit on one host";
             self.warn(host, text.to_owned());
         } else {
-            signals.extend(self.enter_handler(tree, host, tracee, first)?);
+            let arrived_meanwhile = self.enter_handler(tree, host, tracee, first)?;
+            signals.extend(arrived_meanwhile);
         }
 
         // Make the other signals pending again. The original thread reports them once it is
@@ -248,7 +272,7 @@ impl Home {
         let registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let frames = [registers.stack_pointer(), base + size].map(signal_frame::written_below);
         self.with_pinned(tree, host, &frames, |tree| {
-            inject(tree, tracee, registers, info)
+            inject_signal(tree, tracee, registers, info)
         })
     }
 
@@ -279,7 +303,7 @@ impl Home {
 /// program's pages are on other hosts.
 ///
 /// Returns the other signals that have arrived meanwhile, which the caller must queue again.
-fn inject(
+fn inject_signal(
     tree: &mut ProcessTree,
     tracee: Tracee,
     registers: Registers,
@@ -288,8 +312,8 @@ fn inject(
     let tid = tracee.tid;
 
     // A tracer can inject a signal only while the thread is stopped for a signal, so first queue a
-    // *carrier* that causes such a stop. It must not be a job control signal, which could be
-    // discarded due to the SIGSTOP with which `queue` ends its injected calls.
+    // *carrier* that causes such a stop. That is the signal itself, unless it is a job control
+    // signal: `queue` ends with a SIGSTOP, for which the kernel could discard such a signal.
     let mut carrier = info;
     if JOB_CONTROL_SIGNALS.contains(&info.signal) {
         carrier.signal = SIGRTMAX();

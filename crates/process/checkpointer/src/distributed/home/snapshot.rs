@@ -14,7 +14,7 @@ use super::peers::Peers;
 use super::{Home, Phase};
 use crate::RangeSet;
 use crate::distributed::message::ToNode;
-use crate::distributed::{HOME_NODE, credit, now};
+use crate::distributed::{HOME_NODE, now, send_budget};
 use crate::error::Result;
 use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree};
@@ -39,11 +39,11 @@ pub(super) struct Snapshot {
     /// Counts the snapshots, so that late pages of an abandoned one are ignored.
     number: u64,
     /// Whether node 0 has more pages, and the number of other nodes that are still uploading.
-    has_more: bool,
+    home_node_has_more: bool,
     uploaders: usize,
     /// The pages from node 0, and the number of those for which it has not been asked for more.
     pages: Vec<Contents>,
-    unanswered: usize,
+    blocks_to_request: usize,
     /// The unsent messages for the uploaders, and the unread ones from them.
     orders: VecDeque<(NodeId, Vec<u8>)>,
     reports: Vec<Vec<u8>>,
@@ -53,14 +53,14 @@ impl Snapshot {
     /// Starts a snapshot of this many `nodes`, of which all but node 0 upload their pages.
     fn begin(&mut self, nodes: usize) {
         self.number += 1;
-        self.unanswered = WINDOW;
-        self.has_more = nodes > 0;
+        self.blocks_to_request = WINDOW;
+        self.home_node_has_more = nodes > 0;
         self.uploaders = nodes.saturating_sub(1);
     }
 
     /// Returns whether a node still has pages of the snapshot to send.
     pub(super) fn is_active(&self) -> bool {
-        self.has_more || self.uploaders > 0
+        self.home_node_has_more || self.uploaders > 0
     }
 
     pub(super) fn has_orders(&self) -> bool {
@@ -71,8 +71,8 @@ impl Snapshot {
     /// marks the end of its pages.
     pub(super) fn on_saved(&mut self, number: u64, pages: Option<Contents>) {
         if number == self.number {
-            self.has_more = pages.is_some();
-            self.unanswered += 1;
+            self.home_node_has_more = pages.is_some();
+            self.blocks_to_request += 1;
             self.pages.extend(pages);
         }
     }
@@ -96,8 +96,8 @@ impl Snapshot {
     /// While the threads stop, the home does so even if the checkpoint has not taken those pages.
     /// Otherwise, a thread could wait for room in the node's buffer while the home waits for it.
     pub(super) fn request_pages(&mut self, peers: &mut Peers) -> Result<()> {
-        let count = std::mem::take(&mut self.unanswered);
-        if self.has_more {
+        let count = std::mem::take(&mut self.blocks_to_request);
+        if self.home_node_has_more {
             for _ in 0..count {
                 peers.send(HOME_NODE, ToNode::SendSaved)?;
             }
@@ -109,7 +109,7 @@ impl Snapshot {
     /// threads' messages.
     pub(super) fn send_orders(&mut self, peers: &mut Peers) -> Result<()> {
         while self.has_orders()
-            && credit(peers.connections()) > 0
+            && send_budget(peers.connections()) > 0
             && let Some((node, order)) = self.orders.pop_front()
         {
             peers.send(node, ToNode::Upload(self.number, order))?;
@@ -157,8 +157,9 @@ impl Home {
 
             // Each cache counts the transfers that it has sent minus those that it has received.
             // Freezing this process's cache again only reads its count.
-            let of_nodes: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
-            if of_nodes + self.cache.freeze().in_transit == 0 {
+            let nodes_count: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
+            let own_count = self.cache.freeze().in_transit;
+            if nodes_count + own_count == 0 {
                 return Ok(());
             }
         }
@@ -256,13 +257,13 @@ impl ProcessTree {
     /// list means that all have been returned.
     pub fn read_remote_snapshot(&mut self, host: &mut dyn Host) -> Result<Vec<Contents>> {
         self.with_home(|home, tree| {
-            if home.snapshot.has_more {
+            if home.snapshot.home_node_has_more {
                 home.serve_until(tree, host, |home| {
-                    !home.snapshot.pages.is_empty() || !home.snapshot.has_more
+                    !home.snapshot.pages.is_empty() || !home.snapshot.home_node_has_more
                 })?;
             }
 
-            // Ask for as many further pages as are taken now.
+            // Ask for as many further pages as are taken now, so that few are buffered here.
             home.snapshot.request_pages(&mut home.peers)?;
             Ok(std::mem::take(&mut home.snapshot.pages))
         })

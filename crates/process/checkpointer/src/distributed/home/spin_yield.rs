@@ -25,7 +25,7 @@ const ACTION: &str = "make a spin loop yield";
 /// The schedule of the searches for spin loops.
 #[derive(Debug, Default)]
 pub(super) struct SpinSearch {
-    due: Micros,
+    due_at: Micros,
     period: Micros,
 }
 
@@ -40,27 +40,33 @@ impl SpinSearch {
         cpus: usize,
     ) -> Result<Micros> {
         let start = now();
-        if start >= self.due {
+        if start >= self.due_at {
             // Back off exponentially. A search that has patched a loop resets the schedule, because
             // there may be more.
             self.period = (2 * self.period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
-            self.due = start + self.period;
-            if search(tree, host, pid, cpus)? {
+            self.due_at = start + self.period;
+            let has_patched = patch_spin_loops(tree, host, pid, cpus)?;
+            if has_patched {
                 *self = Self::default();
             }
         }
 
         // A search stops every thread, so a slow one postpones the next.
-        let excess = (now() - start).saturating_sub(SEARCH_TIME_MAX);
-        self.due = self.due.max(now() + SEARCH_PAUSE_FACTOR * excess);
-        Ok(self.due)
+        let excess_time = (now() - start).saturating_sub(SEARCH_TIME_MAX);
+        self.due_at = self.due_at.max(now() + SEARCH_PAUSE_FACTOR * excess_time);
+        Ok(self.due_at)
     }
 }
 
 /// Patches the loops in which threads of process `pid` spin, so that they yield their core to the
 /// threads that they wait for. That is only needed if more threads are runnable than there are
 /// `cpus`. Returns whether a loop was patched.
-fn search(tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid, cpus: usize) -> Result<bool> {
+fn patch_spin_loops(
+    tree: &mut ProcessTree,
+    host: &mut dyn Host,
+    pid: Pid,
+    cpus: usize,
+) -> Result<bool> {
     let mut busy = tree.tasks.threads(pid);
     busy.retain(|tid| procfs::stat(*tid).is_ok_and(|stat| stat.state == 'R'));
     if busy.len() <= cpus {
@@ -97,7 +103,7 @@ fn pause_and_patch(
 
     let mut has_patched = false;
     for &tid in threads {
-        if patch(tree, Tracee { tid, pid })? {
+        if patch_loop_of(tree, Tracee { tid, pid })? {
             has_patched = true;
         }
     }
@@ -108,7 +114,7 @@ fn pause_and_patch(
 /// instructions (the *site*) becomes a jump to a trampoline on a newly mapped page.
 ///
 /// Returns `false`, with nothing changed, if there is no loop that can be patched safely.
-fn patch(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
+fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
     let address = registers.instruction_pointer();
 

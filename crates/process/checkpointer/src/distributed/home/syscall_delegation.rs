@@ -8,7 +8,7 @@
 //!                  ▼     │                       have changed
 //!   Waiting ─────► Pinning ─────► Executing ───────────────────► Updating
 //!    ▲ ▲ conflict,    │             │   │                           │
-//!    │ └─ or recall ──┘             │   └──────► result ◄───────────┘
+//!    │ └─ or a stop ──┘             │   └──────► result ◄───────────┘
 //!    └──────── interrupted ─────────┘
 //! ```
 //!
@@ -27,7 +27,7 @@ use std::ops::Range;
 use plurix_coherence::{Claim, Micros, Pages, PinId};
 
 use super::syscall_plan::{self, Plan};
-use super::{Home, NO_SIGNAL, Phase, Recall, memory};
+use super::{Home, NO_SIGNAL, Phase, StopReason, memory};
 use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_delegation, stub};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
@@ -72,10 +72,10 @@ pub(super) struct Delegation {
     plan: Plan,
     pin: Option<PinId>,
     /// Whether the deputy's registers describe the call.
-    is_loaded: bool,
+    is_in_deputy_registers: bool,
     /// Number of bytes that a `write` had written when it was last interrupted. The registers in
     /// `call` describe the rest.
-    written: i64,
+    bytes_written: i64,
 }
 
 impl Delegation {
@@ -88,8 +88,8 @@ impl Delegation {
             stage: Stage::Waiting { until: IMMEDIATELY },
             plan: Plan::default(),
             pin: None,
-            is_loaded: false,
-            written: 0,
+            is_in_deputy_registers: false,
+            bytes_written: 0,
         }
     }
 
@@ -109,7 +109,7 @@ impl Delegation {
     /// If the deputy has started an `exit` call, returns the address of the thread id that the
     /// kernel then clears.
     pub(super) fn cleared_tid_address(&self) -> Option<u64> {
-        let is_exiting = self.is_loaded && self.number() == libc::SYS_exit;
+        let is_exiting = self.is_in_deputy_registers && self.number() == libc::SYS_exit;
         is_exiting.then(|| {
             self.plan
                 .buffers
@@ -130,10 +130,10 @@ impl Delegation {
         }
         self.call.registers.set_argument(1, buffer + result as u64);
         self.call.registers.set_argument(2, length - result as u64);
-        self.written += result;
+        self.bytes_written += result;
 
         // The changed arguments must be loaded into the executing thread's registers again.
-        self.is_loaded = false;
+        self.is_in_deputy_registers = false;
         true
     }
 
@@ -166,7 +166,7 @@ impl Calls {
 
     /// Returns whether the `plan` of thread `tid` must wait for another thread's call. Changes of
     /// the mappings happen one at a time, and one that replaces pages excludes all other calls.
-    fn excludes(&self, tid: Pid, plan: &Plan) -> bool {
+    fn conflict_with(&self, tid: Pid, plan: &Plan) -> bool {
         let conflicts = |other: &Plan| {
             other.changes_layout && (plan.changes_layout || !other.replaced.is_empty())
         };
@@ -214,19 +214,18 @@ impl Home {
     fn advance_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Micros>> {
         let now = now();
         let delegation = &self.calls.by_tid[&tid];
-
-        // No call starts while the threads are being stopped (a recall), because a signal must be
-        // delivered before its thread's next call. A call from the vDSO is exempt, because its
-        // thread cannot leave its node before that call has returned.
-        let may_start =
-            self.phase != Phase::Pausing && (self.recall.is_none() || delegation.call.is_from_vdso);
+        let may_start = self.may_start(&delegation.call);
         let is_pinned = delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin));
         let delays_node = delegation.pin.is_some_and(|pin| self.cache.is_awaited(pin));
+        let have_nodes_mapped = self.unconfirmed_maps == 0;
 
         match delegation.stage() {
             Stage::Waiting { until } if now < until => return Ok(Some(until)),
-            Stage::Waiting { .. } if may_start && self.deputies.try_to_stop(tree, tid)? => {
-                self.prepare_call(tree, tid)?;
+            Stage::Waiting { .. } if may_start => {
+                let is_deputy_stopped = self.deputies.try_to_stop(tree, tid)?;
+                if is_deputy_stopped {
+                    self.prepare_call(tree, tid)?;
+                }
             }
             Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
             Stage::Pinning if is_pinned => self.prepare_call(tree, tid)?,
@@ -238,13 +237,20 @@ impl Home {
                 }
                 self.deputies.try_to_stop(tree, tid)?;
             }
-            Stage::Updating { result } if is_pinned && self.unconfirmed_maps == 0 => {
+            Stage::Updating { result } if is_pinned && have_nodes_mapped => {
                 self.finish_call(tid, result)?;
             }
             // The call is still waiting for its deputy or for the nodes.
             _ => {}
         }
         Ok(None)
+    }
+
+    /// Returns whether a deputy may start to execute `call`. A pending stop prevents that, because
+    /// a signal must be delivered before its thread's next call. A call from the vDSO is exempt,
+    /// because its thread cannot leave its node before that call has returned.
+    fn may_start(&self, call: &Call) -> bool {
+        self.phase != Phase::Pausing && (self.stop_reason.is_none() || call.is_from_vdso)
     }
 
     /// Determines which memory the system call of thread `tid` accesses (its *plan*), and starts to
@@ -264,10 +270,12 @@ impl Home {
             return self.finish_call(tid, result);
         }
 
-        // Wait for a conflicting change of the mappings, and for requested pages that this call
-        // replaces, whose old contents must not arrive afterwards. The call holds no pin meanwhile,
-        // and `advance_call` retries it.
-        if self.calls.excludes(tid, &plan) || self.cache.is_requested(plan.replaced.clone()) {
+        // Changes of the mappings happen one at a time. And if this call replaces pages, their old
+        // contents must not arrive from a node afterwards.
+        let must_wait =
+            self.calls.conflict_with(tid, &plan) || self.cache.is_requested(plan.replaced.clone());
+        if must_wait {
+            // Release any pages meanwhile. `advance_call` tries again.
             if self.calls.by_tid[&tid].pin.is_some() {
                 self.postpone_call(tid, IMMEDIATELY);
             }
@@ -283,18 +291,28 @@ impl Home {
         if is_pinned {
             return self.execute_call(tree, tid);
         }
-        let pages = delegation.plan.buffers.iter().flat_map(|buffer| {
+        self.pin_buffers(tid)
+    }
+
+    /// Starts to *pin* the buffers of the system call of thread `tid`, which fetches their pages
+    /// from the nodes and keeps them here. Parts that are not mapped are skipped.
+    fn pin_buffers(&mut self, tid: Pid) -> Result<()> {
+        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+        let claims = delegation.plan.buffers.iter().flat_map(|buffer| {
             let mapped = self.memory.layout.within(buffer.range.clone());
             mapped
                 .flat_map(Pages::covering)
                 .map(|pages| (pages, buffer.claim))
         });
+        let pin = self.cache.pin(claims);
 
-        // The new pin replaces that of the previous plan.
-        if let Some(previous) = delegation.pin.replace(self.cache.pin(pages)) {
+        // An earlier pin has covered only the buffers that were known by then.
+        if let Some(previous) = delegation.pin.replace(pin) {
             self.cache.unpin(previous);
         }
         delegation.stage = Stage::Pinning;
+
+        // The event loop must run again before it sleeps, to send the requests for the pages.
         self.has_work = true;
         Ok(())
     }
@@ -319,7 +337,7 @@ impl Home {
             }
             libc::SYS_rt_sigreturn => {
                 // The call replaces all registers, so it is handled like the delivery of a signal.
-                self.request_recall(Recall::Signal);
+                self.request_stop(StopReason::Signal);
                 return Ok(None);
             }
             libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), is_pinned)?,
@@ -360,22 +378,21 @@ impl Home {
             "a system call would access outdated pages"
         );
 
-        // The registers are loaded only once, because they still describe the call after an
-        // interruption.
-        if !delegation.is_loaded {
-            delegation.is_loaded = true;
+        // After an interruption, the deputy's registers still describe the call.
+        if !delegation.is_in_deputy_registers {
+            delegation.is_in_deputy_registers = true;
             ptrace::set_registers(tid, at_stub(delegation.call.registers)).context(ACTION)?;
         }
         delegation.stage = Stage::Executing { since: now() };
 
-        // If this continues a call with a timeout, give the tracer back its record of that call,
-        // which was set aside while the deputy slept.
+        // If this continues an interrupted call with a timeout, the tracer needs its record of that
+        // timeout back, which `park` has saved.
         let task = tree.tasks.get(tid);
-        let parked_wait = self
+        let saved_wait = self
             .threads
             .get_mut(&tid)
             .and_then(|it| it.timed_wait.take());
-        task.timed_wait = task.timed_wait.or(parked_wait);
+        task.timed_wait = task.timed_wait.or(saved_wait);
         task.is_paused = false;
         tree.tasks.resume(tid, NO_SIGNAL)
     }
@@ -418,18 +435,19 @@ impl Home {
 
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
 
-        // The call has not begun, has written only a part, or was interrupted while it blocked. It
-        // releases its pages for a while, and then continues.
-        let is_unfinished = address == CALL
-            || delegation.continue_write(registers.result())
-            || registers.is_restarting();
+        // `continue_write` changes a partial `write` into a call for its remaining bytes.
+        let has_begun = address == RETURN;
+        let is_partial_write = has_begun && delegation.continue_write(registers.result());
+        let is_unfinished = !has_begun || is_partial_write || registers.is_restarting();
         if is_unfinished {
+            // Release the call's pages for a while, and then continue it.
             self.postpone_call(tid, now() + BACKOFF);
         } else {
             // The call has just returned, but may have raised a signal, such as SIGPIPE, which must
-            // be reported before the result. The resumed deputy stops again for the signal or for
-            // the result, so it is marked as interrupted to prevent a further interrupt.
+            // be reported before the result. Resume the deputy, so that it reports both.
             tree.tasks.get(tid).is_paused = false;
+
+            // It soon stops anyway, so mark it as interrupted, which prevents a further interrupt.
             self.deputies.interrupted.insert(tid);
             tree.tasks.resume(tid, NO_SIGNAL)?;
         }
@@ -457,15 +475,16 @@ impl Home {
         let number = delegation.number();
         let is_open = number == libc::SYS_openat || legacy_delegation::OPEN_CALLS.contains(&number);
         let descriptor = || format!("/proc/{}/fd/{result}", self.memory.pid);
-        if is_open && memory::is_memory_file(descriptor().as_ref()) {
-            // The program has opened `/proc/PID/mem`. Accesses through that descriptor would miss
-            // the pages on the nodes, so all threads and pages must move to this host.
+        let has_opened_proc_mem = is_open && memory::is_memory_file(descriptor().as_ref());
+        if has_opened_proc_mem {
+            // Accesses through `/proc/PID/mem` would miss the pages on the nodes, so all threads
+            // and pages must move to this host.
             self.request_gather(None);
             self.finish_call(tid, result)
-        } else if delegation.written > 0 {
+        } else if delegation.bytes_written > 0 {
             // This was the rest of an interrupted `write`. Return the total, even if the rest
             // failed.
-            self.finish_call(tid, delegation.written + result.max(0))
+            self.finish_call(tid, delegation.bytes_written + result.max(0))
         } else if delegation.plan.changes_layout {
             self.update_layout(tid, result)
         } else {
@@ -483,10 +502,11 @@ impl Home {
         let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
         let changes = self.memory.layout.changes(&layout);
 
-        // The ranges that were unmapped or newly mapped. A mere change of protection keeps the
-        // contents.
+        // A mere change of protection keeps the contents, unlike mapping and unmapping.
         let remapped = changes.iter().filter(|change| {
-            change.protection.is_none() || self.memory.layout.find(change.range.start).is_none()
+            let is_unmapped_now = change.protection.is_none();
+            let was_unmapped = self.memory.layout.find(change.range.start).is_none();
+            is_unmapped_now || was_unmapped
         });
         let outdated = remapped
             .map(|change| change.range.clone())
@@ -515,10 +535,10 @@ impl Home {
         thread.result = Some(result);
         thread.timed_wait = None;
 
-        // The threads are about to be stopped (a recall), and this one must not continue before it
-        // has handled its signals. It gets the stored result when it is stopped. A thread in the
-        // vDSO must continue, because it cannot leave its node from there.
-        if self.recall.is_some() && !is_from_vdso {
+        // The threads are about to be stopped, and this one must not continue before it has handled
+        // its signals. It gets the stored result when it is stopped. A thread in the vDSO
+        // must continue, because it cannot leave its node from there.
+        if self.stop_reason.is_some() && !is_from_vdso {
             return Ok(());
         }
         let node = thread.node;
@@ -537,13 +557,13 @@ impl Home {
         };
 
         // Repeating a partial `write` would duplicate its data, so it returns a short count.
-        if delegation.written > 0 {
+        if delegation.bytes_written > 0 {
             self.threads
                 .entry(tid)
-                .and_modify(|it| it.result = Some(delegation.written));
+                .and_modify(|it| it.result = Some(delegation.bytes_written));
             return Ok(None);
         }
-        if !delegation.is_loaded {
+        if !delegation.is_in_deputy_registers {
             return Ok(None);
         }
 

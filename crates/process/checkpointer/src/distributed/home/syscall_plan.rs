@@ -139,7 +139,8 @@ pub(super) fn exit_plan(
 ) -> Result<Option<Plan>> {
     // Ask the kernel for both addresses, with injected calls.
     let mut batch = Batch::default();
-    let tid_address = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
+    let output_argument = 1;
+    let tid_address = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], output_argument);
 
     // `get_robust_list` stores the address of the list's head, and then its size.
     let list = batch.put(&[0_u64; 2]);

@@ -161,20 +161,26 @@ impl Recorder {
             let page = fault.address & !(PAGE_BYTES - 1);
             let access = fault.access;
 
-            // The comparisons rely on the order `None < Some(Read) < Some(Write)`.
-            if self.permitted.get(&page) < Some(&access) {
+            // Write access includes read access (`Read < Write`).
+            let suffices = |granted: Option<&Access>| granted.is_some_and(|it| *it >= access);
+            if !suffices(self.permitted.get(&page)) {
                 self.pending.push(fault);
-            } else if self.mapped.get(&page) < Some(&access) {
-                self.log(match access {
-                    Access::Read => Record::Read(page),
-                    Access::Write => Record::Write(page),
-                })?;
-                self.mapped.insert(page, access);
-                match self.hidden.remove(&page) {
-                    Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
-                    // The page is already mapped for reading.
-                    None => shadow.set_access(page..page + PAGE_BYTES, access)?,
-                }
+                continue;
+            }
+            if suffices(self.mapped.get(&page)) {
+                // An earlier fault has already recorded and mapped the page.
+                continue;
+            }
+
+            self.log(match access {
+                Access::Read => Record::Read(page),
+                Access::Write => Record::Write(page),
+            })?;
+            self.mapped.insert(page, access);
+            match self.hidden.remove(&page) {
+                Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
+                // The page is already mapped for reading.
+                None => shadow.set_access(page..page + PAGE_BYTES, access)?,
             }
         }
         Ok(())
@@ -277,8 +283,9 @@ impl Node {
 
         // The length of a file that all nodes share counts the futex barriers. OpenMP's barriers
         // are counted in the team's state.
-        let barriers = recorder.barriers.metadata().context(ACTION)?.len();
-        let phase = barriers + self.shadow.team[openmp::RELEASED].load(SeqCst);
+        let futex_barriers = recorder.barriers.metadata().context(ACTION)?.len();
+        let openmp_barriers = self.shadow.team[openmp::RELEASED].load(SeqCst);
+        let phase = futex_barriers + openmp_barriers;
         if phase <= recorder.phase {
             return Ok(());
         }

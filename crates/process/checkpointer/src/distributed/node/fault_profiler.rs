@@ -61,7 +61,11 @@ impl Profiler {
         for (range, bytes) in supply.contents.runs() {
             let pages = range.step_by(PAGE_BYTES as usize);
             for (page, new) in pages.zip(bytes.chunks(PAGE_BYTES as usize)) {
-                if let Some(old) = shadow.evicted.as_mut().and_then(|it| it.remove(&page)) {
+                if let Some(old) = shadow
+                    .evicted_copies
+                    .as_mut()
+                    .and_then(|it| it.remove(&page))
+                {
                     self.classify(shadow, page, &old, new);
                 }
             }
@@ -75,19 +79,20 @@ impl Profiler {
     /// only other words have changed.
     fn classify(&mut self, shadow: &Shadow, page: u64, old: &Page, new: &[u8]) {
         for pending in &mut self.pending {
-            // The offset of the accessed word in this page. It is out of bounds for a fault on any
-            // other page.
-            let offset = pending.fault.address.wrapping_sub(page) as usize & !(WORD_BYTES - 1);
-            if offset >= old.len() {
+            let address = pending.fault.address;
+            if !(page..page + PAGE_BYTES).contains(&address) {
                 continue;
             }
+
+            // The profile's entries are per instruction, which may not be known yet.
             pending.find_instruction(shadow);
 
             // There is no entry if the profile is full.
-            let Some(entry) = entry(&mut self.entries, pending) else {
+            let Some(entry) = profile_entry(&mut self.entries, pending) else {
                 continue;
             };
-            let word = offset..offset + WORD_BYTES;
+            let word_start = (address - page) as usize / WORD_BYTES * WORD_BYTES;
+            let word = word_start..word_start + WORD_BYTES;
             if old[word.clone()] != new[word] {
                 entry.true_sharing += 1;
             } else if old[..] != *new {
@@ -104,7 +109,7 @@ impl Profiler {
             if is_waiting {
                 // The faulting instruction can be read only while its thread is blocked.
                 pending.find_instruction(shadow);
-            } else if let Some(entry) = entry(&mut self.entries, pending) {
+            } else if let Some(entry) = profile_entry(&mut self.entries, pending) {
                 entry.faults += 1;
                 entry.waiting += now.saturating_sub(pending.start);
             }
@@ -121,7 +126,7 @@ impl Profiler {
 /// Returns the profile's counters for the page and the instruction of the `pending` fault, and
 /// stores its exact address in them. Creates the entry if necessary, but returns `None` if the
 /// profile already has `ENTRIES_MAX` entries.
-fn entry<'a>(
+fn profile_entry<'a>(
     entries: &'a mut BTreeMap<(u64, u64), PageProfile>,
     pending: &PendingFault,
 ) -> Option<&'a mut PageProfile> {

@@ -68,6 +68,13 @@ pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
     }
 }
 
+/// Converts the two fields of a `timespec` to nanoseconds. Returns `None` if they are invalid.
+fn to_nanoseconds(fields: [i64; 2]) -> Option<i128> {
+    let [seconds, nanoseconds] = fields.map(i128::from);
+    let is_valid = seconds >= 0 && (0..SECOND).contains(&nanoseconds);
+    is_valid.then_some(seconds * SECOND + nanoseconds)
+}
+
 impl Node {
     /// Emulates a `futex(2)` call with these `arguments`, using wait queues that span all nodes,
     /// and returns how the call proceeds. `thread` is the id that the program knows, and `tid` is
@@ -88,12 +95,12 @@ impl Node {
             _ => return Ok(Step::Unsupported),
         };
 
-        // The words of the OpenMP team's shared structure have special meanings.
+        // The preloaded OpenMP library makes futex calls on its own words to talk to this node.
         match openmp::index_of(address) {
-            // This is how `preload.c` asks for the threads to be placed again.
+            // The team's size word requests that the threads be placed on the nodes again.
             Some(openmp::SIZE) => return Ok(Step::ChangeTeam),
-            // The wait has begun before the thread moved here. After this spurious wake-up, the
-            // library repeats it.
+            // A barrier wait that has begun before the thread moved here. After this spurious
+            // wake-up, the library waits again, and `try_to_wait_at_barrier` handles that.
             Some(_) => return Ok(Step::Return(0)),
             None => {}
         }
@@ -103,17 +110,23 @@ impl Node {
         if matches!(command, FUTEX_WAIT | FUTEX_WAIT_BITSET) {
             return self.futex_wait(tid, thread, arguments, bitset);
         }
+        self.futex_wake(thread, Futex { address, bitset }, value as i32)
+    }
 
+    /// Emulates a `FUTEX_WAKE` of the program's `thread`, for up to `count` waiters on any node.
+    fn futex_wake(&mut self, thread: Pid, futex: Futex, count: i32) -> Result<Step> {
         // As in Linux, a wake-up with a count below one still wakes one waiter.
-        let count = (value as i32).max(1) as usize;
-        // A thread that wakes several others has probably completed a barrier.
+        let count = count.max(1) as usize;
+
+        // A thread that wakes several others has probably completed a barrier. The cache's
+        // heuristics, and any recording of page accesses, start a new interval there.
         if count > 1 {
             self.cache.on_barrier();
             self.record_barrier()?;
         }
 
         // The waking thread waits too, until the number of woken threads is known.
-        self.futexes.wake(thread, Futex { address, bitset }, count);
+        self.futexes.wake(thread, futex, count);
         Ok(Step::Wait)
     }
 
@@ -131,39 +144,32 @@ impl Node {
         bitset: u32,
     ) -> Result<Step> {
         let [address, operation, expected, timespec, ..] = arguments;
-        // The `timespec` may span two pages.
-        let accessed: &[u64] = match timespec {
-            0 => &[address],
-            _ => &[
-                timespec,
-                timespec.wrapping_add(size_of::<timespec>() as u64 - 1),
-                address,
-            ],
+        let has_timeout = timespec != 0;
+
+        // The `timespec` may span two pages, so check both of its ends.
+        let timespec_last_byte = timespec.wrapping_add(size_of::<timespec>() as u64 - 1);
+        let accessed: &[u64] = if has_timeout {
+            &[timespec, timespec_last_byte, address]
+        } else {
+            &[address]
         };
-        if let Some(step) = accessed
-            .iter()
-            .find_map(|it| self.step_unless_readable(tid, *it))
-        {
-            return Ok(step);
+        for &address in accessed {
+            if let Some(step) = self.step_unless_readable(tid, address) {
+                return Ok(step);
+            }
         }
 
-        let mut time = None;
-        if timespec != 0 {
-            let [seconds, nanoseconds] = self.shadow.peek::<[i64; 2]>(timespec)?.map(i128::from);
-            if seconds < 0 || !(0..SECOND).contains(&nanoseconds) {
+        let mut nanoseconds = None;
+        if has_timeout {
+            let Some(valid) = to_nanoseconds(self.shadow.peek(timespec)?) else {
                 return Ok(Step::fail(EINVAL));
-            }
-            time = Some(seconds * SECOND + nanoseconds);
+            };
+            nanoseconds = Some(valid);
         }
         if self.shadow.peek::<u32>(address)? != expected as u32 {
             return Ok(Step::fail(EAGAIN));
         }
-
-        // Convert to a relative timeout in microseconds, rounded up.
-        let timeout = time.map(|time| {
-            let nanoseconds = time - self.timeout_origin(operation as i32);
-            u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
-        });
+        let timeout = nanoseconds.map(|it| self.remaining_time(it, operation as i32));
 
         // A wait that is repeated after a checkpoint keeps its deadline. Otherwise, a relative
         // timeout would start again each time.
@@ -219,34 +225,7 @@ impl Node {
         let waited = self
             .accounted_at
             .saturating_sub(self.threads.get(tid)?.stopped_at);
-        match outcome {
-            Outcome::Woken {
-                is_lock,
-                is_managed,
-            } => {
-                // A wake-up of a single waiter is probably an unlock.
-                if is_lock {
-                    self.usage.lock_waits += waited;
-                }
-
-                // The wake-up has come through the futex's managing node. Only the start of the
-                // wait counts as communication, because a thread that waits longer is idle anyway.
-                if is_managed {
-                    self.usage.wake_latency += waited.min(LATENCY_MAX);
-                }
-            }
-            Outcome::Passed { is_serial } => {
-                self.usage.wake_latency += waited.min(LATENCY_MAX);
-                self.cache.on_barrier();
-
-                // Exactly one thread of all nodes is the serial one, so the barrier is recorded
-                // once.
-                if is_serial {
-                    self.record_barrier()?;
-                }
-            }
-            _ => {}
-        }
+        self.count_futex_wait(outcome, waited)?;
 
         let thread = self.threads.get(tid)?;
         if !thread.has_signal {
@@ -259,6 +238,46 @@ impl Node {
         thread.state = State::Stopped;
         thread.deadline = None;
         Ok(())
+    }
+
+    /// Adds a futex call that has ended with `outcome`, after its thread has `waited` this long, to
+    /// the node's statistics. A barrier is also reported to the cache and to any access recording.
+    fn count_futex_wait(&mut self, outcome: Outcome, waited: Micros) -> Result<()> {
+        // Only the start of a wait for another node counts as communication, because a thread that
+        // waits longer would be idle on one host too.
+        let latency = waited.min(LATENCY_MAX);
+        match outcome {
+            Outcome::Woken {
+                is_lock: is_probably_lock,
+                is_managed: came_through_manager_node,
+            } => {
+                if is_probably_lock {
+                    self.usage.lock_waits += waited;
+                }
+                if came_through_manager_node {
+                    self.usage.wake_latency += latency;
+                }
+            }
+            Outcome::Passed { is_serial } => {
+                self.usage.wake_latency += latency;
+                self.cache.on_barrier();
+
+                // Exactly one thread of all nodes is the barrier's serial thread, so the barrier is
+                // recorded once.
+                if is_serial {
+                    self.record_barrier()?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Converts the `timeout` of a futex wait with this `operation`, which is in nanoseconds and
+    /// may be absolute, to the remaining microseconds, rounded up.
+    fn remaining_time(&self, timeout: i128, operation: i32) -> Micros {
+        let nanoseconds = timeout - self.timeout_origin(operation);
+        u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
     }
 
     /// Returns what to subtract from the timeout of a futex wait with this `operation` to get the

@@ -24,10 +24,10 @@ const EXHAUSTION_TIMEOUT: Micros = 10_000_000;
 pub(super) struct Capacity {
     /// The available memory of this host, as last measured, and that of each node's host.
     pub(super) available: u64,
-    pub(super) of_nodes: Vec<u64>,
+    pub(super) available_by_node: Vec<u64>,
     /// The next measurement is due at this time, or once the node has installed this many bytes.
-    due_at: Micros,
-    due_bytes: u64,
+    next_measurement_at: Micros,
+    next_measurement_bytes: u64,
     /// The resident bytes at which the current eviction ends, and its deadline.
     eviction_goal: u64,
     eviction_deadline: Micros,
@@ -54,8 +54,8 @@ impl Capacity {
         installed: u64,
         now: Micros,
     ) -> Result<Micros> {
-        if now < self.due_at && installed < self.due_bytes {
-            return Ok(self.due_at);
+        if now < self.next_measurement_at && installed < self.next_measurement_bytes {
+            return Ok(self.next_measurement_at);
         }
         self.available = available_memory();
         let deficit = RESERVE_BYTES.saturating_sub(self.available);
@@ -64,21 +64,26 @@ impl Capacity {
         } else {
             measurement_period(self.available)
         };
-        self.due_at = now + period;
-        self.due_bytes = installed + STEP_BYTES.max(self.available / 16);
+        self.next_measurement_at = now + period;
+        let allowed_growth = STEP_BYTES.max(self.available / 16);
+        self.next_measurement_bytes = installed + allowed_growth;
 
         // While `exhausted_at` is set, the node handles no page faults, so that it stops growing.
-        if deficit <= RESERVE_BYTES / 2 {
+        if deficit > RESERVE_BYTES / 2 {
+            let exhausted_at = *self.exhausted_at.get_or_insert(now);
+            if now > exhausted_at + EXHAUSTION_TIMEOUT {
+                return Err(too_small());
+            }
+        } else {
             self.exhausted_at = None;
-        } else if now > *self.exhausted_at.get_or_insert(now) + EXHAUSTION_TIMEOUT {
-            return Err(too_small());
         }
+
         if deficit > 0 {
             // Evict somewhat more than necessary, so that the next page does not cause another
             // eviction.
             self.evict(cache, id, deficit + STEP_BYTES, now);
         }
-        Ok(self.due_at)
+        Ok(self.next_measurement_at)
     }
 
     /// Starts to evict `bytes` of pages from the `cache` of node `id`, because its host is short of
@@ -86,17 +91,18 @@ impl Capacity {
     /// has shrunk to `eviction_goal`, or a timeout has passed.
     fn evict(&mut self, cache: &mut Cache, id: NodeId, bytes: u64, now: Micros) {
         let resident = cache.resident_bytes();
-        if resident > self.eviction_goal && now <= self.eviction_deadline {
+        let is_still_evicting = resident > self.eviction_goal && now <= self.eviction_deadline;
+        if is_still_evicting {
             return;
         }
 
         // The node that takes the pages of which no other node has a copy.
         let target = self.reserve_elsewhere(id, bytes);
-        let shed = cache.shed(bytes as usize, target) as u64;
+        let leaving = cache.shed(bytes as usize, target) as u64;
 
         // The threads fetch new pages meanwhile, so the cache may never shrink by the full amount.
         // The eviction counts as finished at half of it.
-        self.eviction_goal = resident.saturating_sub(shed / 2);
+        self.eviction_goal = resident.saturating_sub(leaving / 2);
         self.eviction_deadline = now + EVICTION_TIMEOUT;
     }
 
@@ -104,7 +110,7 @@ impl Capacity {
     /// available memory. Returns `None` if even that one has little more than its own reserve.
     fn reserve_elsewhere(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
         let others = (0..)
-            .zip(&mut self.of_nodes)
+            .zip(&mut self.available_by_node)
             .filter(|(node, _)| *node != id);
         let (node, available) = others.max_by_key(|(_, available)| **available)?;
         if *available <= RESERVE_BYTES + STEP_BYTES {

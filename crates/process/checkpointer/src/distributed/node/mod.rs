@@ -57,7 +57,7 @@ pub(super) struct Node {
     round: u64,
     cleared_round: u64,
     /// The messages of other nodes from the next round.
-    early: Vec<Envelope>,
+    early_messages: Vec<Envelope>,
     messages: VecDeque<ToHome>,
 
     shadow: Shadow,
@@ -69,11 +69,11 @@ pub(super) struct Node {
 
     threads: Threads,
     /// Stopped threads of the shadow process that can be used again.
-    spare: BTreeSet<Pid>,
+    spare_threads: BTreeSet<Pid>,
     /// Set from [`ToNode::Stop`](super::message::ToNode::Stop) until it is answered.
     is_stopping: bool,
     /// Number of CPUs that no other node uses.
-    cpus: usize,
+    exclusive_cpus: usize,
     /// The nice value for the threads, once the companion's own has been set.
     thread_nice: Option<i32>,
 
@@ -82,7 +82,7 @@ pub(super) struct Node {
     clock_shift: i64,
     member: Option<Member>,
     /// The threads that count as running, but have not been [resumed](Self::resume_released) yet.
-    released: Vec<Pid>,
+    threads_to_resume: Vec<Pid>,
 
     usage: Usage,
     /// The time up to which `usage` is complete. Each event advances it to the present.
@@ -91,7 +91,7 @@ pub(super) struct Node {
     serial: Serial,
     sampler: Sampler,
     /// The faults that may be in spin loops. They are examined once their requests are sent.
-    suspects: Vec<Fault>,
+    possible_spin_faults: Vec<Fault>,
     profiler: Option<Profiler>,
 }
 
@@ -105,13 +105,13 @@ impl Node {
         let mut shadow = Shadow::new(events, offer.clock_shifts)?;
 
         // A profile compares the contents of evicted pages with those that return.
-        shadow.evicted = offer.is_profiling.then(BTreeMap::new);
+        shadow.evicted_copies = offer.is_profiling.then(BTreeMap::new);
         Ok(Self {
             id: 0,
             nodes: 0,
             round: 0,
             cleared_round: 0,
-            early: Vec::new(),
+            early_messages: Vec::new(),
             messages: VecDeque::new(),
             shadow,
             cache: Cache::default(),
@@ -119,33 +119,35 @@ impl Node {
             capacity: Capacity::default(),
             snapshot: None,
             threads: Threads::default(),
-            spare: BTreeSet::new(),
+            spare_threads: BTreeSet::new(),
             is_stopping: false,
-            cpus: 0,
+            exclusive_cpus: 0,
             thread_nice: None,
             futexes: Futexes::default(),
             clock_shift: offer.clock_shifts[0],
             member: None,
-            released: Vec::new(),
+            threads_to_resume: Vec::new(),
             usage: Usage::default(),
             accounted_at: 0,
             reporter: Reporter::new(),
             serial: Serial::default(),
             sampler: Sampler::default(),
-            suspects: Vec::new(),
+            possible_spin_faults: Vec::new(),
             profiler: offer.is_profiling.then(Profiler::default),
         })
     }
 
     /// Returns whether `tid` belongs to the shadow process.
     pub(super) fn owns(&self, tid: Pid) -> bool {
-        tid == shadow::PID || self.threads.by_tid.contains_key(&tid) || self.spare.contains(&tid)
+        tid == shadow::PID
+            || self.threads.by_tid.contains_key(&tid)
+            || self.spare_threads.contains(&tid)
     }
 
     /// Returns how the companion waits. It spins only if that takes no CPU from a thread.
     pub(super) fn waiting(&self) -> Waiting {
         let has_threads = !self.threads.by_tid.is_empty();
-        if has_threads && self.threads.runnable(&self.cache).count() < self.cpus {
+        if has_threads && self.threads.runnable(&self.cache).count() < self.exclusive_cpus {
             Waiting::SpinFirst
         } else {
             Waiting::Sleep
@@ -198,13 +200,14 @@ impl Node {
 
     /// Does this node's pending work: limits its memory, advances the protocols for pages, futexes
     /// and barriers, samples or stops its threads, and reports to the coordinating host. Sends
-    /// about `credit` bytes of pages at most.
+    /// about `send_budget` bytes of pages at most.
     ///
     /// Returns when to call this again. The caller sends the queued messages, which `poll` returns.
-    pub(super) fn advance(&mut self, credit: usize) -> Result<Option<Micros>> {
-        let now = self.account();
+    pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
+        let now = self.update_time_statistics();
 
-        // The node has a process if threads were started since it was last cleared.
+        // `round` counts the starts of the threads. A start since the node was last cleared means
+        // that it takes part in running a process.
         let has_process = self.round > self.cleared_round;
         let mut deadline = None;
         if has_process {
@@ -214,37 +217,39 @@ impl Node {
                     .measure_and_evict(&mut self.cache, self.id, installed, now)?;
             deadline = Some(next_measurement);
         }
-        deadline = earliest(deadline, self.advance_protocols(credit, now)?);
+        deadline = earliest(deadline, self.advance_protocols(send_budget, now)?);
 
         if let Some(profiler) = &mut self.profiler {
             profiler.update(&self.shadow, &self.cache, now);
         }
         deadline = earliest(deadline, self.sample(now)?);
-        if self.is_stopping && !self.try_to_stop()? {
-            deadline = earliest(deadline, Some(now + STOP_RETRY));
+        if self.is_stopping {
+            let has_stopped = self.try_to_stop()?;
+            if !has_stopped {
+                deadline = earliest(deadline, Some(now + STOP_RETRY));
+            }
         }
         if has_process {
             deadline = earliest(deadline, Some(self.report_if_due(now)));
         }
         self.send_cache_messages();
 
-        // Suspects are faults that may be in spin loops. Examining them is slow, and must not delay
-        // messages. If any are queued, the caller sends them first, and is asked to call this again
-        // immediately.
+        // Checking whether recent faults are in spin loops is slow, and must not delay messages.
+        // If messages are queued, the caller sends them first, and then calls this again.
         if self.messages.is_empty() {
-            self.examine_suspects();
+            self.examine_possible_spin_faults();
             self.send_cache_messages();
         }
-        if !self.suspects.is_empty() {
+        if !self.possible_spin_faults.is_empty() {
             return Ok(Some(now));
         }
         Ok(deadline)
     }
 
     /// Advances the three protocols among the nodes: the futex queues, page coherence (`cache`) and
-    /// the OpenMP barrier. Sends about `credit` bytes of pages at most, and returns the next
+    /// the OpenMP barrier. Sends about `send_budget` bytes of pages at most, and returns the next
     /// deadline.
-    fn advance_protocols(&mut self, credit: usize, now: Micros) -> Result<Option<Micros>> {
+    fn advance_protocols(&mut self, send_budget: usize, now: Micros) -> Result<Option<Micros>> {
         let futex_deadline = self.futexes.advance(now);
         self.run_futex_commands()?;
 
@@ -255,7 +260,7 @@ impl Node {
         let node_state = self.threads.node_state(&self.cache);
         let cache_deadline = self
             .cache
-            .advance(&mut self.shadow, now, node_state, credit)?;
+            .advance(&mut self.shadow, now, node_state, send_budget)?;
         self.send_cache_messages();
         self.complete_barrier();
         Ok(earliest(futex_deadline, cache_deadline))
@@ -264,7 +269,7 @@ impl Node {
     /// Reads the pending page faults of this node's threads from the userfaultfd, and handles each.
     pub(super) fn on_faults(&mut self) -> Result<()> {
         // First bring the time statistics, and any recording of page accesses, up to date.
-        let now = self.account();
+        let now = self.update_time_statistics();
         self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             let fault = Fault {
@@ -299,12 +304,13 @@ impl Node {
         if let Some(thread) = self.threads.by_tid.get_mut(&fault.thread)
             && thread.is_spinning
         {
+            // The latest sample has found the thread spinning. The fault may end that loop.
             thread.is_spinning = false;
             self.cache.on_spin_loop(fault.address);
         } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
             // A read of a page that bounces between nodes may be in a spin loop too. Finding out is
-            // slow, so `examine_suspects` does it after the request has been sent.
-            self.suspects.push(fault);
+            // slow, so `examine_possible_spin_faults` does it after the request has been sent.
+            self.possible_spin_faults.push(fault);
         }
         Ok(())
     }

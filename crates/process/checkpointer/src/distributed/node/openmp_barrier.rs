@@ -42,29 +42,48 @@ impl Node {
         // Mark the threads that are on other nodes, and collect the team's distinct nodes.
         let mut nodes = Vec::new();
         for (id, node) in placement.iter().enumerate() {
-            words[openmp::slot(id, openmp::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
+            let is_remote = *node != self.id;
+            words[openmp::slot(id, openmp::IS_REMOTE)].store(is_remote.into(), SeqCst);
             if !nodes.contains(node) {
                 nodes.push(*node);
             }
         }
 
-        // The node needs a barrier only if it shares the team with another one.
-        let index = nodes.iter().position(|node| *node == self.id);
-        let Some(index) = index.filter(|_| nodes.len() > 1) else {
-            // Without a barrier, the cache must not hold back requests until a later phase.
-            self.cache.set_arrived(None);
-            return Ok(());
-        };
-        let threads = Vec::from_iter((0..placement.len()).filter(|id| placement[*id] == self.id));
+        let spans_several_nodes = nodes.len() > 1;
+        match nodes.iter().position(|node| *node == self.id) {
+            Some(index) if spans_several_nodes => {
+                let is_here = |id: &usize| placement[*id] == self.id;
+                let threads = Vec::from_iter((0..placement.len()).filter(is_here));
+                self.join_barrier(&nodes, index, threads, team.released())
+            }
+            _ => {
+                // This node takes part in no barrier, so the cache must not wait for one.
+                self.cache.set_arrived(None);
+                Ok(())
+            }
+        }
+    }
 
-        // All nodes start from the phase (the barrier count) that the team has last completed. The
-        // threads may spin at a barrier only if each has a core.
-        let phase = team.released();
-        words[openmp::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
+    /// Sets up this node, which is `nodes[index]`, as a member of the OpenMP barrier among those
+    /// `nodes`. `threads` has the numbers of the team's threads that run here. `phase` is the
+    /// number of barriers that the team has completed so far, from which all nodes continue.
+    fn join_barrier(
+        &mut self,
+        nodes: &[NodeId],
+        index: usize,
+        threads: Vec<usize>,
+        phase: Phase,
+    ) -> Result<()> {
+        // The threads read these shared words to learn whether they may spin at a barrier, and
+        // which of their arrivals this node has seen.
+        let words = &self.shadow.team;
+        let has_core_per_thread = threads.len() <= self.exclusive_cpus;
+        words[openmp::MAY_SPIN].store(has_core_per_thread.into(), SeqCst);
         words[openmp::REPORTED].store(phase, SeqCst);
+
         self.cache.on_release(&mut self.shadow, phase)?;
         self.member = Some(Member {
-            barrier: Barrier::new(&nodes, index, phase),
+            barrier: Barrier::new(nodes, index, phase),
             threads,
             arrived: phase,
             released: phase,
@@ -96,13 +115,16 @@ impl Node {
     ///
     /// This is a fast path: such waits are frequent, and need neither the thread's registers nor a
     /// result.
-    pub(super) fn try_to_synchronize(&mut self, tid: Pid, call: &Syscall) -> bool {
+    pub(super) fn try_to_wait_at_barrier(&mut self, tid: Pid, call: &Syscall) -> bool {
         let [address, operation, value, ..] = call.arguments;
         let is_wait = call.is_64_bit()
             && call.number == libc::SYS_futex
             && address == openmp::address_of(openmp::RELEASED)
             && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
-        let Some(thread) = self.threads.by_tid.get_mut(&tid).filter(|_| is_wait) else {
+        if !is_wait {
+            return false;
+        }
+        let Some(thread) = self.threads.by_tid.get_mut(&tid) else {
             return false;
         };
 
@@ -120,9 +142,10 @@ impl Node {
     /// cache, which then pushes the pages that other nodes need next. When all nodes have arrived,
     /// informs the cache that the phase begins.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
-        // A node to which the primary thread has moved for serial code has not finished its phase,
-        // even if its own team members have.
-        if self.id != HOME_NODE && self.runs_serial_code() {
+        // OpenMP's primary thread may have moved here to run serial code near its data. The node is
+        // then still computing, even if its own threads have all arrived.
+        let hosts_primary_thread = self.id != HOME_NODE && self.runs_serial_code();
+        if hosts_primary_thread {
             return Ok(());
         }
         let Some(member) = &mut self.member else {
@@ -145,11 +168,15 @@ impl Node {
             } else {
                 Arrival::Barrier
             };
+
+            // This shows the threads that the node has seen their arrival.
             words[openmp::REPORTED].store(phase, SeqCst);
             member.arrived = phase;
             member.barrier.arrive(phase, arrival);
             self.cache.on_arrival(phase, site);
         }
+
+        // The barrier releases a phase once all nodes have arrived at it.
         if member.barrier.released() > member.released {
             member.released = member.barrier.released();
             self.cache.on_release(&mut self.shadow, member.released)?;
@@ -165,7 +192,8 @@ impl Node {
             && let Some((node, phase)) = member.barrier.poll()
         {
             // Messages down the tree also describe the parallel region that the threads run next.
-            let region = if member.barrier.parent() == Some(node) {
+            let is_to_parent = member.barrier.parent() == Some(node);
+            let region = if is_to_parent {
                 Vec::new()
             } else {
                 self.shadow.team[openmp::REGION]
@@ -175,19 +203,31 @@ impl Node {
             };
             self.send_to_peer(node, Body::Barrier { phase, region });
         }
+        let completed = self.publish_completed_barriers();
+        self.release_threads(completed);
+    }
 
-        // `RELEASED` counts the completed barriers. If the team is on one node, there is no
-        // `member`, and the threads advance that word themselves, so it must never be lowered.
-        let by_barrier = self.member.as_ref().map_or(0, |it| it.released);
-        let previous = self.shadow.team[openmp::RELEASED].fetch_max(by_barrier, SeqCst);
-        let released = by_barrier.max(previous);
+    /// Raises the threads' shared count of completed barriers to that among the nodes, and returns
+    /// it. If the team is on one node, the threads advance the count themselves.
+    fn publish_completed_barriers(&self) -> Phase {
+        let among_nodes = self.member.as_ref().map_or(0, |member| member.released);
+        let previous = self.shadow.team[openmp::RELEASED].fetch_max(among_nodes, SeqCst);
+        among_nodes.max(previous)
+    }
+
+    /// Ends the waits of the threads whose OpenMP barrier is among the `completed` ones so far. The
+    /// threads are only queued here, and `resume_released` resumes them.
+    fn release_threads(&mut self, completed: Phase) {
         for (tid, thread) in &mut self.threads.by_tid {
-            // As in a futex wait, a thread sleeps while the word has the value that it has seen.
-            if matches!(thread.state, State::Synchronizing(seen) if seen != released as u32) {
+            // As in a futex wait, a thread sleeps while the count has the value that it has seen.
+            if let State::Synchronizing(seen) = thread.state
+                && seen != completed as u32
+            {
+                // Only the start of the wait counts as communication. The rest is load imbalance.
                 let waited = self.accounted_at.saturating_sub(thread.stopped_at);
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 thread.state = State::Running;
-                self.released.push(*tid);
+                self.threads_to_resume.push(*tid);
             }
         }
     }
@@ -195,10 +235,10 @@ impl Node {
     /// Resumes the threads that a barrier has released. Call this after the node's messages have
     /// been sent, because other nodes wait for those.
     pub(in crate::distributed) fn resume_released(&mut self) -> Result<()> {
-        if !self.released.is_empty() {
+        if !self.threads_to_resume.is_empty() {
             self.update_recorded_phase()?;
         }
-        for tid in self.released.drain(..) {
+        for tid in self.threads_to_resume.drain(..) {
             ptrace::resume_emulating(tid).context(ACTION)?;
         }
         Ok(())

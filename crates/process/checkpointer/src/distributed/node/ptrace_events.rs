@@ -40,7 +40,7 @@ impl Node {
         mut context: Context,
         timeout: Option<Micros>,
     ) -> Result<()> {
-        let tid = match self.spare.pop_first() {
+        let tid = match self.spare_threads.pop_first() {
             Some(tid) => tid,
             None => self.shadow.create_thread(events)?,
         };
@@ -70,16 +70,16 @@ impl Node {
         tid: Pid,
         mut stop: Stop,
     ) -> Result<()> {
-        self.account();
-        let mut is_64_bit = true;
+        self.update_time_statistics();
+        let mut is_32_bit_call = false;
         if stop == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;
 
             // The fast path for a wait at an OpenMP barrier.
-            if self.try_to_synchronize(tid, &call) {
+            if self.try_to_wait_at_barrier(tid, &call) {
                 return Ok(());
             }
-            is_64_bit = call.is_64_bit();
+            is_32_bit_call = !call.is_64_bit();
 
             // The call may come from code that the tracer has patched into the program. The thread
             // is then moved back to the original call site.
@@ -87,7 +87,7 @@ impl Node {
         }
 
         // The program receives its signals in the original process. One that another process sends
-        // here is dropped, except that a stop signal is passed to the companion's parent.
+        // here is dropped, except that a stop signal is passed to the tracer's parent.
         if let Some(info) = sent_signal(tid, stop) {
             sys::stop_signals::intercept(&info);
             stop = Stop::Interrupted;
@@ -99,13 +99,12 @@ impl Node {
                 // Mark the call for a restart, so that it is repeated if the thread leaves this
                 // node before it has a result.
                 self.threads.get(tid)?.registers.set_result(-ERESTARTNOINTR);
-                if is_64_bit {
-                    return self.on_call(tid);
+                if is_32_bit_call {
+                    // The threads must move back to the original process to make this call.
+                    self.send(ToHome::Gather("runs 32-bit code".to_owned()));
+                    return Ok(());
                 }
-
-                // The threads must move back to the original process to make this call.
-                self.send(ToHome::Gather("runs 32-bit code".to_owned()));
-                Ok(())
+                self.on_call(tid)
             }
             Stop::Signal(signal) => self.on_trap(tid, signal),
             Stop::Interrupted => self.on_interrupted(tid),
@@ -131,8 +130,8 @@ impl Node {
         thread.registers = registers;
         thread.stopped_at = self.accounted_at;
 
-        // The periodic samples only feed the statistics. They do not change whether the thread
-        // counts as idle.
+        // A spinning thread counts as idle, which makes the cache release its pages sooner. The
+        // periodic samples for the statistics must not have that effect.
         if !is_statistics_sample {
             thread.is_spinning = is_spinning;
         }
@@ -227,8 +226,9 @@ impl Node {
             self.report();
         }
 
-        // The call's round trip counts towards moving OpenMP's primary thread back to that host.
-        self.charge_call();
+        // If OpenMP's primary thread makes many calls in serial code, it is faster on the original
+        // process's host. Count this call towards moving it there.
+        self.count_serial_call();
 
         // A new thread inherits all registers, including those for floating point.
         let inherited = match number {

@@ -24,7 +24,7 @@ impl Node {
         events: &mut Events,
         message: ToNode,
     ) -> Result<()> {
-        self.account();
+        self.update_time_statistics();
 
         // The threads may still be reading pages whose invalidation was delayed. Evict those before
         // the threads learn anything newer from the home, such as the result of a system call.
@@ -87,7 +87,7 @@ impl Node {
 
             // OpenMP's primary thread moves, so the transfers that it has caused will not repeat.
             ToNode::Unlearn => self.cache.unlearn_phase(),
-            ToNode::Available(bytes) => self.capacity.of_nodes = bytes,
+            ToNode::Available(bytes) => self.capacity.available_by_node = bytes,
             ToNode::ReportEvery(period) => self.reporter.period = period,
             ToNode::GetProfile => {
                 let pages = self.profiler.as_mut().map(Profiler::take);
@@ -115,19 +115,19 @@ impl Node {
         const CALLING_THREAD: Pid = 0;
         cpus.bind(CALLING_THREAD);
 
-        // The first call changes this thread's scheduling, and returns the nice value for the
-        // others.
+        // `prefer_low_latency` runs only once. It changes this thread's scheduling, and returns
+        // the nice value for the program's threads.
         let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
 
         // Threads that are created later inherit these settings from the main thread.
-        for tid in self.spare.iter().copied().chain([shadow::PID]) {
+        for tid in self.spare_threads.iter().copied().chain([shadow::PID]) {
             cpus.bind(tid);
             // A failure only costs speed.
             let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
         }
 
         // The number of CPUs that no other node uses, which decides whether waiting may spin.
-        self.cpus = cpus.exclusive;
+        self.exclusive_cpus = cpus.exclusive;
     }
 
     /// Begins round `number`. A *round* lasts from starting the program's threads on the nodes
@@ -141,13 +141,15 @@ impl Node {
         self.round = number;
 
         // The baseline for finding out whether the threads mostly wait in this round.
-        self.serial.usage = self.usage;
+        self.serial.usage_at_start = self.usage;
+
+        // Hand out pages again, if a checkpoint has stopped that.
         self.cache.thaw();
         self.futexes = Futexes::new(self.id, self.nodes);
         self.set_team(team, placement)?;
 
         // Other nodes may have begun the round earlier, and their messages were set aside.
-        for envelope in std::mem::take(&mut self.early) {
+        for envelope in std::mem::take(&mut self.early_messages) {
             self.on_envelope(envelope)?;
         }
         Ok(())
@@ -158,7 +160,7 @@ impl Node {
         if let Some(tid) = self.threads.find(id) {
             self.report();
             self.threads.by_tid.remove(&tid);
-            self.spare.insert(tid);
+            self.spare_threads.insert(tid);
         }
     }
 
@@ -191,7 +193,7 @@ impl Node {
             }
 
             // The stopped kernel thread is kept for reuse.
-            self.spare.insert(tid);
+            self.spare_threads.insert(tid);
         }
         self.shadow.clear()?;
 
@@ -205,7 +207,7 @@ impl Node {
         self.cleared_round = round;
 
         // Other nodes may already have sent messages for the next distribution of the threads.
-        self.early.retain(|it| it.round > round);
+        self.early_messages.retain(|it| it.round > round);
         self.send(ToHome::Cleared);
         Ok(())
     }
@@ -218,7 +220,7 @@ impl Node {
     fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
         match envelope.body {
             // The sender is ahead, so the message waits for `begin_round`.
-            _ if envelope.round > self.round => self.early.push(envelope),
+            _ if envelope.round > self.round => self.early_messages.push(envelope),
             Body::Pages(message) if envelope.round > self.cleared_round => {
                 self.on_pages(envelope.sender, message)?;
             }
@@ -245,7 +247,7 @@ impl Node {
             thread.unchanged_since = None;
         }
         if let Message::Supply(supply) = &message {
-            self.charge_supply(sender, supply.pages);
+            self.count_serial_supply(sender, supply.pages);
             self.usage.received_bytes += supply.contents.attachment().len() as u64;
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_supply(&mut self.shadow, supply);

@@ -59,7 +59,7 @@ impl Node {
     /// Adds the time since the last call to the node's statistics, once for each thread, under what
     /// that thread is doing. Call this before any thread changes its state. Returns the present
     /// time.
-    pub(super) fn account(&mut self) -> Micros {
+    pub(super) fn update_time_statistics(&mut self) -> Micros {
         let now = now();
         let elapsed = now - self.accounted_at;
         self.accounted_at = now;

@@ -23,7 +23,7 @@ pub(super) struct Serial {
     /// have avoided them.
     costs: BTreeMap<NodeId, u64>,
     /// The node's usage at the start of the round.
-    pub(super) usage: Usage,
+    pub(super) usage_at_start: Usage,
 }
 
 impl Serial {
@@ -46,10 +46,12 @@ impl Serial {
         }
         *cost = 0;
 
-        // `self.usage` has the statistics from when the threads were last started. They are stalled
-        // if they have since waited for pages and system calls longer than they have run.
-        let waiting = usage.faulting + usage.calling - self.usage.faulting - self.usage.calling;
-        let is_stalled = waiting > usage.running - self.usage.running;
+        // The threads are stalled if, since they were last started, they have waited for pages and
+        // system calls longer than they have run.
+        let start = &self.usage_at_start;
+        let waiting = usage.faulting + usage.calling - start.faulting - start.calling;
+        let running = usage.running - start.running;
+        let is_stalled = waiting > running;
         Some(SerialCost {
             phase,
             node,
@@ -70,20 +72,20 @@ impl Node {
     }
 
     /// Accounts for `pages` that are about to be received from `sender`.
-    pub(super) fn charge_supply(&mut self, sender: NodeId, pages: Pages) {
+    pub(super) fn count_serial_supply(&mut self, sender: NodeId, pages: Pages) {
         let bytes = self.cache.requested(pages).bytes() as u64;
-        self.charge(if sender == MEMORY { HOME_NODE } else { sender }, bytes);
+        self.count_serial_transfer(if sender == MEMORY { HOME_NODE } else { sender }, bytes);
     }
 
     /// Accounts for a system call that the home executes.
-    pub(super) fn charge_call(&mut self) {
-        self.charge(HOME_NODE, CALL_BYTES);
+    pub(super) fn count_serial_call(&mut self) {
+        self.count_serial_transfer(HOME_NODE, CALL_BYTES);
     }
 
     /// Counts a transfer of `bytes` that OpenMP's primary thread would have avoided by running on
     /// `node`, if that thread is running serial code here. Large totals are reported to the
     /// coordinator, which may then move the thread.
-    fn charge(&mut self, node: NodeId, bytes: u64) {
+    fn count_serial_transfer(&mut self, node: NodeId, bytes: u64) {
         // Nothing is reported while page accesses are being recorded. A recording attributes them
         // to nodes, so the thread must not move.
         if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {

@@ -64,7 +64,7 @@ pub(in crate::distributed) struct Shadow {
     /// Number of bytes that have been installed.
     pub(super) installed: u64,
     /// Set for a profile, to the contents of some pages when they were evicted.
-    pub(super) evicted: Option<BTreeMap<u64, Box<Page>>>,
+    pub(super) evicted_copies: Option<BTreeMap<u64, Box<Page>>>,
     pub(super) recorder: Option<Box<Recorder>>,
 }
 
@@ -101,9 +101,11 @@ impl Shadow {
         Self::prepare(events, main, memory).inspect_err(|_| {
             // Reap the process, or its end would be mistaken for that of the program.
             let _ = sys::kill(PID, SIGKILL);
-            while let Ok(Some((tid, stop))) = events.next()
-                && !(tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)))
-            {}
+            while let Ok(Some((tid, stop))) = events.next() {
+                if tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)) {
+                    break;
+                }
+            }
         })
     }
 
@@ -123,7 +125,7 @@ impl Shadow {
         })?;
 
         // Adds the likely remedy to an error of the huge file or its mapping.
-        let limited = |error| {
+        let with_remedy = |error| {
             Error::Incompatible(format!(
                 "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
                  'ulimit -f unlimited'"
@@ -132,11 +134,15 @@ impl Shadow {
 
         // Growing the file beyond this process's limit would raise SIGXFSZ, so check the limit
         // first.
-        let resized = match sys::prlimit(0, RLIMIT_FSIZE, None).context(ACTION)?.soft {
-            ..ADDRESS_END => Err(io::Error::from_raw_os_error(EFBIG)),
-            _ => memory.set_len(ADDRESS_END),
+        let this_process = 0;
+        let size_limit = sys::prlimit(this_process, RLIMIT_FSIZE, None).context(ACTION)?;
+        let resized = if size_limit.soft < ADDRESS_END {
+            Err(io::Error::from_raw_os_error(EFBIG))
+        } else {
+            memory.set_len(ADDRESS_END)
         };
-        resized.context(ACTION).map_err(limited)?;
+        resized.context(ACTION).map_err(with_remedy)?;
+
         let mut shadow = Self {
             // The OpenMP team's state is also mapped here, to read it without system calls.
             team: SharedWords::map_at(&memory, openmp::RANGE.start, openmp::WORDS)
@@ -147,10 +153,10 @@ impl Shadow {
             kernel_vdso,
             program_vdso: 0..0,
             installed: 0,
-            evicted: None,
+            evicted_copies: None,
             recorder: None,
         };
-        shadow.unmap_all(events).map_err(limited)?;
+        shadow.unmap_all(events).map_err(with_remedy)?;
         Ok(shadow)
     }
 
@@ -316,7 +322,7 @@ impl Shadow {
     fn keep_for_profile(&mut self, pages: Pages) -> Result<()> {
         for address in pages.addresses().take(EVICTED_TOGETHER_MAX) {
             let page = Box::new(self.peek(address)?);
-            if let Some(copies) = &mut self.evicted
+            if let Some(copies) = &mut self.evicted_copies
                 && copies.len() < EVICTED_MAX
             {
                 copies.insert(address, page);
@@ -374,7 +380,7 @@ impl Frames for Shadow {
 
     /// Frees `pages`, after copying some of them if a profile is being taken.
     fn evict(&mut self, pages: Pages) -> Result<()> {
-        if self.evicted.is_some() {
+        if self.evicted_copies.is_some() {
             self.keep_for_profile(pages)?;
         }
         if let Some(recorder) = &mut self.recorder {

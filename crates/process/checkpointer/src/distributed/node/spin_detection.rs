@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use plurix_coherence::{Cache, Micros, NodeState};
 
 use super::shadow::Shadow;
-use super::thread::{State, Threads};
+use super::thread::{State, Thread, Threads};
 use super::{ACTION, Node};
 use crate::arch::Registers;
 use crate::arch::spin_loop::{Code, RADIUS, SpinLoop, has_spin_hint};
@@ -31,11 +31,11 @@ pub(super) struct Sampler {
     /// Set while the cache delays something for threads that seem to compute.
     search: Option<Search>,
     /// When the next sample for the usage is due.
-    due: Micros,
+    statistics_due: Micros,
     /// The threads that have been interrupted for that sample.
-    interrupted: BTreeSet<Pid>,
+    sampled_for_statistics: BTreeSet<Pid>,
     /// The moving average of those samples, where a spin loop counts as one.
-    spinning: f64,
+    spinning_share: f64,
 }
 
 /// A series of frequent samples, which find out quickly whether the threads only spin.
@@ -48,19 +48,23 @@ struct Search {
 impl Sampler {
     /// Returns the part of a recent `cpu_time` that was not spent in spin loops.
     pub(super) fn without_spin_loops(&self, cpu_time: Micros) -> Micros {
-        (cpu_time as f64 * (1.0 - self.spinning)) as Micros
+        (cpu_time as f64 * (1.0 - self.spinning_share)) as Micros
     }
 
     pub(super) fn restart_search(&mut self) {
         self.search = None;
     }
 
-    /// Samples the running threads frequently, by interrupting them, while `cache` delays other
-    /// nodes or invalidations for their sake. If the samples find that they only spin, that delay
-    /// is useless, and ends.
+    /// Interrupts the running threads frequently, to sample whether they only spin, while `cache`
+    /// delays other nodes' requests or invalidations for their sake. If they do spin, it stops.
     ///
-    /// Returns when the next sample is due, or `None` if no such search is needed.
-    fn search(&mut self, threads: &Threads, cache: &Cache, now: Micros) -> Result<Option<Micros>> {
+    /// Returns when the next sample is due, or `None` if no such samples are needed.
+    fn sample_while_delaying(
+        &mut self,
+        threads: &Threads,
+        cache: &Cache,
+        now: Micros,
+    ) -> Result<Option<Micros>> {
         if !cache.is_delaying() || threads.node_state(cache) != NodeState::Running {
             self.search = None;
             return Ok(None);
@@ -72,7 +76,8 @@ impl Sampler {
         if now >= search.due {
             // The interval equals the age of the search, so it doubles while the threads keep
             // computing.
-            search.due = now + (now - search.start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
+            let age = now - search.start;
+            search.due = now + age.clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
             interrupt_runnable(threads, cache)?;
         }
         Ok(Some(search.due))
@@ -83,28 +88,30 @@ impl Node {
     /// Interrupts the running threads if a sample of their registers is due, and returns when the
     /// next one is. The resulting `ptrace` stops reveal whether they are in spin loops.
     ///
-    /// There are two schedules: a frequent *search* while the cache delays other nodes, and regular
+    /// There are two schedules: frequent samples while the cache delays other nodes, and regular
     /// samples for the node's statistics.
     pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
-        let search_due = self.sampler.search(&self.threads, &self.cache, now)?;
-        let mut threads = self.threads.by_tid.values();
-        if !threads.any(|thread| thread.state == State::Running) {
-            return Ok(search_due);
+        let frequent_due = self
+            .sampler
+            .sample_while_delaying(&self.threads, &self.cache, now)?;
+        let is_running = |thread: &Thread| thread.state == State::Running;
+        if !self.threads.by_tid.values().any(is_running) {
+            return Ok(frequent_due);
         }
 
         // The samples for the statistics are taken at regular intervals, so that they are unbiased.
-        if now >= self.sampler.due {
-            self.sampler.interrupted = interrupt_runnable(&self.threads, &self.cache)?;
-            let count = self.sampler.interrupted.len().max(1) as Micros;
+        if now >= self.sampler.statistics_due {
+            self.sampler.sampled_for_statistics = interrupt_runnable(&self.threads, &self.cache)?;
+            let samples = self.sampler.sampled_for_statistics.len().max(1) as Micros;
             let period = if self.profiler.is_some() {
                 PROFILE_PERIOD
             } else {
                 // Each interrupted thread is one sample, so more threads need fewer interruptions.
-                count * self.reporter.period / SAMPLES_PER_REPORT
+                samples * self.reporter.period / SAMPLES_PER_REPORT
             };
-            self.sampler.due = now + period;
+            self.sampler.statistics_due = now + period;
         }
-        Ok(earliest(search_due, Some(self.sampler.due)))
+        Ok(earliest(frequent_due, Some(self.sampler.statistics_due)))
     }
 
     /// If thread `tid` was interrupted for one of the regular samples, adds that sample to the
@@ -113,7 +120,7 @@ impl Node {
     ///
     /// `spins_at` is the address of the thread's instruction if it is in a spin loop.
     pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
-        if !self.sampler.interrupted.remove(&tid) {
+        if !self.sampler.sampled_for_statistics.remove(&tid) {
             return false;
         }
         self.usage.samples += 1;
@@ -126,13 +133,13 @@ impl Node {
 
         // Update the exponential moving average of the share of samples in spin loops.
         let sample = f64::from(spins_at.is_some());
-        self.sampler.spinning += SAMPLE_WEIGHT * (sample - self.sampler.spinning);
+        self.sampler.spinning_share += SAMPLE_WEIGHT * (sample - self.sampler.spinning_share);
         true
     }
 
     /// Reports to the cache which of the recent faults were in spin loops.
-    pub(super) fn examine_suspects(&mut self) {
-        for fault in std::mem::take(&mut self.suspects) {
+    pub(super) fn examine_possible_spin_faults(&mut self) {
+        for fault in std::mem::take(&mut self.possible_spin_faults) {
             if let Some(instruction) = self.shadow.instruction(fault.thread)
                 && is_spin_code(&self.shadow, instruction)
             {

@@ -72,7 +72,7 @@ impl Node {
             });
 
             // The stopped kernel thread is kept for reuse.
-            self.spare.insert(tid);
+            self.spare_threads.insert(tid);
         }
 
         self.cache.forget_threads();

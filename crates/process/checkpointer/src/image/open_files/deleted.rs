@@ -30,7 +30,7 @@ pub(crate) struct Deleted {
 }
 
 impl Kind for Deleted {
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         true
     }
 

@@ -8,11 +8,11 @@ use libc::{EPOLL_CTL_ADD, SYS_close, SYS_dup3, SYS_epoll_ctl};
 use rustix::event::epoll;
 use serde::{Deserialize, Serialize};
 
-use super::{Creation, Descriptors, Holder, Kind, OpenFile};
+use super::{Creation, Descriptors, Kind, OpenFile, ProcessFd};
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::descriptor_channel::renumber;
 use crate::sys::{Pid, abi};
-use crate::tracer::translation::restored;
+use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, HAS_KCMP, Target, is_in_epoll};
 
 const ACTION: &str = "restore an epoll instance";
@@ -31,7 +31,7 @@ impl Kind for Epoll {
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let search = Search {
             process,
-            instance: file.holder(),
+            instance: file.process_fd(),
             descriptors: OnceCell::new(),
             instances: OnceCell::new(),
         };
@@ -69,7 +69,7 @@ impl Epoll {
     /// Adds the calls that restore the interests of process `pid`, whose `table` is complete.
     pub(super) fn watch(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         let spare = table.spare();
-        for interest in self.0.iter().filter(|it| restored(it.pid) == pid) {
+        for interest in self.0.iter().filter(|it| restored_id(it.pid) == pid) {
             interest.restore(batch, spare, table);
         }
     }
@@ -87,9 +87,9 @@ struct Entry {
 /// Finds descriptors for the files that one epoll instance watches.
 struct Search<'a, 'b> {
     process: &'a Target<'b>,
-    instance: Holder,
+    instance: ProcessFd,
     /// The results of the methods with these names, which are slow and rarely needed.
-    descriptors: OnceCell<Vec<Holder>>,
+    descriptors: OnceCell<Vec<ProcessFd>>,
     instances: OnceCell<BTreeMap<Pid, i32>>,
 }
 
@@ -97,9 +97,9 @@ impl Search<'_, '_> {
     /// Searches the job for a descriptor of the file that the epoll instance watches as `entry`. A
     /// restore adds the file from within one process, so that process must have the instance open
     /// too. Returns the file's descriptor, and the instance's descriptor number in that process.
-    fn find(&self, entry: Entry) -> Option<(Holder, i32)> {
+    fn find(&self, entry: Entry) -> Option<(ProcessFd, i32)> {
         // Usually, the file still has the descriptor with which it was added.
-        let usual = Holder {
+        let usual = ProcessFd {
             pid: self.instance.pid,
             number: entry.added_as,
         };
@@ -107,16 +107,20 @@ impl Search<'_, '_> {
             return Some((usual, self.instance.number));
         }
 
-        self.descriptors()
-            .iter()
-            .filter(|candidate| self.is_watched(**candidate, entry))
-            .find_map(|watched| Some((*watched, *self.instances().get(&watched.pid)?)))
+        for &candidate in self.descriptors() {
+            if self.is_watched(candidate, entry)
+                && let Some(&instance_number) = self.instances().get(&candidate.pid)
+            {
+                return Some((candidate, instance_number));
+            }
+        }
+        None
     }
 
     /// Returns whether the descriptor `candidate` refers to the file that the epoll instance
     /// watches as `entry` of its interest list.
-    fn is_watched(&self, candidate: Holder, entry: Entry) -> bool {
-        let Holder { pid, number } = candidate;
+    fn is_watched(&self, candidate: ProcessFd, entry: Entry) -> bool {
+        let ProcessFd { pid, number } = candidate;
         if *HAS_KCMP {
             // This is a `struct kcmp_epoll_slot`, which selects the entry to compare with.
             let slot = [
@@ -144,10 +148,10 @@ impl Search<'_, '_> {
     }
 
     /// Returns all descriptors of the job.
-    fn descriptors(&self) -> &[Holder] {
+    fn descriptors(&self) -> &[ProcessFd] {
         self.descriptors.get_or_init(|| {
             OpenFile::of_job(self.process)
-                .map(|file| file.holder())
+                .map(|file| file.process_fd())
                 .collect()
         })
     }
@@ -157,8 +161,8 @@ impl Search<'_, '_> {
         self.instances.get_or_init(|| {
             self.descriptors()
                 .iter()
-                .filter(|holder| holder.shares_description(self.instance))
-                .map(|holder| (holder.pid, holder.number))
+                .filter(|descriptor| descriptor.shares_description(self.instance))
+                .map(|descriptor| (descriptor.pid, descriptor.number))
                 .collect()
         })
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::Holder;
+use super::ProcessFd;
 use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
@@ -74,8 +74,8 @@ impl OpenFile {
     }
 
     /// Returns the process and the number of this descriptor.
-    pub(super) fn holder(&self) -> Holder {
-        Holder {
+    pub(super) fn process_fd(&self) -> ProcessFd {
+        ProcessFd {
             pid: self.pid,
             number: self.number,
         }
@@ -83,7 +83,7 @@ impl OpenFile {
 
     /// Returns a descriptor of the companion for the same open file description.
     pub(super) fn duplicate(&self) -> io::Result<File> {
-        self.holder().duplicate()
+        self.process_fd().duplicate()
     }
 
     /// Returns whether this is a regular file or a directory, and not an object that looks like

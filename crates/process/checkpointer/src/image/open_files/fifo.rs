@@ -32,7 +32,7 @@ enum Node {
 }
 
 impl Kind for Fifo {
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         true
     }
 

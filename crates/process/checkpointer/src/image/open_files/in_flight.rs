@@ -1,5 +1,5 @@
 //! Connects the job's sockets to its other open files, which may be in flight: sent with
-//! `SCM_RIGHTS` and not yet received. The companion acts as the holder of such a file.
+//! `SCM_RIGHTS` and not yet received. Only the companion has a descriptor for such a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -8,15 +8,15 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use rustix::io::{DupFlags, dup3};
 
 use super::socket::Sockets;
-use super::{CAPTURE, Collector, Holder, Object, OpenFile, Opener, RESTORE};
+use super::{CAPTURE, Collector, Object, OpenFile, Opener, ProcessFd, RESTORE};
 use crate::error::{Context as _, Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::tracer::Target;
 
-/// Returns the companion's own descriptor of `file` as a holder.
-fn holder(file: &OwnedFd) -> Holder {
-    Holder {
+/// Returns the companion's own descriptor of `file`, with its process id.
+fn own_fd(file: &OwnedFd) -> ProcessFd {
+    ProcessFd {
         pid: std::process::id() as Pid,
         number: file.as_raw_fd(),
     }
@@ -37,7 +37,7 @@ impl Collector {
         peeked: OwnedFd,
         process: &mut Target<'_>,
     ) -> Result<usize> {
-        let Holder { pid, number } = holder(&peeked);
+        let ProcessFd { pid, number } = own_fd(&peeked);
         let link = procfs::path_of(&peeked);
         let file = OpenFile {
             pid,
@@ -47,25 +47,23 @@ impl Collector {
             info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
         };
 
-        // An index below the former length means that the description was captured before.
-        let known = self.files.descriptions.len();
+        let known_count = self.files.descriptions.len();
         let index = self.add(&file, process)?;
-        if index < known {
+        let was_captured_before = index < known_count;
+        if was_captured_before {
             return Ok(index);
         }
 
         // No process has the file open, so refuse state that a restore can set only through a
-        // descriptor of the program: these three kinds of files, signal-driven I/O, and locks.
+        // descriptor of the program.
         let description = &self.files.descriptions[index];
-        let needs_descriptor = matches!(
+        let needs_program_descriptor = matches!(
             self.files.objects[description.object],
             Object::Epoll(_) | Object::Inotify(_) | Object::Proc(_)
         );
-        if needs_descriptor
-            || description.owner.is_some()
-            || description.flags & libc::O_ASYNC != 0
-            || file.info.contains("\nlock:")
-        {
+        let uses_io_signals = description.owner.is_some() || description.flags & libc::O_ASYNC != 0;
+        let has_locks = file.info.contains("\nlock:");
+        if needs_program_descriptor || uses_io_signals || has_locks {
             let path = file.path.display();
             return unsupported(format!("is passing {path} through a socket"));
         }
@@ -90,7 +88,7 @@ impl Opener<'_> {
             // `open` must know in advance which descriptor will hold the file, because it may fetch
             // the file from there again. So reserve a number, and then move the file to it.
             let mut reserved = File::open("/dev/null").context(RESTORE)?.into();
-            let file = self.open(index, process, holder(&reserved))?;
+            let file = self.open(index, process, own_fd(&reserved))?;
             dup3(file, &mut reserved, DupFlags::CLOEXEC).context(RESTORE)?;
             files.insert(index, reserved);
         }

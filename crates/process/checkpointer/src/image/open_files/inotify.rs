@@ -13,14 +13,14 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
 use super::deleted::Deleted;
-use super::{CAPTURE, Creation, Holder, Kind, OpenFile};
+use super::{CAPTURE, Creation, Kind, OpenFile, ProcessFd};
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::{NamedFile, is_unlinked};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::descriptors::set_next_watch;
 use crate::tracer::Target;
-use crate::tracer::translation::restored;
+use crate::tracer::translation::restored as restored_id;
 
 const ACTION: &str = "restore an inotify instance within the limits in fs.inotify";
 
@@ -79,8 +79,8 @@ impl Inotify {
         for Watch { id, mask, file } in &self.0 {
             let file = match file {
                 Watched::Named(named) => named.open(root, libc::O_PATH).ok(),
-                &Watched::Open(pid, number) => Holder {
-                    pid: restored(pid),
+                &Watched::Open(pid, number) => ProcessFd {
+                    pid: restored_id(pid),
                     number,
                 }
                 .duplicate()
@@ -137,11 +137,11 @@ impl Watched {
         // The tracer has recorded the path of each watch, by inode and device. On Btrfs and
         // overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry anyway.
         let paths = process.file_calls.watched.get(&inode)?;
-        let only = paths.first_key_value().filter(|_| paths.len() == 1);
-        let (&device, path) = paths.get_key_value(&device).or(only)?;
+        let sole_entry = paths.first_key_value().filter(|_| paths.len() == 1);
+        let (&device, path) = paths.get_key_value(&device).or(sole_entry)?;
 
         let is_watched = |metadata: &Metadata| metadata.dev() == device && metadata.ino() == inode;
-        let at_path = |path: &Path| {
+        let describe_if_watched = |path: &Path| {
             if !fs::symlink_metadata(path).is_ok_and(|it| is_watched(&it)) {
                 None
             } else if is_unlinked(path) {
@@ -153,14 +153,16 @@ impl Watched {
             }
         };
 
-        if let Some(found) = at_path(path) {
+        if let Some(found) = describe_if_watched(path) {
             return Some(found);
         }
         if let Some(file) = OpenFile::of_job(process).find(|it| is_watched(&it.metadata)) {
             return Some(Self::Open(file.pid, file.number));
         }
         if let Some(Ok(siblings)) = path.parent().map(fs::read_dir)
-            && let Some(found) = siblings.flatten().find_map(|entry| at_path(&entry.path()))
+            && let Some(found) = siblings
+                .flatten()
+                .find_map(|entry| describe_if_watched(&entry.path()))
         {
             return Some(found);
         }

@@ -43,7 +43,7 @@ use crate::error::{Context as _, Result};
 use crate::files::{FileId, Location, Root};
 use crate::procfs;
 use crate::sys::{self, Pid, abi};
-use crate::tracer::translation::restored;
+use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, Target, Tracee, is_same_description};
 pub(super) use fdinfo::{OpenFile, is_of_process, readiness};
 pub(crate) use socket::SocketNotes;
@@ -59,7 +59,7 @@ const RESTORE: &str = "restore the program's file descriptors";
 trait Kind: Sized {
     /// Whether the state belongs to the inode. It is then captured and created once, and opened
     /// through `/proc` for each open file description.
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         false
     }
 
@@ -73,7 +73,7 @@ trait Kind: Sized {
     /// Creates the object in the companion.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd>;
 
-    /// Creates another open file description of an [inode](Self::is_inode).
+    /// Creates another open file description of an [inode](Self::state_is_in_inode).
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
         reopen(file, flags)
     }
@@ -117,8 +117,8 @@ macro_rules! kinds {
                 file.refuse()
             }
 
-            fn is_inode(&self) -> bool {
-                match self { $(Self::$kind(it) => it.is_inode(),)* }
+            fn state_is_in_inode(&self) -> bool {
+                match self { $(Self::$kind(it) => it.state_is_in_inode(),)* }
             }
 
             fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
@@ -236,12 +236,12 @@ impl OpenFiles {
 
 /// A descriptor of a process, through which the companion can reach an open file description.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct ProcessFd {
     pub(super) pid: Pid,
     pub(super) number: i32,
 }
 
-impl Holder {
+impl ProcessFd {
     /// Returns a descriptor of the companion for the same open file description.
     pub(super) fn duplicate(self) -> io::Result<File> {
         Tracee::main(self.pid).descriptor(self.number)
@@ -261,12 +261,12 @@ pub(super) struct Collector {
     /// The unnamed files, each with its index.
     pub(super) unnamed: Vec<(usize, File)>,
     /// The sockets that have not been captured yet, by inode number.
-    sockets: Vec<(u32, Holder)>,
+    sockets: Vec<(u32, ProcessFd)>,
     /// The files that are only in the queues of sockets.
     in_flight: Vec<OwnedFd>,
     /// The indexes of the descriptions, by file and offset.
-    descriptions: BTreeMap<(FileId, u64), Vec<(usize, Holder)>>,
-    /// The indexes of the objects that are [inodes](Kind::is_inode).
+    descriptions: BTreeMap<(FileId, u64), Vec<(usize, ProcessFd)>>,
+    /// The indexes of the objects that are [inodes](Kind::state_is_in_inode).
     inodes: BTreeMap<FileId, usize>,
 }
 
@@ -279,17 +279,18 @@ impl Collector {
         let offset = procfs::field(&file.info, "pos", 10).unwrap_or(0);
         let key = (FileId::of(&file.metadata), offset);
         let candidates = self.descriptions.entry(key).or_default();
-        for &(index, holder) in &*candidates {
-            if holder.shares_description(file.holder()) {
+        for &(index, known) in &*candidates {
+            if known.shares_description(file.process_fd()) {
                 return Ok(index);
             }
         }
         let index = self.files.descriptions.len();
-        candidates.push((index, file.holder()));
+        candidates.push((index, file.process_fd()));
 
         let flags = file.flags();
         let object = self.add_object(file, process)?;
-        // The tracker of modified pages must know that the program uses direct I/O.
+        // With direct I/O, a device writes to memory unnoticed by write tracking, so pages must not
+        // be copied while the program runs.
         if flags & O_DIRECT != 0 {
             process.file_calls.uses_direct_io = true;
         }
@@ -308,14 +309,14 @@ impl Collector {
     /// file description. Captures the object, or refuses the checkpoint for an unknown kind.
     fn add_object(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
         let id = FileId::of(&file.metadata);
-        let capture = Object::classify(file, process)?;
+        let capture_object = Object::classify(file, process)?;
         // An object whose state belongs to its inode, such as a pipe, is captured only once.
         if let Some(index) = self.inodes.get(&id) {
             return Ok(*index);
         }
         let index = self.files.objects.len();
-        let object = capture(file, process)?;
-        if object.is_inode() {
+        let object = capture_object(file, process)?;
+        if object.state_is_in_inode() {
             self.inodes.insert(id, index);
         }
 
@@ -326,7 +327,7 @@ impl Collector {
                 let contents = File::open(file.link()).context(CAPTURE)?;
                 self.unnamed.push((unnamed.index, contents));
             }
-            Object::Socket(socket) => self.sockets.push((socket.inode, file.holder())),
+            Object::Socket(socket) => self.sockets.push((socket.inode, file.process_fd())),
             _ => {}
         }
         self.files.objects.push(object);
@@ -335,26 +336,27 @@ impl Collector {
 }
 
 /// Restores each open file description and each object once. It takes them back from their first
-/// holder when they are needed again, so the companion keeps only the sockets.
+/// descriptor when they are needed again, so the companion keeps only the sockets.
 pub(super) struct Opener<'a> {
     files: &'a OpenFiles,
     masters: Masters,
-    /// The [original descriptions](Creation::originals) that have no holder yet.
+    /// The [original descriptions](Creation::originals) that no process has received yet.
     originals: BTreeMap<usize, File>,
     /// The files for which a descriptor has received the description of their mappings.
-    mapped: BTreeSet<FileId>,
+    reused_from_mappings: BTreeSet<FileId>,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
-    /// The first holder of each description that has been restored, by its index.
-    descriptions: BTreeMap<usize, Holder>,
-    /// The latest holder of each object that has been created, by its index.
-    objects: BTreeMap<usize, Holder>,
+    /// The first descriptor of each description that has been restored, by its index.
+    descriptions: BTreeMap<usize, ProcessFd>,
+    /// The latest descriptor of each object that has been created, by its index.
+    objects: BTreeMap<usize, ProcessFd>,
     sockets: socket::Restorer<'a>,
 }
 
 impl<'a> Opener<'a> {
-    /// Prepares to open `files`. The standard `streams`, the `unnamed` files and the `masters` of
-    /// the terminals exist already.
+    /// Creates the opener, which re-creates the saved open `files` during a restore. It hands out
+    /// the objects that exist already: the job's standard `streams`, the `unnamed` files (deleted
+    /// files and memfds), and the `masters` of the pseudo-terminals.
     pub(super) fn new(
         files: &'a OpenFiles,
         streams: &'a [OwnedFd; 3],
@@ -364,7 +366,7 @@ impl<'a> Opener<'a> {
         Self {
             masters,
             originals: BTreeMap::new(),
-            mapped: BTreeSet::new(),
+            reused_from_mappings: BTreeSet::new(),
             files,
             streams,
             unnamed,
@@ -376,52 +378,37 @@ impl<'a> Opener<'a> {
 
     /// Restores the saved open file description `index`, and returns a descriptor for it.
     ///
-    /// The companion does not keep the file open. Instead, the caller must install it as the
-    /// descriptor `holder` before the next call, so that it can be fetched from there when another
-    /// descriptor shares the description or its object (such as a pipe).
+    /// The caller must install that descriptor as `destination` before the next call. The opener
+    /// keeps no copy, and takes it back from there if another descriptor shares the description or
+    /// its object (such as a pipe).
     pub(super) fn open(
         &mut self,
         index: usize,
         process: &Target<'_>,
-        holder: Holder,
+        destination: ProcessFd,
     ) -> Result<File> {
-        if let Some(first) = self.descriptions.get(&index) {
-            return first.duplicate().context(RESTORE);
+        if let Some(already_restored) = self.descriptions.get(&index) {
+            return already_restored.duplicate().context(RESTORE);
         }
 
-        self.descriptions.insert(index, holder);
+        self.descriptions.insert(index, destination);
         let description = &self.files.descriptions[index];
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
-        // Get any description of the object: from its previous holder, or by creating the object.
-        let mut file = match self.objects.insert(description.object, holder) {
-            Some(previous) => previous.duplicate().context(RESTORE)?,
+        // Create the object, unless an earlier descriptor refers to it.
+        let object_file = match self.objects.insert(description.object, destination) {
+            Some(earlier) => earlier.duplicate().context(RESTORE)?,
             None => self.create_object(description, process)?,
         };
+        let mut file = self.choose_description(index, object_file, flags, process)?;
 
-        // Replace it with the description that the program should get, if that is another one.
-        if let Some(original) = self.originals.remove(&index) {
-            // This one was created with the object, like the ends of a pipe.
-            file = original;
-        } else if object.is_inode() {
-            // Each description of a shared inode is opened separately, with its own flags.
-            file = object.reopen(&file, flags).context(RESTORE)?;
-        } else if flags == OFlags::RDWR
-            && let Some((id, mapped)) = process.events.mapped.find(&file)
-            && self.mapped.insert(id)
-        {
-            // Checkpoints can track writes through mappings only while the file has a single
-            // description. So the first read-write description is the one that was mapped.
-            file = mapped;
-        }
-
-        // Restore the offset and the status flags.
+        // The job's standard streams are opened outside it, and have their own rules.
         if let Object::Stream(stream) = object {
             stream.prepare(&file, flags).context(RESTORE)?;
             return Ok(file);
         }
-        // A seek in a `/proc` file generates its contents, so `Notifications::enable` does it last.
+        // A seek in a `/proc` file generates its contents, so it is left to the end of the restore.
         if description.offset != 0 && !matches!(object, Object::Proc(_)) {
             file.seek(SeekFrom::Start(description.offset))
                 .context(RESTORE)?;
@@ -430,6 +417,37 @@ impl<'a> Opener<'a> {
             fcntl_setfl(&file, flags).context(RESTORE)?;
         }
         Ok(file)
+    }
+
+    /// Returns the open file description that takes the place of the saved one `index`, whose
+    /// status flags are `flags`. `object_file` is any description of the same, restored object.
+    fn choose_description(
+        &mut self,
+        index: usize,
+        object_file: File,
+        flags: OFlags,
+        process: &Target<'_>,
+    ) -> Result<File> {
+        // Some descriptions were created together with their object, like the ends of a pipe.
+        if let Some(original) = self.originals.remove(&index) {
+            return Ok(original);
+        }
+
+        // An object such as a FIFO is opened again for each description, with its own flags.
+        let object = &self.files.objects[self.files.descriptions[index].object];
+        if object.state_is_in_inode() {
+            return object.reopen(&object_file, flags).context(RESTORE);
+        }
+
+        // Checkpoints can track writes through mappings only while the file has a single
+        // description. So the first read-write descriptor reuses the one that was mapped.
+        if flags == OFlags::RDWR
+            && let Some((id, mapped)) = process.events.mapped.find(&object_file)
+            && self.reused_from_mappings.insert(id)
+        {
+            return Ok(mapped);
+        }
+        Ok(object_file)
     }
 
     /// Creates the object of `description`, such as a file or a pipe, and returns a descriptor.
@@ -450,11 +468,11 @@ impl<'a> Opener<'a> {
             sockets: &self.sockets,
         })?;
 
-        for (mode, original) in originals.take() {
+        for (access_mode, original) in originals.take() {
             // Ignore `O_NONBLOCK` and `O_APPEND`, because `fcntl` can add them later.
             let fits = |other: &Description| {
-                other.object == description.object
-                    && other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND) == mode
+                let open_flags = other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND);
+                other.object == description.object && open_flags == access_mode
             };
             if let Some(index) = self.files.descriptions.iter().position(fits) {
                 self.originals.insert(index, original);
@@ -466,25 +484,24 @@ impl<'a> Opener<'a> {
     /// Closes the companion's descriptors, and returns the last step of the restore.
     pub(super) fn finish(self) -> Notifications {
         Notifications {
-            holders: self.descriptions,
+            descriptors: self.descriptions,
         }
     }
 
     /// Adds the calls to `batch` for the state that depends on descriptor numbers: epoll interests
     /// and `O_ASYNC`. Process `pid` runs them once all descriptors in its `table` exist.
-    pub(super) fn complete(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
+    pub(super) fn restore_epoll_and_async(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         for object in &self.files.objects {
             if let Object::Epoll(epoll) = object {
                 epoll.watch(pid, table, batch);
             }
         }
-        for (index, holder) in &self.descriptions {
+        for (index, first_descriptor) in &self.descriptions {
             let flags = self.files.descriptions[*index].flags;
             // The I/O signal reports the number of the descriptor through which `O_ASYNC` was set,
-            // so the process must set the flag itself. `holder` is the description's first
-            // descriptor.
-            if holder.pid == pid && flags & O_ASYNC != 0 {
-                let arguments = [holder.number as u64, F_SETFL as u64, flags as u64];
+            // so the process must set the flag itself.
+            if first_descriptor.pid == pid && flags & O_ASYNC != 0 {
+                let arguments = [first_descriptor.number as u64, F_SETFL as u64, flags as u64];
                 batch.call(RESTORE, SYS_fcntl, &arguments);
             }
         }
@@ -494,8 +511,8 @@ impl<'a> Opener<'a> {
 /// The state that is restored last, because the other steps of a restore would otherwise cause
 /// signals and inotify events, or change what a file in `/proc` shows.
 pub(super) struct Notifications {
-    /// A holder of each open file description, by its index.
-    holders: BTreeMap<usize, Holder>,
+    /// A descriptor of each open file description, by its index.
+    descriptors: BTreeMap<usize, ProcessFd>,
 }
 
 impl Notifications {
@@ -503,12 +520,11 @@ impl Notifications {
     /// would disturb it: the recipients of signal-driven I/O, the inotify watches, and the offsets
     /// of files in `/proc`. `process` is any process of the job.
     pub(super) fn enable(self, files: &OpenFiles, process: &mut Target<'_>) -> Result<()> {
-        // Each holder is a descriptor of a restored process for the open file description `index`.
-        for (index, holder) in self.holders {
-            let file = || holder.duplicate().context(RESTORE);
+        for (index, descriptor) in self.descriptors {
+            let file = || descriptor.duplicate().context(RESTORE);
             let description = &files.descriptions[index];
             if let Some((mut owner, signal)) = description.owner {
-                owner.id = restored(owner.id);
+                owner.id = restored_id(owner.id);
                 sys::descriptors::set_owner(file()?, (owner, signal)).context(RESTORE)?;
             }
             match &files.objects[description.object] {

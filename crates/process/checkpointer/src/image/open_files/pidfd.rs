@@ -14,7 +14,7 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::descriptors::{PIDFD_GET_INFO, with_dying_child};
 use crate::tracer::Target;
-use crate::tracer::translation::restored;
+use crate::tracer::translation::restored as restored_id;
 
 const PIDFS_MAGIC: u64 = 0x5049_4446;
 const PIDFD_INFO_EXIT: i32 = 8;
@@ -33,7 +33,7 @@ pub(super) enum Pidfd {
 }
 
 impl Kind for Pidfd {
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         matches!(*self, Self::Reaped { has_inode, .. } if has_inode)
     }
 
@@ -73,7 +73,7 @@ impl Kind for Pidfd {
             Ok(pidfd_open(id, PidfdFlags::from_bits_retain(flags as u32))?)
         };
         match *self {
-            Self::Existing(id, flags) => open(restored(id), flags),
+            Self::Existing(id, flags) => open(restored_id(id), flags),
             Self::Reaped { status, .. } => with_dying_child(status, |id| open(id, 0)),
         }
         .context(RESTORE)

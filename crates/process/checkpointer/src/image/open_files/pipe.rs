@@ -21,7 +21,7 @@ pub(super) struct Pipe {
 }
 
 impl Kind for Pipe {
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         true
     }
 

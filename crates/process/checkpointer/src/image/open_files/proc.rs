@@ -15,7 +15,7 @@ use crate::sys::Pid;
 use crate::sys::descriptors::with_dying_child;
 use crate::sys::namespaces::is_isolated;
 use crate::tracer::Target;
-use crate::tracer::translation::{map_proc_path, restored};
+use crate::tracer::translation::{map_proc_path, restored as restored_id};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Proc {
@@ -74,12 +74,14 @@ impl Proc {
     /// Returns `None` if that is impossible, for example because the path names a process outside
     /// the job.
     pub(crate) fn describe(path: PathBuf, metadata: &fs::Metadata, flags: i32) -> Option<Self> {
+        // The numeric components of the path are process and thread ids.
         let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
         // An entry of `fdinfo` exists only with its descriptor, which may be restored later.
         if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
             None
         } else if path.exists() {
-            open(&path, flags).ok().map(|_| Self::Existing(path))
+            let can_open = open(&path, flags).is_ok();
+            can_open.then_some(Self::Existing(path))
         } else {
             // The path has vanished with its process.
             let is_directory = metadata.is_dir();
@@ -90,7 +92,7 @@ impl Proc {
     /// Opens the entry of the restored process, or one of a temporary process that is then reaped.
     pub(crate) fn open(&self, flags: i32) -> io::Result<OwnedFd> {
         match self {
-            Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored), flags),
+            Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored_id), flags),
             Self::Reaped { is_directory } => with_dying_child(0, |id| {
                 let name = if *is_directory { "" } else { "stat" };
                 open(format!("/proc/{id}/{name}").as_ref(), flags & O_PATH)

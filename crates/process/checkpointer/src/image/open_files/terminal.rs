@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use libc::{major, minor};
 use serde::{Deserialize, Serialize};
 
-use super::{CAPTURE, Creation, Holder, Kind, OpenFile, RESTORE};
+use super::{CAPTURE, Creation, Kind, OpenFile, ProcessFd, RESTORE};
 use crate::error::{Context as _, Result};
 use crate::image::terminals::{SLAVE_MAJOR, open_slave};
 use crate::sys;
@@ -19,8 +19,8 @@ const DEV_PTMX: u64 = libc::makedev(5, 2);
 /// A side of the terminal with some index in `/dev/pts`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Terminal {
-    /// The master. Its holder is known only during the capture.
-    Master(u32, #[serde(skip)] Holder),
+    /// The master. Its descriptor is known only during the capture.
+    Master(u32, #[serde(skip)] ProcessFd),
     Slave(u32),
     /// A slave whose master has been closed.
     HungUp,
@@ -45,7 +45,7 @@ impl Kind for Terminal {
         // For both sides, `TIOCGDEV` returns the slave's device, whose minor number is the index.
         match TIOCGDEV.get(side).map(u64::from) {
             Ok(device) if file.metadata.rdev() == DEV_PTMX => {
-                Ok(Self::Master(minor(device), file.holder()))
+                Ok(Self::Master(minor(device), file.process_fd()))
             }
             Ok(device) if major(device) == SLAVE_MAJOR => Ok(Self::Slave(minor(device))),
             // This is a slave whose master has been closed.

@@ -55,7 +55,7 @@ pub(crate) fn find_allocated(allocated: &[(usize, File)], index: usize) -> &File
 }
 
 impl Kind for Unnamed {
-    fn is_inode(&self) -> bool {
+    fn state_is_in_inode(&self) -> bool {
         true
     }
 
@@ -146,7 +146,7 @@ impl Unnamed {
     /// Gives the re-created `file` its saved times, mode and memfd seals. This must follow filling,
     /// mapping and opening the file, which would change the times, and which the mode and the seals
     /// could forbid.
-    pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
+    pub(crate) fn restore_metadata(&self, file: &File) -> io::Result<()> {
         let time = |[tv_sec, tv_nsec]: [i64; 2]| Timespec { tv_sec, tv_nsec };
         let times = Timestamps {
             last_access: time(self.accessed),

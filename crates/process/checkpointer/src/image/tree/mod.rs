@@ -20,7 +20,7 @@ use crate::procfs;
 use crate::sys::abi::{SignalInfo, Time};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
-use crate::tracer::translation::{Permutation, on_restored, restored};
+use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
 use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee};
 use plan::{Action, INIT, Member};
 
@@ -36,11 +36,11 @@ pub(super) struct Hierarchy {
     companion: Pid,
     /// The steps that construct the tree, each with the process that performs it.
     actions: Vec<(Pid, Action)>,
-    nodes: BTreeMap<Pid, Node>,
+    nodes: BTreeMap<Pid, SavedProcess>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Node {
+struct SavedProcess {
     parent: Pid,
     exit_signal: c_int,
     /// In clock ticks since the boot.
@@ -62,6 +62,16 @@ enum State {
     },
 }
 
+impl SavedProcess {
+    /// Returns the id of this process's parent in the restored job.
+    fn restored_parent(&self) -> Pid {
+        match self.parent {
+            INIT => std::process::id() as Pid,
+            saved => restored_id(saved),
+        }
+    }
+}
+
 impl State {
     /// Returns whether a live process of the paused job is to be restored as running, or as stopped
     /// by job control. For a stopped one, also finds whether its parent has yet to wait for the
@@ -75,7 +85,7 @@ impl State {
             return Ok(Self::Running);
         }
         // With `WNOWAIT`, the parent only peeks, so the program can still get the report.
-        let unreported = wait(&mut tree.events, stat.ppid, stat.pid, WSTOPPED | WNOWAIT)?;
+        let unreported = wait_as_parent(&mut tree.events, stat.ppid, stat.pid, WSTOPPED | WNOWAIT)?;
         Ok(Self::Stopped { unreported })
     }
 
@@ -97,9 +107,8 @@ impl Hierarchy {
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
         let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         let companion = procfs::stat(std::process::id() as Pid)?;
-        // For each process, `members` has the input of the planner, and `nodes` the saved state.
-        let mut members = BTreeMap::new();
-        let mut nodes = BTreeMap::new();
+        let mut relations = BTreeMap::new();
+        let mut processes = BTreeMap::new();
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
             // The companion, which runs the job and adopts its orphans, is recorded as `INIT`.
@@ -108,7 +117,8 @@ impl Hierarchy {
             } else {
                 stat.ppid
             };
-            let state = if tree.processes.by_id.contains_key(&pid) {
+            let is_traced = tree.processes.by_id.contains_key(&pid);
+            let state = if is_traced {
                 if namespaces(pid) != job_namespaces {
                     return unsupported(format!("has started {} in another namespace", stat.comm));
                 }
@@ -130,25 +140,25 @@ impl Hierarchy {
                 group: stat.pgrp,
                 session: stat.session,
             };
-            let node = Node {
+            let process = SavedProcess {
                 parent,
                 exit_signal: stat.exit_signal.unwrap_or(SIGCHLD),
                 start_time: tree.start_times.get(pid, stat.starttime),
                 state,
             };
-            members.insert(pid, member);
-            nodes.insert(pid, node);
+            relations.insert(pid, member);
+            processes.insert(pid, process);
         }
 
         let root = tree.id();
-        let Some(actions) = plan::plan(root, &members) else {
+        let Some(actions) = plan::plan(root, &relations) else {
             return unsupported("has sessions or process groups that cannot be constructed again");
         };
         Ok(Self {
             root,
             companion: companion.pid,
             actions,
-            nodes,
+            nodes: processes,
         })
     }
 
@@ -156,7 +166,7 @@ impl Hierarchy {
     pub(super) fn living(&self) -> impl Iterator<Item = Pid> {
         self.nodes
             .iter()
-            .filter(|(_, node)| !matches!(node.state, State::Zombie { .. }))
+            .filter(|(_, process)| !matches!(process.state, State::Zombie { .. }))
             .map(|(pid, _)| *pid)
     }
 
@@ -178,15 +188,15 @@ impl Hierarchy {
 
         // A session leader must get its terminal before it forks, so that its children inherit it.
         terminals.acquire(&mut tree.events, self.root)?;
-        for &(saved, action) in &self.actions {
-            self.perform(&mut tree.events, restored(saved), action, ids)?;
+        for &(saved_pid, action) in &self.actions {
+            self.perform(&mut tree.events, restored_id(saved_pid), action, ids)?;
             if let Action::StartSession = action {
-                terminals.acquire(&mut tree.events, saved)?;
+                terminals.acquire(&mut tree.events, saved_pid)?;
             }
         }
 
         terminals.restore_job_control(&mut tree.events)?;
-        self.restore_states(tree)?;
+        self.restore_zombies_and_stops(tree)?;
         for pid in tree.processes.ids() {
             discard_signals(&mut tree.events, pid)?;
         }
@@ -196,42 +206,38 @@ impl Hierarchy {
     /// Brings the newly forked processes into their saved states, and registers the live ones with
     /// the tracer. Former zombies exit with their saved status, and processes that job control had
     /// stopped are stopped again.
-    fn restore_states(&self, tree: &mut ProcessTree) -> Result<()> {
-        let parent_of = |node: &Node| match node.parent {
-            INIT => std::process::id() as Pid,
-            saved => restored(saved),
-        };
-        // Key the saved states by the ids of the new processes.
-        let nodes = self
+    fn restore_zombies_and_stops(&self, tree: &mut ProcessTree) -> Result<()> {
+        let by_new_pid = self
             .nodes
             .iter()
-            .map(|(saved, node)| (restored(*saved), node));
-        let nodes = BTreeMap::from_iter(nodes);
-        for (&pid, node) in &nodes {
-            tree.start_times.restore(pid, node.start_time)?;
-            if let State::Zombie { status, name } = &node.state {
-                terminate(&mut tree.events, pid, *status, name)?;
+            .map(|(pid, process)| (restored_id(*pid), process));
+        let by_new_pid = BTreeMap::from_iter(by_new_pid);
+        for (&pid, process) in &by_new_pid {
+            tree.start_times.restore(pid, process.start_time)?;
+            if let State::Zombie { status, name } = &process.state {
+                make_zombie(&mut tree.events, pid, *status, name)?;
             } else {
-                tree.processes.on_forked(restored(self.root), pid);
-                tree.processes.get(pid).parent = parent_of(node);
+                tree.processes.on_forked(restored_id(self.root), pid);
+                tree.processes.get(pid).parent = process.restored_parent();
             }
         }
         // Forget the first process if the original had exited, so that it only served to fork the
         // others. The records of threads are created again on demand.
         tree.processes
             .by_id
-            .retain(|pid, _| nodes.contains_key(pid));
+            .retain(|pid, _| by_new_pid.contains_key(pid));
         tree.tasks.by_id.clear();
 
         // Stop processes only after all exits. An exit can orphan a process group, and the kernel
-        // would then continue its stopped members.
-        for (&pid, node) in &nodes {
-            if let State::Stopped { unreported } = node.state {
-                stop(&mut tree.events, pid, unreported)?;
+        // would then continue its stopped members. `unreported` is the stop signal, or `None` if
+        // the parent had already waited for the stop.
+        for (&pid, process) in &by_new_pid {
+            if let State::Stopped { unreported } = process.state {
+                stop_by_job_control(&mut tree.events, pid, unreported)?;
                 tree.tasks.get(pid).is_suspended = true;
                 if unreported.is_none() {
-                    // The parent had already waited for the stop, so consume the new report.
-                    wait(&mut tree.events, parent_of(node), pid, WSTOPPED)?;
+                    // Consume the new report, so that the parent does not get it twice.
+                    wait_as_parent(&mut tree.events, process.restored_parent(), pid, WSTOPPED)?;
                 }
             }
         }
@@ -239,8 +245,9 @@ impl Hierarchy {
     }
 
     /// Makes the new process `pid` perform one `action` of the plan that rebuilds the process tree.
-    /// The ids in `action` are those from the checkpoint; `ids` converts them to those that the job
-    /// knows, which new processes should get.
+    ///
+    /// `action` has the ids from the checkpoint, and `restored_id` gives those of the processes
+    /// that replace them. `ids` gives the id that the program saw, which a new process should get.
     fn perform(
         &self,
         events: &mut Events,
@@ -250,22 +257,27 @@ impl Hierarchy {
     ) -> Result<()> {
         let mut batch = Batch::default();
         match action {
-            Action::Fork(child) => {
+            Action::Fork(saved_child) => {
                 // A temporary helper process has no saved state, and gets the usual exit signal.
-                let signal = self.nodes.get(&child).map_or(SIGCHLD, |it| it.exit_signal);
-                on_restored(child, events.create(pid, signal, ids.visible(child))?);
+                let signal = self
+                    .nodes
+                    .get(&saved_child)
+                    .map_or(SIGCHLD, |it| it.exit_signal);
+                let wanted_id = ids.visible(saved_child);
+                let new_child = events.create(pid, signal, wanted_id)?;
+                on_restored(saved_child, new_child);
                 return Ok(());
             }
             // A helper exits, with status 0 and no name. Unless its parent is the companion
             // (`INIT`), the parent is made to reap it, so that no zombie remains.
-            Action::Exit(INIT) => return terminate(events, pid, 0, ""),
-            Action::Exit(parent) => {
-                terminate(events, pid, 0, "")?;
-                return wait(events, restored(parent), pid, WEXITED).map(drop);
+            Action::Exit(INIT) => return make_zombie(events, pid, 0, ""),
+            Action::Exit(saved_parent) => {
+                make_zombie(events, pid, 0, "")?;
+                return wait_as_parent(events, restored_id(saved_parent), pid, WEXITED).map(drop);
             }
             Action::StartSession => batch.call(ACTION, SYS_setsid, &[]),
-            Action::JoinGroup(group) => {
-                batch.call(ACTION, SYS_setpgid, &[0, restored(group) as u64])
+            Action::JoinGroup(saved_group) => {
+                batch.call(ACTION, SYS_setpgid, &[0, restored_id(saved_group) as u64])
             }
             Action::SetSubreaper(is_set) => {
                 let arguments = [PR_SET_CHILD_SUBREAPER as u64, is_set.into()];
@@ -283,25 +295,33 @@ fn namespaces(pid: Pid) -> impl PartialEq {
 
 /// Makes the stopped process `parent` call `waitid(2)` for `child` with `flags`, without blocking.
 /// Returns the reported `si_status`, or `None` if there is nothing to report.
-fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Option<c_int>> {
+fn wait_as_parent(
+    events: &mut Events,
+    parent: Pid,
+    child: Pid,
+    flags: c_int,
+) -> Result<Option<c_int>> {
+    // This process, the tracer, is the parent of orphans, and cannot inject calls into itself.
+    if parent as u32 == std::process::id() {
+        return Ok(None);
+    }
+
     let mut batch = Batch::default();
     let flags = (flags | WNOHANG | __WALL) as u64;
     let arguments = [P_PID.into(), child as u64, 0, flags];
     // The call stores its output through argument 2.
     let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
-    // The companion is not a tracee, and cannot run the batch. For its children, the output remains
-    // zero, which yields `None`.
-    if parent as u32 != std::process::id() {
-        events.run(Tracee::main(parent), &mut batch)?;
-    }
+    events.run(Tracee::main(parent), &mut batch)?;
+
     let info: SignalInfo = batch.get(info);
+    // `rest` starts with `si_uid` and `si_status`. `sender` is 0 if nothing was reported.
     let [_user, status, ..] = info.rest;
     Ok((info.sender == child).then_some(status as c_int))
 }
 
 /// Makes the new, stopped process `pid` a zombie with the command `name` and the wait `status`. It
 /// exits with the status's exit code, or is killed by the status's signal.
-fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result<()> {
+fn make_zombie(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result<()> {
     let mut batch = Batch::default();
     let name = batch.put(format!("{name}\0").as_bytes());
     batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
@@ -328,26 +348,36 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
 /// Puts the new process `pid` into a job control stop. If possible, `signal` causes the stop, so
 /// that the parent's `wait` reports the same signal as before; the default is SIGSTOP. The process
 /// can still make system calls for the restore.
-fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
-    // An orphaned process group ignores all stop signals but SIGSTOP. The group is certainly not
-    // orphaned if the nearest ancestor outside it is in the same session.
-    let stat = procfs::stat(pid)?;
-    let mut ancestors = std::iter::successors(Some(stat.clone()), |it| procfs::stat(it.ppid).ok());
-    let controller = ancestors.find(|it| it.pgrp != stat.pgrp);
-    let is_controlled = controller.is_some_and(|it| it.session == stat.session);
-    let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
+fn stop_by_job_control(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
+    // An orphaned process group ignores all stop signals but SIGSTOP.
+    let may_be_orphaned = may_be_in_orphaned_group(pid)?;
+    let signal = match signal {
+        Some(signal) if !may_be_orphaned => signal,
+        _ => SIGSTOP,
+    };
 
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
-    // Resume twice: first without a signal, until `ptrace` reports the SIGSTOP, and then with
-    // `signal` in its place, which causes the stop.
-    for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (signal, Stop::Suspended)] {
-        ptrace::resume(pid, signal).context(ACTION)?;
+    let mut resume_until = |delivered: c_int, expected: Stop| -> Result<()> {
+        ptrace::resume(pid, delivered).context(ACTION)?;
         if events.wait_for(pid)? != expected {
             return Err(Error::Gone);
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    // Let `ptrace` intercept the SIGSTOP, and then deliver `signal` in its place.
+    let no_signal = 0;
+    resume_until(no_signal, Stop::Signal(SIGSTOP))?;
+    resume_until(signal, Stop::Suspended)
+}
+
+/// Returns whether the process group of `pid` may be orphaned. It certainly is not if the nearest
+/// ancestor outside the group is in the same session.
+fn may_be_in_orphaned_group(pid: Pid) -> Result<bool> {
+    let stat = procfs::stat(pid)?;
+    let mut ancestors = std::iter::successors(Some(stat.clone()), |it| procfs::stat(it.ppid).ok());
+    let outside_group = ancestors.find(|ancestor| ancestor.pgrp != stat.pgrp);
+    Ok(outside_group.is_none_or(|ancestor| ancestor.session != stat.session))
 }
 
 /// Makes the new process `pid` discard the pending signals that rebuilding the process tree has

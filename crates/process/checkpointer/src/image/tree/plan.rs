@@ -5,7 +5,7 @@
 //!
 //! **Invariant**: the kernel permits each action of a plan, and exactly the members remain.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub(super) enum Action {
 struct Origin {
     creator: Pid,
     /// Whether the process is forked before its creator starts a session.
-    is_early: bool,
+    is_before_setsid: bool,
     /// For a helper, the subreaper that must adopt its child.
     adopter: Option<Pid>,
 }
@@ -59,8 +59,8 @@ struct Planner<'a> {
 /// this planner cannot construct.
 pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pid, Action)>> {
     // If the root still exists, it must be a child of the companion, and lead its session.
-    let is_original = |it: &Member| (it.parent, it.session) == (INIT, root);
-    if !members.get(&root).is_none_or(is_original) {
+    let is_valid_root = |it: &Member| (it.parent, it.session) == (INIT, root);
+    if !members.get(&root).is_none_or(is_valid_root) {
         return None;
     }
     let mut planner = Planner {
@@ -71,16 +71,16 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
     };
 
     // Choose which process forks each member.
-    planner.add(root, INIT);
+    planner.set_creator(root, INIT);
     for (&pid, member) in members {
         if pid != root {
             planner.choose_creator(pid, member.parent)?;
         }
     }
     // If the leader of a group has exited, a member forks a helper with the leader's id, which
-    // founds the group. `add` ignores a leader that already has a creator.
+    // founds the group. `set_creator` ignores a leader that already has a creator.
     for (&pid, member) in members {
-        planner.add(member.group, pid);
+        planner.set_creator(member.group, pid);
     }
 
     let order = planner.fork_all()?;
@@ -95,11 +95,11 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
 }
 
 impl Planner<'_> {
-    /// Lets `creator` fork `pid`, unless that has a creator.
-    fn add(&mut self, pid: Pid, creator: Pid) -> &mut Origin {
+    /// Lets `creator` fork `pid`, unless `pid` already has a creator.
+    fn set_creator(&mut self, pid: Pid, creator: Pid) -> &mut Origin {
         self.origins.entry(pid).or_insert(Origin {
             creator,
-            is_early: false,
+            is_before_setsid: false,
             adopter: None,
         })
     }
@@ -109,24 +109,32 @@ impl Planner<'_> {
     ///
     /// A process cannot join a session, so that is normally its saved session. A leader starts its
     /// own with `setsid`, so its first session matters only if it has left a child behind in it.
-    fn first_session(&self, pid: Pid) -> Option<Pid> {
+    fn session_at_fork(&self, pid: Pid) -> Option<Pid> {
         let session = self.members.get(&pid)?.session;
-        if session != pid || pid == self.root {
+        // The root is a session leader from the start, without `setsid`.
+        let calls_setsid = session == pid && pid != self.root;
+        if !calls_setsid {
             return Some(session);
         }
-        // Look for a child whose session existed before `pid`, and must have been inherited through
-        // it: the root's session, or one that has members outside the subtree of `pid`.
-        let is_older = |session: Pid| {
-            let is_outside = |(id, member): (&Pid, &Member)| {
-                member.session == session && !self.is_in_subtree(*id, pid)
-            };
-            session == self.root || self.members.iter().any(is_outside)
-        };
+
+        // `pid` has called `setsid`. A child that it forked earlier is still in its first session.
         self.members
             .iter()
             .filter(|(_, member)| member.parent == pid)
-            .filter_map(|(child, _)| self.first_session(*child))
-            .find(|&leader| !self.is_in_subtree(leader, pid) && is_older(leader))
+            .filter_map(|(child, _)| self.session_at_fork(*child))
+            .find(|&session| self.comes_from_outside(session, pid))
+    }
+
+    /// Returns whether descendants of `pid` must have inherited `session` through `pid`. That is
+    /// the case if its leader is outside the subtree of `pid`, and it is the root's session or has
+    /// a member outside that subtree.
+    fn comes_from_outside(&self, session: Pid, pid: Pid) -> bool {
+        let is_outside_member = |(id, member): (&Pid, &Member)| {
+            member.session == session && !self.is_in_subtree(*id, pid)
+        };
+        // A session has the id of its leader.
+        !self.is_in_subtree(session, pid)
+            && (session == self.root || self.members.iter().any(is_outside_member))
     }
 
     /// Returns whether `pid` is `ancestor` or one of its descendants.
@@ -138,28 +146,37 @@ impl Planner<'_> {
     /// Decides which process forks `pid` in a restore, so that `pid` inherits the right session and
     /// ends up as a child of `parent`. Returns `None` if no id is left for a helper process.
     fn choose_creator(&mut self, pid: Pid, parent: Pid) -> Option<()> {
-        let session = self.first_session(pid);
-        // The parent itself will do if it is in that session. It also does if it was in that
-        // session before its own `setsid`; then it forks `pid` early, before that call.
-        if let Some(member) = self.members.get(&parent) {
-            let is_early = session.is_some_and(|it| it != member.session);
-            if !is_early || session == self.first_session(parent) {
-                self.add(pid, parent).is_early = is_early;
+        let session = self.session_at_fork(pid);
+        if let Some(saved_parent) = self.members.get(&parent) {
+            // The parent can fork `pid` directly, unless `pid` needs another session.
+            if session.is_none_or(|session| session == saved_parent.session) {
+                self.set_creator(pid, parent).is_before_setsid = false;
+                return Some(());
+            }
+            // The parent was in that session before its own `setsid`, so it forks `pid` first.
+            if session == self.session_at_fork(parent) {
+                self.set_creator(pid, parent).is_before_setsid = true;
                 return Some(());
             }
         }
+        self.fork_through_helper(pid, parent, session)
+    }
 
-        // Otherwise, the session's leader forks a temporary helper, which forks `pid` and exits.
-        // `parent` adopts the orphan as a subreaper; the companion (`INIT`) does so by default.
+    /// Plans the creation of `pid` where its `parent` cannot fork it. The leader of `session`
+    /// (`None` if any will do) forks a temporary helper, which forks `pid` and exits, so that
+    /// `parent` can adopt the orphan. Returns `None` if no id is left for the helper.
+    fn fork_through_helper(&mut self, pid: Pid, parent: Pid, session: Option<Pid>) -> Option<()> {
+        // A session has the id of its leader.
         let leader = session.unwrap_or(self.root);
+        // `INIT` adopts orphans by default. Any other parent must become a subreaper.
         let adopter = (parent != INIT).then_some(parent);
         // If the leader has exited, another helper with its id starts the session.
         if !self.members.contains_key(&leader) {
-            self.add(leader, adopter.unwrap_or(self.root));
+            self.set_creator(leader, adopter.unwrap_or(self.root));
         }
         let helper = self.unused_id()?;
-        self.add(helper, leader).adopter = adopter;
-        self.add(pid, helper);
+        self.set_creator(helper, leader).adopter = adopter;
+        self.set_creator(pid, helper);
         Some(())
     }
 
@@ -176,26 +193,31 @@ impl Planner<'_> {
     /// root. `self.origins` has the creator of each process. Returns the processes in the order of
     /// their creation, or `None` if the creators form a cycle.
     fn fork_all(&mut self) -> Option<Vec<Pid>> {
-        let mut order = vec![self.root];
-        for index in 0..self.origins.len() {
-            // Processes in a cycle are never reached from the root, so `order` runs out.
-            let pid = *order.get(index)?;
-            // Early children are forked before `setsid`, so that they stay in the former session.
-            let (early, late): (Vec<Pid>, Vec<Pid>) = self
+        let mut order = Vec::new();
+        let mut queue = VecDeque::from([self.root]);
+        while let Some(pid) = queue.pop_front() {
+            order.push(pid);
+            // Children that are forked before `setsid` stay in the former session.
+            let (before_setsid, after_setsid): (Vec<Pid>, Vec<Pid>) = self
                 .origins
                 .keys()
                 .filter(|child| self.origins[child].creator == pid)
-                .partition(|child| self.origins[child].is_early);
+                .partition(|child| self.origins[child].is_before_setsid);
             let fork = |child: &Pid| (pid, Action::Fork(*child));
 
-            self.actions.extend(early.iter().map(fork));
-            if pid != self.root && self.members.values().any(|it| it.session == pid) {
+            self.actions.extend(before_setsid.iter().map(fork));
+            // The root has its own session from the start.
+            if pid != self.root && self.members.values().any(|member| member.session == pid) {
                 self.actions.push((pid, Action::StartSession));
             }
-            self.actions.extend(late.iter().map(fork));
-            order.extend(early.into_iter().chain(late));
+            self.actions.extend(after_setsid.iter().map(fork));
+            queue.extend(before_setsid.into_iter().chain(after_setsid));
+            if order.len() == self.origins.len() {
+                return Some(order);
+            }
         }
-        Some(order)
+        // The remaining processes cannot be reached from the root, so they form a cycle.
+        None
     }
 
     /// Adds the `setpgid` actions to the plan that create the process groups, and move each process
@@ -203,27 +225,31 @@ impl Planner<'_> {
     /// `None` if founders would have to join each other's groups.
     fn join_groups(&mut self) -> Option<()> {
         // A new process is already in the group of its session's leader, so only the others move.
-        let mut waiting = self.members.clone();
-        waiting.retain(|_, member| member.group != member.session);
+        let mut to_move = self.members.clone();
+        to_move.retain(|_, member| member.group != member.session);
 
-        // Each founder first creates its group. It may itself belong in another group, so it waits
-        // for its final move like the others. `unjoined` has the groups without a final member yet.
-        let mut unjoined = BTreeSet::from_iter(waiting.values().map(|member| member.group));
-        for &founder in &unjoined {
+        // Each founder first creates its group. It may itself belong in another group, so it gets a
+        // final move like the others.
+        let mut groups_without_member =
+            BTreeSet::from_iter(to_move.values().map(|member| member.group));
+        for &founder in &groups_without_member {
             self.actions.push((founder, Action::JoinGroup(founder)));
             if let Some(member) = self.members.get(&founder) {
-                waiting.insert(founder, *member);
+                to_move.insert(founder, *member);
             }
         }
 
-        while !waiting.is_empty() {
+        while !to_move.is_empty() {
             // An empty group ceases to exist, so its founder may leave only after a member has
             // joined.
-            let can_move =
-                |(pid, member): &(&Pid, &Member)| member.group == **pid || !unjoined.contains(pid);
-            let (&pid, &Member { group, .. }) = waiting.iter().find(can_move)?;
-            waiting.remove(&pid);
-            unjoined.remove(&group);
+            let can_move = |(pid, member): &(&Pid, &Member)| {
+                let stays_in_own_group = member.group == **pid;
+                let would_empty_own_group = groups_without_member.contains(*pid);
+                stays_in_own_group || !would_empty_own_group
+            };
+            let (&pid, &Member { group, .. }) = to_move.iter().find(can_move)?;
+            to_move.remove(&pid);
+            groups_without_member.remove(&group);
             self.actions.push((pid, Action::JoinGroup(group)));
         }
         Some(())

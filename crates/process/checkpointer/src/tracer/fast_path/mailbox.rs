@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use plurix_undo::{Recorder, SharedWords};
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::files::{DirectoryCache, Outcome, Request, Thread};
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
@@ -215,46 +215,57 @@ impl Shared {
     /// Polls the mailbox and serves the system calls that the program posts there. Closes the
     /// mailbox and returns once it is idle, disabled, or competing with other threads for a core.
     ///
-    /// `preempted` measures that competition. It grows by the time for which other threads had this
-    /// core, and shrinks by half of the time for which they did not.
+    /// `preempted` measures that competition, and is updated at each yield.
     fn serve_until_idle(&self, preempted: &mut Duration) {
         let lock = self.word(word::LOCK);
         let state = self.word(word::STATE);
-        let mut served_at = Instant::now();
-        let mut polled_at = served_at;
+        let mut last_call_at = Instant::now();
+        let mut last_yield_end = last_call_at;
         let mut cache = None;
         loop {
             let is_posted = self.poll(state::POSTED);
-            // The calling thread has stopped or died in mid-call, and will not unlock the mailbox.
             if self.is_abandoned() {
+                // The calling thread has stopped or died in mid-call, so unlock in its place.
                 state.store(state::IDLE, SeqCst);
                 lock.store(OPEN, SeqCst);
             } else if is_posted {
                 state.store(state::SERVING, SeqCst);
                 self.reply(self.serve(&mut cache));
-                served_at = Instant::now();
+                last_call_at = Instant::now();
             }
 
-            let must_close = served_at.elapsed() > IDLE_AFTER
+            let must_close = last_call_at.elapsed() > IDLE_AFTER
                 || *preempted > PREEMPTED_MAX
                 || self.is_disabled.load(SeqCst);
             // Closing fails while a thread holds the lock, whose call must be served first.
             if must_close && lock.compare_exchange(OPEN, CLOSED, SeqCst, SeqCst).is_ok() {
                 return;
             }
-            if is_posted && !must_close {
-                continue;
+            // Keep the core only while calls are arriving.
+            if !is_posted || must_close {
+                last_yield_end = Self::yield_core(preempted, last_yield_end);
             }
-
-            // Offer the core to other threads. A slow return shows that one of them has taken it.
-            let yielded_at = Instant::now();
-            std::thread::yield_now();
-            let previous_poll = std::mem::replace(&mut polled_at, Instant::now());
-            *preempted = match polled_at - yielded_at {
-                delay if delay > TIME_SLICE => *preempted + delay,
-                _ => preempted.saturating_sub((polled_at - previous_poll) / 2),
-            };
         }
+    }
+
+    /// Offers the core to other threads, and returns the time at which this thread has it again.
+    ///
+    /// Updates `preempted`, which grows while other threads use the core, and decays at half of
+    /// that rate while they do not. `last_yield_end` is the result of the previous call.
+    fn yield_core(preempted: &mut Duration, last_yield_end: Instant) -> Instant {
+        let yield_start = Instant::now();
+        std::thread::yield_now();
+        let yield_end = Instant::now();
+
+        let yield_time = yield_end - yield_start;
+        let has_another_thread_run = yield_time > TIME_SLICE;
+        if has_another_thread_run {
+            *preempted += yield_time;
+        } else {
+            let undisturbed_time = yield_end - last_yield_end;
+            *preempted = preempted.saturating_sub(undisturbed_time / 2);
+        }
+        yield_end
     }
 
     /// Publishes the next `state`, and wakes the calling thread if it sleeps.
@@ -289,7 +300,7 @@ impl Shared {
             tid: tid as Pid,
         };
         let call = Syscall::new(number as i64, arguments);
-        if cache.as_ref().is_none_or(|it| it.tracee != tracee) {
+        if cache.as_ref().is_none_or(|cache| cache.tracee != tracee) {
             // This fails for a thread in another PID namespace, because the ids that it has posted
             // are not valid here. Its call is refused below.
             *cache = DirectoryCache::new(tracee).ok();
@@ -300,67 +311,85 @@ impl Shared {
         };
 
         // A panic must not end this thread, because the caller would wait for a reply forever.
-        let failure = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
-            // The recorder has let the thread make its call already, so it must not do so again.
-            Ok(Ok(Outcome::Proceed)) if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
-                return state::RETURN;
-            }
-            Ok(Ok(Outcome::Proceed)) => return state::PROCEED,
-            Ok(Ok(Outcome::Retry)) => return state::REFUSE,
-            Ok(Ok(Outcome::Return(result))) => {
-                self.word(word::RESULT).store(result as u64, SeqCst);
-                return state::RETURN;
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "an assertion of the undo log has failed".to_owned(),
+        let recorded = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_panic) => Err("an assertion of the undo log has failed".to_owned()),
         };
-        // Store the failure in the recorder. The tracer gets it from there when the thread repeats
-        // the refused call with a stop.
-        self.recorder.fail(failure);
-        state::REFUSE
+        match recorded {
+            Ok(outcome) => self.prepare_reply(outcome),
+            Err(failure) => {
+                // The tracer finds the failure there when the thread repeats its call with a stop.
+                self.recorder.fail(failure);
+                state::REFUSE
+            }
+        }
     }
 
-    /// Passes a `call` that was posted in the mailbox to the undo log, which saves the old state
-    /// and may let the thread [execute](Self::execute) the call meanwhile. The outcome `Retry`
-    /// makes the thread repeat the call with a ptrace stop.
+    /// Converts the `outcome` of recording a call to the reply for the thread that waits at the
+    /// mailbox. If the outcome is a result for the call, stores that in the mailbox.
+    fn prepare_reply(&self, outcome: Outcome) -> u64 {
+        match outcome {
+            // The thread has made its call during the recording, so it must not do so again.
+            Outcome::Proceed if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
+                state::RETURN
+            }
+            Outcome::Proceed => state::PROCEED,
+            Outcome::Retry => state::REFUSE,
+            Outcome::Return(result) => {
+                self.word(word::RESULT).store(result as u64, SeqCst);
+                state::RETURN
+            }
+        }
+    }
+
+    /// Passes a `call` that a thread has posted in the mailbox to the undo log, which saves the
+    /// state that it will change. The outcome `Retry` makes the thread repeat the call with a
+    /// ptrace stop.
     fn record(&self, cache: &mut DirectoryCache, call: &Syscall) -> Result<Outcome> {
-        let tracee = cache.tracee;
-        let request = match Request::decode(tracee, call) {
+        let request = match Request::decode(cache.tracee, call) {
             // To back up a directory with its inode, the companion must make the call in the
             // thread's place, which the mailbox does not permit.
             None | Some(Request::RemoveDirectory(_)) => return Ok(Outcome::Retry),
             Some(request) => request,
         };
 
-        // Records one request, or returns `None` if it changes nothing that needs a record.
-        let mut perform = |request: &Request| {
-            let Some(operation) = request.resolve(tracee, Some(&mut *cache))? else {
-                return Ok(None);
-            };
-            let mut thread = Thread {
-                tid: tracee.tid,
-                // A change to a directory writes to no descriptor.
-                descriptor: -1,
-                is_alone: false,
-                // Claiming different rights keeps the recorder from making the call itself. A
-                // thread that stops meanwhile repeats its call, which would then run twice.
-                same_rights: Arc::new(OnceLock::from(false)),
-                execute: &mut || self.execute(),
-            };
-            Ok::<_, Error>(Some(self.recorder.perform(&mut thread, &operation)?))
-        };
-
-        // Most files that a busy thread opens with `O_CREAT` are new, so try the call as a creation
-        // first, which saves a lookup. If the name exists, the recorder answers `Retry` before the
-        // thread has made the call, and the general request follows.
-        let has_executed = || self.word(word::STATE).load(SeqCst) != state::SERVING;
+        // Most files that are opened with `O_CREAT` here are new. Assuming so saves a lookup.
         if let Some(creation) = request.as_creation()
-            && let Some(outcome) = perform(&creation)?
-            && (outcome != Outcome::Retry || has_executed())
+            && let Some(outcome) = self.record_request(cache, &creation)?
         {
-            return Ok(outcome);
+            // If the name exists, the undo log answers `Retry` without letting the call run.
+            let has_call_run = || self.word(word::STATE).load(SeqCst) != state::SERVING;
+            let was_assumption_wrong = outcome == Outcome::Retry && !has_call_run();
+            if !was_assumption_wrong {
+                return Ok(outcome);
+            }
         }
-        Ok(perform(&request)?.unwrap_or(Outcome::Proceed))
+        let outcome = self.record_request(cache, &request)?;
+        Ok(outcome.unwrap_or(Outcome::Proceed))
+    }
+
+    /// Looks up the paths of `request`, a system call of the thread that waits at the mailbox, and
+    /// records its change in the undo log. Returns `None` if the call would change nothing.
+    fn record_request(
+        &self,
+        cache: &mut DirectoryCache,
+        request: &Request,
+    ) -> Result<Option<Outcome>> {
+        let tracee = cache.tracee;
+        let Some(operation) = request.resolve(tracee, Some(cache))? else {
+            return Ok(None);
+        };
+        let mut thread = Thread {
+            tid: tracee.tid,
+            // A change to a directory writes to no descriptor.
+            descriptor: -1,
+            is_alone: false,
+            // With the same rights as the thread, the undo log could make the call itself. Prevent
+            // that: a thread that stops meanwhile repeats its call, which would then run twice.
+            same_rights: Arc::new(OnceLock::from(false)),
+            execute: &mut || self.execute(),
+        };
+        Ok(Some(self.recorder.perform(&mut thread, &operation)?))
     }
 
     /// Asks the thread that waits at the mailbox to make its system call now, and waits for the
@@ -371,6 +400,7 @@ impl Shared {
         let start = Instant::now();
         while !self.poll(state::EXECUTED) {
             if self.is_abandoned() {
+                // The thread has stopped or died, and the tracer has stored the result.
                 return *self.abandoned_result();
             }
             // The call may block on a slow file system, so go from yielding to ever longer sleeps.

@@ -28,7 +28,7 @@ use crate::sys::ptrace::{self, Stop};
 use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
-pub(super) use patch::{HotSites, disable, is_disabled, set_pid};
+pub(super) use patch::{HotSites, disable, is_disabled, set_cached_pid};
 
 /// The memory that the companion shares with the handlers of all processes.
 #[derive(Debug)]
@@ -45,16 +45,15 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
     match stop {
         // The handler never creates threads or processes, so this thread is outside it.
         Stop::Spawned => stop,
-        // A thread can die in the handler only together with its process, whose own event comes
-        // last and has the process id as `tid`. `execve` ends the other threads too. In both cases,
-        // release all locks of that process.
+        // Locks are released for a whole process, when `tid` is the process's id. That suffices,
+        // because a thread dies in the handler only if its process ends or calls `execve`.
         Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => {
             if let Some(shared) = shared {
                 shared.grants.release_all(tid);
                 // The low bits of a lock's value are the id of the owning process.
-                let is_owner = |lock| lock % (1 << slot::PID_BITS) == tid as u64;
-                shared.output.release(is_owner);
-                shared.mailbox.abandon(is_owner, None);
+                let is_of_process = |lock| lock % (1 << slot::PID_BITS) == tid as u64;
+                shared.output.release(is_of_process);
+                shared.mailbox.abandon(is_of_process, None);
             }
             stop
         }
@@ -64,75 +63,101 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
 }
 
 /// Moves a stopped thread out of the fast path's handler, the injected code that makes system calls
-/// for the program, so that signal handlers and checkpoints see only the program's code.
-///
-/// The thread is placed after its original call if that has taken effect, and otherwise before it,
-/// so that it repeats the call. Its locks in the `shared` memory are released. Returns the stop
-/// that the tracer must handle.
+/// for the program, so that signal handlers and checkpoints see only the program's code. Returns
+/// the stop that the tracer must handle.
 fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::Result<Stop> {
-    let mut registers = ptrace::registers(tracee.tid)?;
+    let registers = ptrace::registers(tracee.tid)?;
     let offset = registers.instruction_pointer().wrapping_sub(HANDLER);
-    if offset >= handler::BYTES as u64 {
-        // The thread is outside the handler, but may be in a trampoline that leads there. A signal
-        // handler could not unwind the stack from a trampoline, so leave that too.
+    let is_in_handler = offset < handler::BYTES as u64;
+    if !is_in_handler {
+        // The thread may be in a trampoline that leads to the handler. A signal handler could not
+        // unwind the stack from there, so leave that too.
         if let Stop::Signal(_) = stop {
             call_site::leave_trampoline(tracee, registers)?;
         }
         return Ok(stop);
     }
-
-    // Find the result of the call. `None` means that the thread must repeat the call.
-    let position = Position::at(offset, stop);
-    let current_result = registers.result();
-    let frame = handler::unwind(tracee, &mut registers)?;
-    let result = match position {
-        Position::BeforeCall => None,
-        Position::Buffered => Some(current_result),
-        Position::AtCallExit | Position::AfterCall => {
-            let [saved_result, length] =
-                tracee.read(registers.stack_pointer() - handler::RESULT)?;
-            let result = if position == Position::AfterCall {
-                saved_result
-            } else {
-                current_result
-            };
-            let is_withdrawn = withdraw_failure(tracee, &registers, &frame, result, length);
-            (!is_withdrawn).then_some(result)
-        }
-    };
-
-    if let Some(shared) = shared {
-        // The mailbox's server may be waiting for this call's result. It sees a call that will be
-        // repeated as a failed one.
-        let result = result.unwrap_or(-i64::from(EINTR));
-        shared
-            .mailbox
-            .abandon(|owner| owner == frame.owner, Some(result));
-    }
-    if let Some(result) = result {
-        // If the call was interrupted, the kernel restarts it at the original instruction.
-        handler::return_from_call(&mut registers, frame.site, result);
-        // Past `DONE`, any system call in progress is the handler's own. The kernel must not
-        // execute or restart it at the program's call site.
-        if offset > handler::DONE {
-            registers.cancel_syscall();
-        }
-    } else {
-        registers.jump_to_syscall(frame.site, frame.number);
-    }
-    ptrace::set_registers(tracee.tid, registers)?;
-    if let Some(shared) = shared {
-        shared
-            .grants
-            .release(frame.lock.wrapping_sub(GRANTS), frame.owner);
-        shared.output.release(|owner| owner == frame.owner);
-    }
+    return_to_call_site(shared, tracee, registers, offset, stop)?;
 
     // The handler faults (a positive code) if the program has passed an invalid buffer. Drop that
     // signal, so that the repeated call fails with `EFAULT`, as it would natively.
     let is_fault =
         matches!(stop, Stop::Signal(SIGSEGV | SIGBUS)) && ptrace::signal_info(tracee.tid)?.code > 0;
     Ok(if is_fault { Stop::Interrupted } else { stop })
+}
+
+/// Moves a thread that has stopped at `offset` in the fast path's injected handler back to the
+/// program's own `syscall` instruction: after it if the call has taken effect, and otherwise before
+/// it. Releases the locks that the thread holds in the memory that is `shared` with the tracer.
+fn return_to_call_site(
+    shared: Option<&FastPath>,
+    tracee: Tracee,
+    mut registers: Registers,
+    offset: u64,
+    stop: Stop,
+) -> io::Result<()> {
+    let position = Position::at(offset, stop);
+    let result_register = registers.result();
+    let frame = handler::unwind(tracee, &mut registers)?;
+    let result = final_result(tracee, &registers, &frame, position, result_register)?;
+
+    let is_this_thread = |lock_owner: u64| lock_owner == frame.owner;
+    if let Some(shared) = shared {
+        // The tracer's mailbox thread may be waiting for this result. To that thread, a call that
+        // will be repeated has failed.
+        let result = result.unwrap_or(-i64::from(EINTR));
+        shared.mailbox.abandon(is_this_thread, Some(result));
+    }
+    if let Some(result) = result {
+        // If the call was interrupted, the kernel restarts it at the original instruction.
+        handler::return_from_call(&mut registers, frame.site, result);
+        // Once the program's call is done, any call in progress is one of the handler's own. The
+        // kernel must not execute or restart that one at the program's call site.
+        if position == Position::AfterCall {
+            registers.cancel_syscall();
+        }
+    } else {
+        registers.jump_to_syscall(frame.site, frame.number);
+    }
+    ptrace::set_registers(tracee.tid, registers)?;
+
+    if let Some(shared) = shared {
+        let lock_offset = frame.lock.wrapping_sub(GRANTS);
+        shared.grants.release(lock_offset, frame.owner);
+        shared.output.release(is_this_thread);
+    }
+    Ok(())
+}
+
+/// Returns the result that the program gets for the system call that the fast path's injected
+/// handler was making when its thread stopped at `position`. Returns `None` if the thread must
+/// repeat the call. `entry_registers` are those with which the thread has entered the handler.
+fn final_result(
+    tracee: Tracee,
+    entry_registers: &Registers,
+    frame: &handler::Frame,
+    position: Position,
+    result_register: i64,
+) -> io::Result<Option<i64>> {
+    match position {
+        Position::BeforeCall => Ok(None),
+        // The handler has copied the bytes to the output buffer instead of making the call.
+        Position::Buffered => Ok(Some(result_register)),
+        Position::AtCallExit | Position::AfterCall => {
+            // The handler keeps these two values below the stack pointer.
+            let [saved_result, requested_bytes] =
+                tracee.read(entry_registers.stack_pointer() - handler::RESULT)?;
+            let result = if position == Position::AfterCall {
+                saved_result
+            } else {
+                result_register
+            };
+            // The tracer can remedy some failures, such as a full disk, if the call is repeated.
+            let must_repeat =
+                withdraw_failure(tracee, entry_registers, frame, result, requested_bytes);
+            Ok((!must_repeat).then_some(result))
+        }
+    }
 }
 
 /// How far the handler has got with a call when its thread stops.
@@ -172,14 +197,13 @@ impl Position {
 /// without a stop), if the tracer can remedy its failure: by deleting backups on a full disk, or by
 /// emulating `fchown`.
 ///
-/// `length` is the number of bytes that the call was to write. Returns `true` if the thread must
-/// repeat the call, this time with a stop.
+/// Returns `true` if the thread must repeat the call, this time with a stop.
 fn withdraw_failure(
     tracee: Tracee,
-    call: &Registers,
+    registers: &Registers,
     frame: &handler::Frame,
     result: i64,
-    length: i64,
+    requested_bytes: i64,
 ) -> bool {
     // The lock that the thread holds is in the grant table only if the call has used a grant.
     let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
@@ -191,8 +215,8 @@ fn withdraw_failure(
     }
 
     // A short write suggests a full disk, except for `copy_file_range`, where it is normal.
-    let is_short = (1..length).contains(&result) && frame.number != SYS_copy_file_range;
-    is_short && withdraw_short_write(tracee, call, frame.lock, result).is_some()
+    let is_short = (1..requested_bytes).contains(&result) && frame.number != SYS_copy_file_range;
+    is_short && withdraw_short_write(tracee, registers, frame.lock, result).is_some()
 }
 
 /// Reverts the effects of a short write of `count` bytes on the file's size and offset, so that the

@@ -41,10 +41,10 @@ pub(in crate::tracer) struct OutputBuffer {
     pub(super) file: File,
     words: SharedWords,
     /// The offset of the first record that the host does not have.
-    drained: u64,
+    delivered_end: u64,
     /// The bytes of one record.
-    copy: Vec<u8>,
-    closes_at: Option<Instant>,
+    scratch: Vec<u8>,
+    deadline: Option<Instant>,
 }
 
 impl OutputBuffer {
@@ -66,9 +66,9 @@ impl OutputBuffer {
         Ok(Self {
             file,
             words,
-            drained: START,
-            copy: vec![0; BYTES as usize],
-            closes_at: None,
+            delivered_end: START,
+            scratch: vec![0; BYTES as usize],
+            deadline: None,
         })
     }
 
@@ -79,30 +79,30 @@ impl OutputBuffer {
 
     /// Lets the program add records during the next [`PERIOD`].
     pub(in crate::tracer) fn open(&mut self) {
-        self.closes_at = Some(Instant::now() + PERIOD);
+        self.deadline = Some(Instant::now() + PERIOD);
         self.words[LIMIT].store(BYTES, Relaxed);
     }
 
     /// Returns the time until [`drain`](Self::drain) is due.
     fn delay(&self) -> Option<Duration> {
-        Some(self.closes_at?.saturating_duration_since(Instant::now()))
+        Some(self.deadline?.saturating_duration_since(Instant::now()))
     }
 
     /// Passes the output that the program has left in the shared buffer to `host`, and empties the
     /// buffer. `is_alone` is set if the job has only one thread.
     ///
-    /// Also closes the buffer if its period has expired without bulk output, or if the host is
-    /// congested. Writes then stop for the tracer again, so that it need not poll the buffer.
+    /// The tracer must poll an open buffer, so the buffer stays open past its deadline only while
+    /// much output arrives. It is also closed if the host is congested.
     fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
-        let is_due = self.delay() == Some(Duration::ZERO);
+        let is_past_deadline = self.delay() == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
-        if !is_due && is_empty() {
+        if !is_past_deadline && is_empty() {
             return Ok(());
         }
 
         // Deliver large amounts without the lock, so that the program can keep adding records.
-        let is_bulk = self.end() >= self.drained + BULK_BYTES;
-        while self.end() >= self.drained + BULK_BYTES {
+        let had_much_output = self.has_much_output();
+        while self.has_much_output() {
             self.deliver(host, is_alone)?;
         }
 
@@ -112,24 +112,26 @@ impl OutputBuffer {
         let has_lock = locked.is_ok();
         // An error is returned only at the end, after the lock has been released.
         let delivered = self.deliver(host, is_alone);
-        if is_congested || (is_due && !is_bulk) {
-            // A limit of zero closes the buffer.
+
+        let must_close = is_congested || (is_past_deadline && !had_much_output);
+        if must_close {
+            // With a limit of zero, no record fits, so each write stops for the tracer again.
             self.words[LIMIT].store(0, Relaxed);
             // A thread that holds the lock may still add its record, so drain once more later.
-            self.closes_at = if has_lock {
-                None
-            } else {
-                Some(Instant::now() + PERIOD)
-            };
-        } else if is_bulk {
-            self.closes_at = Some(Instant::now() + BULK_PERIOD);
+            self.deadline = (!has_lock).then(|| Instant::now() + PERIOD);
+        } else if had_much_output {
+            self.deadline = Some(Instant::now() + BULK_PERIOD);
         }
         if has_lock {
-            self.drained = START;
+            self.delivered_end = START;
             self.words[END].store(START, Relaxed);
             self.words[LOCK].store(0, Release);
         }
         delivered
+    }
+
+    fn has_much_output(&self) -> bool {
+        self.end() >= self.delivered_end + BULK_BYTES
     }
 
     fn end(&self) -> u64 {
@@ -141,23 +143,23 @@ impl OutputBuffer {
     /// error) and the length, followed by the bytes.
     fn deliver(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let end = self.end() as usize;
-        while (self.drained as usize) < end {
+        while (self.delivered_end as usize) < end {
             // If the header is truncated, these invalid values remain and fail the check below.
-            let mut fields = [u32::MAX; 2];
-            let start = self.drained as usize + size_of_val(&fields);
+            let mut header = [u32::MAX; 2];
+            let start = self.delivered_end as usize + size_of_val(&header);
             if start <= end {
                 self.words
-                    .read(self.drained as usize, fields.as_mut_bytes());
+                    .read(self.delivered_end as usize, header.as_mut_bytes());
             }
-            let [stream, length] = fields.map(|it| it as usize);
+            let [stream, length] = header.map(|it| it as usize);
             // The program can write anywhere in the buffer, so the header cannot be trusted.
             if stream > 1 || start + length > end {
                 return Err(io::Error::other("it has overwritten the buffer"))
                     .context("read the program's output");
             }
-            self.words.read(start, &mut self.copy[..length]);
-            self.drained = (start + length) as u64;
-            host.write_output(stream, &self.copy[..length], is_alone)?;
+            self.words.read(start, &mut self.scratch[..length]);
+            self.delivered_end = (start + length) as u64;
+            host.write_output(stream, &self.scratch[..length], is_alone)?;
         }
         Ok(())
     }

@@ -20,6 +20,7 @@ use crate::arch::{SYSCALL_BYTES, handler, stub, syscall_table};
 use crate::error::{Context as _, Error, Result};
 use crate::memory::PAGE_BYTES;
 use crate::procfs::{self, Vma};
+use crate::sys::Pid;
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::{Batch, GRANTS, HANDLER, OUTPUT, Process, ProcessTree, RESERVED, Tracee};
 
@@ -52,13 +53,15 @@ struct SiteKey {
 
 /// The call sites that have stopped often in some process.
 #[derive(Debug, Default)]
-pub(in crate::tracer) struct HotSites(BTreeSet<SiteKey>);
+pub(in crate::tracer) struct HotSites {
+    learned: BTreeSet<SiteKey>,
+}
 
 impl HotSites {
     /// Counts a ptrace stop of `process` for system call `call` at the address `site`, and returns
     /// the site's count. The caller patches the site once the count reaches [`STOPS_MIN`].
     ///
-    /// `self` remembers the sites that have stopped often in any process. Later processes with the
+    /// `learned` has the sites that have stopped often in any process. Later processes with the
     /// same executable patch those immediately, because a short-lived one would otherwise exit
     /// before it gains anything.
     fn count_stop(&mut self, process: &mut Process, call: c_long, site: u64) -> u64 {
@@ -67,13 +70,13 @@ impl HotSites {
             call,
             page_offset: site % PAGE_BYTES,
         };
-        let stops = process.stops.entry(site).or_default();
+        let stops = process.stops_by_site.entry(site).or_default();
         *stops += 1;
-        if *stops == 1 && self.0.contains(&key()) {
+        if *stops == 1 && self.learned.contains(&key()) {
             // An earlier process has shown that this site is hot.
             *stops = STOPS_MIN;
-        } else if *stops == LEARNED_STOPS && self.0.len() < LEARNED_MAX {
-            self.0.insert(key());
+        } else if *stops == LEARNED_STOPS && self.learned.len() < LEARNED_MAX {
+            self.learned.insert(key());
         }
         *stops
     }
@@ -95,7 +98,8 @@ impl Patch {
     /// tracer, or both. Returns `None` if nothing can or needs to be changed.
     fn plan(tracee: Tracee, call: &Syscall) -> Option<Self> {
         let site = call.instruction - SYSCALL_BYTES;
-        // If the state is unreadable, the process lacks the fast path's code.
+        // This byte in the injected code records whether the process has attached the memory. If it
+        // is unreadable, the process lacks that code.
         let state = tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED);
         let code = Surroundings::read(tracee, site);
         let patch = Self {
@@ -104,8 +108,8 @@ impl Patch {
             must_attach: state == DETACHED && handler::needs_shared_memory(call.number),
         };
 
-        // Attaching alone helps a site that is patched already. This happens after a restore,
-        // because checkpoints contain the patched code but not the shared memory.
+        // A site can be patched already and lack only the shared memory. This happens after a
+        // restore, because checkpoints contain the patched code but not that memory.
         let has_work =
             patch.instruction.is_some() || (patch.must_attach && code.is_patched(tracee));
         (has_work && state != DISABLED).then_some(patch)
@@ -119,7 +123,7 @@ pub(in crate::tracer) fn disable(tracee: Tracee) -> Result<()> {
 }
 
 /// Sets [`handler::PID`]. It must be zero in a new process, and while processes share their memory.
-pub(in crate::tracer) fn set_pid(tracee: Tracee, pid: i32) {
+pub(in crate::tracer) fn set_cached_pid(tracee: Tracee, pid: i32) {
     let address = HANDLER + handler::PID;
     // Reading is cheaper than writing, which copies the page.
     if tracee.read(address).is_ok_and(|stored: i32| stored != pid) {
@@ -177,28 +181,22 @@ impl ProcessTree {
         if !has_fast_path(call) || may_run_on_other_hosts {
             return Ok(false);
         }
-        let is_memory_shared = self.processes.is_any_borrowing_memory();
+        let has_vfork_child = self.processes.has_vfork_child();
         let process = self.processes.get(tracee.pid);
         let site = call.instruction - SYSCALL_BYTES;
         let stops = self.hot_sites.count_stop(process, call.number, site);
-        let has_injected_code = process.obstacle.is_none();
-        if stops < STOPS_MIN || !has_injected_code {
+        if stops < STOPS_MIN || !process.has_injected_code() {
             return Ok(false);
         }
 
         // Cache the process id for the fast path, which saves it a system call. Skip that while the
         // child of a `vfork` may share this memory, because it would read the wrong id.
-        if handler::needs_shared_memory(call.number) && !is_memory_shared {
-            set_pid(tracee, tracee.pid);
+        if handler::needs_shared_memory(call.number) && !has_vfork_child {
+            set_cached_pid(tracee, tracee.pid);
         }
 
-        // Trying only at powers of two gives failed attempts an exponential backoff. Patching also
-        // needs the process's own, fully restored memory, and no obstacle such as a sandbox.
-        let may_patch = stops.is_power_of_two()
-            && process.borrows_memory_since.is_none()
-            && self.tasks.check_loaded().is_ok()
-            && self.tasks.check(tracee.pid).is_ok();
-        if !may_patch {
+        // Trying only at powers of two gives failed attempts an exponential backoff.
+        if !stops.is_power_of_two() || !self.may_patch(tracee.pid) {
             return Ok(false);
         }
         let Some(patch) = Patch::plan(tracee, call) else {
@@ -209,6 +207,14 @@ impl ProcessTree {
         }
         self.patch_and_repeat(tracee, call, patch)?;
         Ok(true)
+    }
+
+    /// Returns whether process `pid` has its own, fully restored memory, and no obstacle such as a
+    /// sandbox, which could forbid the system calls that patching makes in it.
+    fn may_patch(&mut self, pid: Pid) -> bool {
+        self.processes.get(pid).vfork_child_since.is_none()
+            && self.tasks.check_loaded().is_ok()
+            && self.tasks.check_obstacles(pid).is_ok()
     }
 
     /// Applies `patch`, which redirects a call site to the fast path's injected handler, and sets
@@ -222,9 +228,9 @@ impl ProcessTree {
             result => result?,
         }
 
-        // Enter the handler directly, which saves another stop. That gains nothing for a watched
-        // thread, which stops at every call.
-        if !self.tasks.get(tracee.tid).is_watched() {
+        // Enter the handler directly, which saves another stop. That gains nothing for a
+        // thread that stops at every call anyway.
+        if !self.tasks.get(tracee.tid).needs_syscall_stops() {
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             handler::enter(&mut registers, patch.site);
             ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
@@ -262,12 +268,12 @@ impl ProcessTree {
     fn ensure_fast_path(&mut self) -> Result<&FastPath> {
         match &mut self.events.fast_path {
             Some(fast_path) => Ok(fast_path),
-            absent => {
+            empty => {
                 let recorder = &self.files.recorder;
                 let stdout_and_stderr = &self.streams[1..];
                 let output = OutputBuffer::new(stdout_and_stderr).context(ACTION)?;
                 let mailbox = Mailbox::new(&output.file, Arc::clone(recorder)).context(ACTION)?;
-                Ok(absent.insert(FastPath {
+                Ok(empty.insert(FastPath {
                     grants: Arc::clone(recorder.grant_table()),
                     output,
                     mailbox,

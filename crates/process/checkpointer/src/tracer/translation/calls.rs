@@ -35,7 +35,7 @@ pub(in crate::tracer) struct Translated {
 
 impl Translated {
     /// Makes argument `index` point to `value`.
-    pub(super) fn replace<T>(&mut self, index: usize, value: &T) -> io::Result<()>
+    pub(super) fn point_argument_to<T>(&mut self, index: usize, value: &T) -> io::Result<()>
     where
         T: IntoBytes + Immutable + ?Sized,
     {
@@ -61,17 +61,16 @@ impl Translated {
         self.set_arguments(&self.original)
     }
 
-    /// Completes the translation of a call that has returned `result`. The ids and times in that
-    /// result, and in the memory that the call has written, are converted from the kernel's to
-    /// those that the restored job knows.
-    pub(in crate::tracer) fn finish(&self, result: i64) -> Result<()> {
+    /// Converts the ids and times that a call has returned, in its `result` and in the program's
+    /// memory, from the kernel's to those that the restored job knows (`visible`).
+    pub(in crate::tracer) fn convert_results(&self, result: i64) -> Result<()> {
         // A failure is harmless: the program has unmapped the memory meanwhile.
         let _ =
             clocks::correct_time(self, result).and_then(|()| ids::correct_outputs(self, result));
-        let visible = ids::visible_result(&self.original, result);
-        if visible != result {
+        let visible_result = ids::visible_result(&self.original, result);
+        if visible_result != result {
             // The call has returned already, so this only replaces its result.
-            ptrace::skip_syscall(self.tracee.tid, visible).context(ACTION)?;
+            ptrace::skip_syscall(self.tracee.tid, visible_result).context(ACTION)?;
         }
         Ok(())
     }
@@ -114,8 +113,9 @@ impl ProcessTree {
         // Keeping the translation makes the thread stop again when the call returns, where its
         // arguments are restored and its results are converted back.
         let is_changed = translated.real.arguments != call.arguments;
-        let has_result = ids::has_result(&call) || call.number == SYS_clock_gettime;
-        self.tasks.get(tracee.tid).translated = (is_changed || has_result).then_some(translated);
+        let returns_id_or_time = ids::has_result(&call) || call.number == SYS_clock_gettime;
+        let needs_exit_stop = is_changed || returns_id_or_time;
+        self.tasks.get(tracee.tid).translated = needs_exit_stop.then_some(translated);
         Ok(Translation::Execute(translated.real))
     }
 

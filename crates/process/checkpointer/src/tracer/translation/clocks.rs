@@ -54,28 +54,35 @@ struct Deadline {
 }
 
 impl Deadline {
-    /// Describes the absolute deadline of `call`: its clock, the index of the argument that points
-    /// to it, and the number of `timespec` values there, of which the deadline is the last.
-    ///
-    /// Returns `None` if the call has no absolute deadline, or names an unknown timer.
+    /// Finds out on which clock the absolute deadline of `call` is, and where it is stored. Returns
+    /// `None` if the call has no such deadline, or names an unknown timer.
     fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
-        let [first, flags, ..] = call.arguments.map(|it| it as c_int);
-        let is_absolute = flags & TIMER_ABSTIME != 0;
-        let (clock, argument, time_count) = match call.number {
-            // This operation takes an absolute time, on the monotonic clock unless a flag is set.
-            SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
-                (CLOCK_MONOTONIC, 3, 1)
-            }
-            SYS_clock_nanosleep if is_absolute => (first, 2, 1),
-            // Timers take an `itimerspec`: an interval, followed by the deadline.
-            SYS_timerfd_settime if is_absolute => (clock_of_timerfd(tracee, first)?, 2, 2),
-            SYS_timer_settime if is_absolute => (clock_of_timer(tracee, first)?, 2, 2),
-            _ => return None,
-        };
-        Some(Self {
+        let in_timespec = |clock, argument| Self {
             clock,
             argument,
-            time_count,
+            time_count: 1,
+        };
+        // An `itimerspec` has two times: an interval, followed by the deadline.
+        let in_itimerspec = |clock, argument| Self {
+            clock,
+            argument,
+            time_count: 2,
+        };
+        let [clock_or_timer, flags, ..] = call.arguments.map(|it| it as c_int);
+        let is_absolute = flags & TIMER_ABSTIME != 0;
+        Some(match call.number {
+            // This operation takes an absolute time, on the monotonic clock unless a flag is set.
+            SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
+                in_timespec(CLOCK_MONOTONIC, 3)
+            }
+            SYS_clock_nanosleep if is_absolute => in_timespec(clock_or_timer, 2),
+            SYS_timerfd_settime if is_absolute => {
+                in_itimerspec(clock_of_timerfd(tracee, clock_or_timer)?, 2)
+            }
+            SYS_timer_settime if is_absolute => {
+                in_itimerspec(clock_of_timer(tracee, clock_or_timer)?, 2)
+            }
+            _ => return None,
         })
     }
 }
@@ -105,6 +112,7 @@ pub(super) fn convert_deadline(call: &mut Translated) -> io::Result<()> {
     if shift == 0 || address == 0 {
         return Ok(());
     }
+    // The argument is one `timespec`, or the two of an `itimerspec`. The last is the deadline.
     let mut times = [Time::default(); 2];
     call.tracee
         .read_bytes(address, times[..deadline.time_count].as_mut_bytes())?;
@@ -115,7 +123,7 @@ pub(super) fn convert_deadline(call: &mut Translated) -> io::Result<()> {
     if is_valid && *time != Time::default() {
         *time = shifted(*time, -shift);
     }
-    call.replace(deadline.argument, &times)
+    call.point_argument_to(deadline.argument, &times)
 }
 
 /// Converts the time that a successful `clock_gettime` has stored from the kernel's clock to the

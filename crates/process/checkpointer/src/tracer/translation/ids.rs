@@ -56,42 +56,44 @@ pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
     let Syscall {
         number, arguments, ..
     } = call.original;
-    let [first, second, ..] = arguments.map(|it| it as c_int);
     for (index, argument) in arguments.into_iter().enumerate() {
-        let id = argument as Pid;
-        if is_id_argument(&call.original, index) && real(id) != id {
-            call.real.arguments[index] = real(id) as u64;
+        let visible_id = argument as Pid;
+        if is_id_argument(&call.original, index) && real(visible_id) != visible_id {
+            call.real.arguments[index] = real(visible_id) as u64;
         }
     }
 
     // A negative clock id encodes the process or thread whose CPU time the clock measures.
+    let clock = arguments[0] as clockid_t;
     if let SYS_clock_gettime | SYS_clock_getres | SYS_clock_nanosleep | SYS_timer_create = number
-        && first < 0
+        && clock < 0
     {
-        call.real.arguments[0] = map_cpu_clock(first, real) as u64;
+        call.real.arguments[0] = map_cpu_clock(clock, real) as u64;
     }
 
     // These calls pass an id in memory. They get a converted copy, so that the program's own memory
     // stays unchanged.
-    match (number, second) {
-        (SYS_ioctl, _) if second == TIOCSPGRP as c_int => {
-            call.replace(2, &real(tracee.read(arguments[2])?))
+    let command = arguments[1] as c_int;
+    match (number, command) {
+        (SYS_ioctl, _) if command == TIOCSPGRP as c_int => {
+            call.point_argument_to(2, &real(tracee.read(arguments[2])?))
         }
         (SYS_fcntl, F_SETOWN_EX) => {
             let FileOwner { kind, id } = tracee.read(arguments[2])?;
-            call.replace(2, &FileOwner { kind, id: real(id) })
+            call.point_argument_to(2, &FileOwner { kind, id: real(id) })
         }
         (SYS_timer_create, _) if arguments[1] != 0 => {
             let mut event: SignalEvent = tracee.read(arguments[1])?;
             event.thread = real(event.thread);
-            call.replace(1, &event)
+            call.point_argument_to(1, &event)
         }
         _ => Ok(()),
     }
 }
 
 /// Returns the address at which `call` stores the id of a process, a group or a session, so that
-/// the tracer can translate it for a restored job. `signal_output` covers the ids in a `siginfo_t`.
+/// the tracer can translate it for a restored job. `siginfo_output_address` covers the ids in a
+/// `siginfo_t`.
 fn id_output_address(call: &Syscall) -> Option<u64> {
     let [_, second, third, fourth, ..] = call.arguments;
     match (call.number, second as c_int) {
@@ -107,7 +109,7 @@ fn id_output_address(call: &Syscall) -> Option<u64> {
 }
 
 /// Returns the address of the `siginfo_t` that `call` fills in.
-fn signal_output(call: &Syscall) -> Option<u64> {
+fn siginfo_output_address(call: &Syscall) -> Option<u64> {
     let address = match call.number {
         SYS_rt_sigtimedwait => call.arguments[1],
         SYS_waitid => call.arguments[2],
@@ -125,7 +127,10 @@ fn returns_id(call: &Syscall) -> bool {
 
 /// Returns whether `call` returns an id, or writes one to memory.
 pub(super) fn has_result(call: &Syscall) -> bool {
-    returns_id(call) || id_output_address(call).or(signal_output(call)).is_some()
+    returns_id(call)
+        || id_output_address(call)
+            .or(siginfo_output_address(call))
+            .is_some()
 }
 
 /// Returns the result that the program sees if the kernel returns `result` for `call`.
@@ -146,14 +151,16 @@ pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> 
     }
     // `clone` has stored the id of the child, which is also its result, through its third argument.
     if call.number == SYS_clone && call.arguments[0] as c_int & CLONE_PARENT_SETTID != 0 {
-        correct_word(tracee, call.arguments[2], result as Pid)?;
+        make_stored_id_visible(tracee, call.arguments[2], result as Pid)?;
     }
-    if let Some(address) = signal_output(call)
+    // `waitid` and `sigtimedwait` fill a `siginfo_t`, which may name a process.
+    if let Some(address) = siginfo_output_address(call)
         && has_sender(&tracee.read(address)?)
     {
         let address = address + std::mem::offset_of!(SignalInfo, sender) as u64;
         tracee.write(address, &visible(tracee.read(address)?))?;
     }
+    // Some commands of `ioctl`, `fcntl` and `getsockopt` store an id.
     if let Some(address) = id_output_address(call) {
         tracee.write(address, &visible(tracee.read(address)?))?;
     }
@@ -162,7 +169,7 @@ pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> 
 
 /// Converts the real `id` of a new thread that `clone(2)` has stored at `address`. If the word is
 /// not converted yet, the thread has not run, so it cannot clear the word concurrently.
-fn correct_word(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
+fn make_stored_id_visible(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
     if visible(id) != id && tracee.read::<Pid>(address)? == id {
         tracee.write(address, &visible(id))?;
     }
@@ -182,17 +189,17 @@ pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
     if !is_child_of_clone {
         return Ok(());
     }
-    let [flags, _, of_parent, of_child, ..] = registers.arguments();
-    // Each word is listed with the flags under which this thread sees its id there. It sees the
-    // parent's word only if they share their memory.
-    let words = [
-        (CLONE_PARENT_SETTID | CLONE_VM, of_parent),
-        (CLONE_CHILD_SETTID, of_child),
+    let [flags, _, parent_tid_address, child_tid_address, ..] = registers.arguments();
+    // `clone` stores the id at each address only with these flags. The parent's address also needs
+    // `CLONE_VM`, because otherwise the id is not in this thread's memory.
+    let locations = [
+        (CLONE_PARENT_SETTID | CLONE_VM, parent_tid_address),
+        (CLONE_CHILD_SETTID, child_tid_address),
     ];
-    for (needed, address) in words {
-        if flags as c_int & needed == needed {
+    for (required_flags, address) in locations {
+        if flags as c_int & required_flags == required_flags {
             // The kernel ignores an invalid address too.
-            let _ = correct_word(tracee, address, tracee.tid);
+            let _ = make_stored_id_visible(tracee, address, tracee.tid);
         }
     }
     Ok(())

@@ -48,20 +48,21 @@ impl Permutation {
     /// (*visible*), from the `(real, visible)` pair of each restored thread. Ids that are not
     /// listed map to themselves.
     fn new(pairs: impl IntoIterator<Item = (Pid, Pid)>) -> Self {
-        let mut visible =
-            BTreeMap::from_iter(pairs.into_iter().filter(|(real, visible)| real != visible));
+        let differing = pairs.into_iter().filter(|(real, visible)| real != visible);
+        let mut to_visible = BTreeMap::from_iter(differing);
         let invert = |map: &BTreeMap<_, _>| map.iter().map(|(from, to)| (*to, *from)).collect();
-        let real: BTreeMap<_, _> = invert(&visible);
+        let to_real: BTreeMap<_, _> = invert(&to_visible);
 
-        // If a number is a visible id but not a listed real one, the kernel may give it to another
-        // process, which would then clash with a restored thread. Show each such process under a
-        // number that is free: a listed real id that is no visible id.
-        let displaced = real.keys().filter(|it| !visible.contains_key(it));
-        let free = visible.keys().filter(|it| !real.contains_key(it));
-        let rest = Vec::from_iter(displaced.copied().zip(free.copied()));
-        visible.extend(rest);
-        let real = invert(&visible);
-        Self { visible, real }
+        // Suppose that the real id 7 is visible as 5. The kernel may give 5 to a new process, which
+        // cannot be shown as 5 too. Show it as 7, which no other process is shown as.
+        let taken_ids = to_real.keys().filter(|id| !to_visible.contains_key(id));
+        let unused_ids = to_visible.keys().filter(|id| !to_real.contains_key(id));
+        let substitutes = Vec::from_iter(taken_ids.copied().zip(unused_ids.copied()));
+        to_visible.extend(substitutes);
+        Self {
+            real: invert(&to_visible),
+            visible: to_visible,
+        }
     }
 
     /// Converts a real `id` to the visible one.

@@ -24,7 +24,8 @@ pub(crate) fn map_proc_path(
     let mut parent = directory.to_owned();
     let mut mapped = PathBuf::new();
     for name in path {
-        let has_ids = parent == *"/proc" || parent.starts_with("/proc") && parent.ends_with("task");
+        let is_task_directory = parent.starts_with("/proc") && parent.ends_with("task");
+        let has_ids = parent == *"/proc" || is_task_directory;
         let id = name.to_str().and_then(|it| it.parse().ok());
         match id {
             Some(id) if has_ids => mapped.push(convert(id).to_string()),
@@ -67,25 +68,26 @@ pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io
     if !policy.ids.contains(&Id::InPath) {
         return Ok(());
     }
-    let arguments = policy.paths[0];
+    // The indexes of the arguments that hold the path and its directory.
+    let positions = policy.paths[0];
     // The kernel reports an unreadable path itself.
-    let Ok(path) = tracee.read_path(original.arguments[arguments.path]) else {
+    let Ok(path) = tracee.read_path(original.arguments[positions.path]) else {
         return Ok(());
     };
-    let mut mapped = real_path(tracee, arguments.directory_in(&original.arguments), &path);
+    let mut converted = real_path(tracee, positions.directory_in(&original.arguments), &path);
 
     // If the restore could not set this process's `exe` link, the link leads to another program.
     // Open or execute the right one through its path instead.
     let opens_file = matches!(arch::to_portable(&original).number, SYS_execve | SYS_openat);
     if executable.has_wrong_link
         && opens_file
-        && (mapped == *"/proc/self/exe" || mapped == *format!("/proc/{}/exe", tracee.pid))
+        && (converted == *"/proc/self/exe" || converted == *format!("/proc/{}/exe", tracee.pid))
     {
-        mapped = executable.path.clone().into();
+        converted = executable.path.clone().into();
     }
-    if mapped != path {
-        let terminated = [mapped.as_os_str().as_bytes(), &[0]].concat();
-        call.replace(arguments.path, &terminated[..])?;
+    if converted != path {
+        let terminated = [converted.as_os_str().as_bytes(), &[0]].concat();
+        call.point_argument_to(positions.path, &terminated[..])?;
     }
     Ok(())
 }

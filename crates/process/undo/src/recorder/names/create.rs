@@ -2,72 +2,93 @@
 
 use std::fs::File;
 
-use libc::O_EXCL;
+use libc::{O_APPEND, O_EXCL};
 
-use super::Name;
+use super::ReservedEntry;
 use crate::error::Context as _;
 use crate::inventory::Role;
+use crate::log::grant_table::SlotGuard;
 use crate::log::record::Record;
+use crate::nfs::FileSystem;
 use crate::recorder::grants::Coverage;
 use crate::recorder::{INSPECT, Recorder};
 use crate::{Caller, Creation, Entry, FileId, Location, Outcome, Result, Stat, slot};
 
 impl Recorder {
-    /// Records and performs a call that creates a file, directory or other object at `entry`, so
-    /// that a rollback can delete it again.
+    /// Handles a call that creates a file, directory or other object at the entry `requested`. If
+    /// the name is free, records and performs the call, so that a rollback can delete the object.
     pub(in crate::recorder) fn create(
         &self,
         caller: &mut dyn Caller,
-        entry: &Entry,
+        requested: &Entry,
         creation: Creation,
     ) -> Result<Outcome> {
-        let _directory = self.reservations.reserve(entry.stat.id);
-        // Without `O_EXCL`, `open` accepts an existing file, and may truncate it. If one has
-        // appeared, the call is retried, so that its path is resolved and classified again.
-        let opens_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
-        let name = self.examine_entry(caller, entry)?;
-        let Some(name) = name.filter(|it| !self.shared_paths.contains(&it.location)) else {
+        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+
+        // Without `O_EXCL`, `open` accepts a file that has appeared meanwhile, and may truncate it.
+        // Such a call is retried below, so that it is handled as the `open` of an existing file.
+        let accepts_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
+
+        let entry = self.examine_entry(caller, requested)?;
+        let Some(entry) = entry.filter(|it| !self.shared_paths.contains(&it.location)) else {
             // The path is never rolled back, so the creation needs no record.
-            return Ok(match Stat::at(&entry.directory, &entry.name) {
-                Ok(Some(_)) if opens_existing => Outcome::Retry,
+            return Ok(match Stat::at(&requested.directory, &requested.name) {
+                Ok(Some(_)) if accepts_existing => Outcome::Retry,
                 _ => Outcome::Proceed,
             });
         };
 
-        // A rollback may have left this directory in place, but hidden from the program. Creating
-        // it then only makes it visible again, and succeeds without a system call.
-        let was_retained = creation == Creation::Directory
-            && self.state().retained_directories.remove(&name.location);
-        match name.occupant {
-            Some(_) if opens_existing => return Ok(Outcome::Retry),
-            Some(occupant) if was_retained && occupant.is_directory() => {
-                return Ok(Outcome::Return(0));
-            }
-            // The call fails with `EEXIST`.
-            Some(_) => return Ok(Outcome::Proceed),
-            None => {}
+        // A rollback may have left this directory in place, but hidden from the program. `mkdir`
+        // then only makes it visible again, and succeeds without a system call.
+        let was_hidden = creation == Creation::Directory
+            && self.state().retained_directories.remove(&entry.location);
+        match entry.occupant {
+            Some(_) if accepts_existing => Ok(Outcome::Retry),
+            Some(occupant) if was_hidden && occupant.is_directory() => Ok(Outcome::Return(0)),
+            // Let the kernel fail the call with `EEXIST`.
+            Some(_) => Ok(Outcome::Proceed),
+            None => self.execute_creation(caller, &entry, creation),
         }
-
-        // Record the directory's state and the intended change, and wait for the log.
-        self.claim_directory(&name)?;
-        self.announce_new_occupant(&name)?;
-        self.admit(&[&name])?;
-        let result = caller.execute();
-        let Some(created) = name.look_up().filter(|_| name.was_changed(result)) else {
-            // Nothing was created, so record that the name is still unused.
-            self.confirm_binding(&name, None);
-            return self.check_space(result);
-        };
-        self.on_created(&name, &created, creation)?;
-        Ok(Outcome::Proceed)
     }
 
-    /// Records that the job has `created` an object at `name`, in the log and for the next
+    /// Lets the thread `caller` create an object at the unused directory entry `entry`. Records how
+    /// to undo that before the call, and the outcome after it.
+    fn execute_creation(
+        &self,
+        caller: &mut dyn Caller,
+        entry: &ReservedEntry<'_>,
+        creation: Creation,
+    ) -> Result<Outcome> {
+        self.record_state_before_change(entry)?;
+        self.announce_new_occupant(entry)?;
+        self.wait_before_entry_changes(&[entry])?;
+
+        let result = caller.execute();
+        if let Some(created) = entry.look_up()
+            && entry.was_changed(result)
+        {
+            self.on_created(entry, &created, creation)?;
+            // The thread continues with the result of the call that it has just made.
+            Ok(Outcome::Proceed)
+        } else {
+            // Nothing was created, so record that the entry is still unused.
+            self.record_occupant(entry, None);
+            self.proceed_unless_disk_full(result)
+        }
+    }
+
+    /// Records that the job has `created` an object at `entry`, in the log and for the next
     /// checkpoint. If `open` has created it, also tries to grant fast-path writes to the new file.
-    fn on_created(&self, name: &Name<'_>, created: &Stat, creation: Creation) -> Result<()> {
-        let _file = self.reservations.reserve(created.id);
-        // The inode may be reused from a deleted file, whose grant must not apply to this one.
-        let revoked = self.revoke(created.id);
+    fn on_created(
+        &self,
+        entry: &ReservedEntry<'_>,
+        created: &Stat,
+        creation: Creation,
+    ) -> Result<()> {
+        let _reservation = self.reservations.reserve(created.id);
+        // The inode may be reused from a deleted file, whose permission for fast-path writes (its
+        // grant) must not apply to this one.
+        let revoked_slot = self.revoke_grant(created.id);
         let version = match creation {
             // `open` creates an empty file, so any bytes in it are those of another process.
             Creation::Open(_) => created.version.with_size(0),
@@ -79,76 +100,102 @@ impl Recorder {
         self.record(&mut state, record);
         state
             .inventory_changes
-            .on_changed(&self.scratch_space, &name.location, Role::Created);
+            .on_changed(&self.scratch_space, &entry.location, Role::Created);
 
-        // If the identity is reused, the new file has no appends from before a rollback.
+        // Likewise, stop dropping appends that the deleted file still had from before a rollback.
         state.shared_logs.forget(created.id);
         drop(state);
-        self.confirm_binding(name, Some(created.id));
+        self.record_occupant(entry, Some(created.id));
 
-        // With a grant, even the first write needs no request. A file whose writes a server could
-        // reject later gets none here, because `grant_writes` must set up that check.
-        let device = created.id.device;
-        let file_system = self.file_system(&name.entry.directory, &name.directory);
+        let file_system = self.file_system(entry.parent, &entry.parent_stat);
+        // If the revocation has failed, the file gets no grant, and its first write is a request.
         if let Creation::Open(open_flags) = creation
-            && let Ok(previous) = revoked
-            && created.is_empty()
-            && self.can_grant(device, file_system)
-            && !self.needs_confirmation(device, file_system)
+            && let Ok(revoked_slot) = revoked_slot
         {
-            // `slot::APPENDS` has the value of `O_APPEND`.
-            let flags = slot::IS_NEW | (open_flags as u64 & slot::APPENDS);
-            self.grant(previous, created, flags, &Coverage::New)?;
+            self.try_grant_new_file(revoked_slot, created, open_flags, file_system)?;
         }
         Ok(())
     }
 
-    /// Records and performs a call that makes `entry` a hard link to `file`, so that a rollback can
-    /// remove the link again.
+    /// Tries to let the program write a file that it has just `created` with `open_flags` on the
+    /// fast path, so that even the first write needs no request to the recorder. `revoked_slot` is
+    /// the slot that the file's inode already has in the table of such grants, if any.
+    fn try_grant_new_file(
+        &self,
+        revoked_slot: Option<SlotGuard<'_>>,
+        created: &Stat,
+        open_flags: i32,
+        file_system: FileSystem,
+    ) -> Result<()> {
+        let device = created.id.device;
+        if !created.is_empty() || !self.can_grant(device, file_system) {
+            return Ok(());
+        }
+
+        // Leave such a file to its first write request, which sets up the check for rejections.
+        if self.may_reject_writes_later(device, file_system) {
+            return Ok(());
+        }
+
+        let mut flags = slot::IS_NEW;
+        if open_flags & O_APPEND != 0 {
+            flags |= slot::APPENDS;
+        }
+        self.issue_grant(revoked_slot, created, flags, &Coverage::New)
+    }
+
+    /// Records and performs a call that makes the entry `requested` a hard link to `file`, so that
+    /// a rollback can remove the link again.
     pub(in crate::recorder) fn link(
         &self,
         caller: &mut dyn Caller,
         file: &File,
-        entry: &Entry,
+        requested: &Entry,
     ) -> Result<Outcome> {
         let stat = Stat::of(file).context(INSPECT)?;
-        let Some(node) = self.introduce(caller, file, &stat)? else {
+        let Some(node) = self.find_or_add_node(caller, file, &stat)? else {
             // The file is not known under any name, as with `O_TMPFILE`.
-            return self.link_unnamed(caller, stat.id, entry);
+            return self.link_unnamed(caller, stat.id, requested);
         };
-        let _directory = self.reservations.reserve(entry.stat.id);
-        let name = self.examine_entry(caller, entry)?;
-        let Some(name) = name.filter(|it| it.occupant.is_none()) else {
-            // The directory is never rolled back, or the call fails, as it does if the name exists.
+        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+        let entry = self.examine_entry(caller, requested)?;
+        let Some(entry) = entry.filter(|it| it.occupant.is_none()) else {
+            // No record is needed: the directory is never rolled back, or the call will fail.
             return Ok(Outcome::Proceed);
         };
 
-        // `link` advances the file's status change time, so first check it for other writers.
-        self.verify_status(&stat);
-        self.claim_directory(&name)?;
-        self.announce_new_occupant(&name)?;
+        // `link` will advance the file's status change time, and so erase any trace that another
+        // writer has left there.
+        self.check_status_time(&stat);
+        self.record_state_before_change(&entry)?;
+        self.announce_new_occupant(&entry)?;
 
         // For a file that predates the epoch, the record must be durable first. A rollback could
         // not tell an unrecorded link to it from a link that another process has made.
         if !self.state().changes[node].is_new() {
-            self.journal.require();
+            self.journal.require_sync();
         }
-        self.admit(&[&name])?;
+        self.wait_before_entry_changes(&[&entry])?;
 
         let source = self.state().changes.location(node);
         let result = caller.execute();
-        if name.was_changed(result) {
-            self.confirm_binding(&name, Some(stat.id));
-            self.on_linked(stat.id, source.as_ref(), &name.location);
+        if entry.was_changed(result) {
+            self.record_occupant(&entry, Some(stat.id));
+            self.on_linked(stat.id, source.as_ref(), &entry.location);
         } else {
-            self.confirm_binding(&name, None);
+            self.record_occupant(&entry, None);
         }
-        self.check_space(result)
+        self.proceed_unless_disk_full(result)
     }
 
     /// Gives the unnamed file `id` its first name, which counts as its creation.
-    fn link_unnamed(&self, caller: &mut dyn Caller, id: FileId, entry: &Entry) -> Result<Outcome> {
-        let outcome = self.create(caller, entry, Creation::Other)?;
+    fn link_unnamed(
+        &self,
+        caller: &mut dyn Caller,
+        id: FileId,
+        requested: &Entry,
+    ) -> Result<Outcome> {
+        let outcome = self.create(caller, requested, Creation::Other)?;
         let state = &mut *self.state();
         if let Some(location) = state.changes.location_of_file(id) {
             state.hard_links.latest.insert(id.inode, location);
@@ -163,22 +210,24 @@ impl Recorder {
     /// restore may have to re-create them.
     fn on_linked(&self, id: FileId, source: Option<&Location>, link: &Location) {
         let names = source.into_iter().chain([link]);
-        let (scratch, permanent): (Vec<_>, Vec<_>) =
-            names.partition(|it| self.scratch_space.is_scratch(it));
+        let (scratch_names, permanent_names): (Vec<_>, Vec<_>) =
+            names.partition(|name| self.scratch_space.is_scratch(name));
 
         let state = &mut *self.state();
-        let changes = &mut state.inventory_changes;
-        changes.on_changed(&self.scratch_space, link, Role::Created);
-        // The inventory must read the link count of the other names again.
-        changes.on_metadata_changed(id);
+        let inventory = &mut state.inventory_changes;
+        inventory.on_changed(&self.scratch_space, link, Role::Created);
+        // The link count has changed, so the checkpoint must read the file's metadata again.
+        inventory.on_metadata_changed(id);
+        // By this name, the file can still be found after the program has deleted `source`.
         state.hard_links.latest.insert(id.inode, link.clone());
+
         if let Some(source) = source
-            && !scratch.is_empty()
+            && !scratch_names.is_empty()
         {
             // List the source in the checkpoint too, so that a restore can link both names again.
-            changes.on_changed(&self.scratch_space, source, Role::Changed);
-            // Remember the name that survives the loss of the scratch space.
-            if let Some(&anchor) = permanent.first() {
+            inventory.on_changed(&self.scratch_space, source, Role::Changed);
+            // Remember the name that survives the loss of the scratch space, the file's anchor.
+            if let Some(&anchor) = permanent_names.first() {
                 state.hard_links.anchors.insert(id.inode, anchor.clone());
             }
         }

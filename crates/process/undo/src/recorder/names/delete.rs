@@ -3,12 +3,13 @@
 use std::ffi::OsStr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::{fs, io};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat, linkat, renameat, unlinkat};
 use rustix::io::Errno;
 
-use super::Name;
+use super::{Occupant, ReservedEntry};
 use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
@@ -22,7 +23,7 @@ enum Method<'a> {
     /// This process unlinks the object.
     Unlink,
     /// The thread makes its own call.
-    Execute,
+    LeaveToThread,
 }
 
 /// The facts about an object that is about to lose a name.
@@ -43,7 +44,7 @@ impl<'a> Deletion<'a> {
     fn method(self) -> Method<'a> {
         match self.backup {
             Some(backup) => Method::MoveToBackup(backup),
-            None if self.is_directory => Method::Execute,
+            None if self.is_directory => Method::LeaveToThread,
             None => Method::Unlink,
         }
     }
@@ -54,90 +55,98 @@ impl Recorder {
     pub(in crate::recorder) fn unlink(
         &self,
         caller: &mut dyn Caller,
-        entry: &Entry,
+        requested: &Entry,
     ) -> Result<Outcome> {
-        self.delete_if(caller, entry, |victim| !victim.is_directory())
+        self.delete_if(caller, requested, |victim| !victim.is_directory())
     }
 
     /// Records and performs `rmdir(2)`.
     pub(in crate::recorder) fn remove_directory(
         &self,
         caller: &mut dyn Caller,
-        entry: &Entry,
+        requested: &Entry,
     ) -> Result<Outcome> {
-        self.delete_if(caller, entry, Stat::is_directory)
+        self.delete_if(caller, requested, Stat::is_directory)
     }
 
-    /// Records and performs `unlink(2)` or `rmdir(2)` of `entry`. `has_right_kind` checks if
-    /// that call accepts the type of the object.
+    /// Records and performs `unlink(2)` or `rmdir(2)` of the entry `requested`. `has_right_kind`
+    /// checks if that call accepts the type of the object.
     ///
     /// The call proceeds without a record if it is bound to fail, or if the path is never rolled
     /// back, as with `--shared`.
     fn delete_if(
         &self,
         caller: &mut dyn Caller,
-        entry: &Entry,
+        requested: &Entry,
         has_right_kind: fn(&Stat) -> bool,
     ) -> Result<Outcome> {
-        let _directory = self.reservations.reserve(entry.stat.id);
-        if let Some(name) = self.examine_entry(caller, entry)?
-            && let Some(victim) = name.occupant.filter(has_right_kind)
-            && !self.shared_paths.contains(&name.location)
+        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+        if let Some(entry) = self.examine_entry(caller, requested)?
+            && let Some(victim) = entry.occupant.filter(has_right_kind)
+            && !self.shared_paths.contains(&entry.location)
         {
-            self.delete(caller, &name, &victim)
+            self.delete(caller, &entry, &victim)
         } else {
             Ok(Outcome::Proceed)
         }
     }
 
-    /// Records and performs the deletion of the directory entry `name`, which refers to `victim`.
+    /// Records and performs the deletion of the directory entry `entry`, which refers to `victim`.
     /// Keeps `victim` as a backup if a rollback would have to restore it.
-    fn delete(&self, caller: &mut dyn Caller, name: &Name<'_>, victim: &Stat) -> Result<Outcome> {
+    fn delete(
+        &self,
+        caller: &mut dyn Caller,
+        entry: &ReservedEntry<'_>,
+        victim: &Stat,
+    ) -> Result<Outcome> {
         // A bind mount can make a directory its own entry. The directory is reserved already, so
         // reserving it again would deadlock.
-        let _victim =
-            (victim.id != name.directory.id).then(|| self.reservations.reserve(victim.id));
-        let is_old = self.claim_directory(name)?;
-        let backup = self.prepare_deletion(name, victim)?;
+        let _victim_reservation =
+            (victim.id != entry.parent_stat.id).then(|| self.reservations.reserve(victim.id));
+
+        let occupant = self.record_state_before_change(entry)?;
+        let backup = self.prepare_deletion(entry, victim)?;
         let deletion = Deletion {
-            is_old,
+            is_old: occupant == Occupant::PredatesEpoch,
             is_directory: victim.is_directory(),
             backup: backup.as_ref(),
         };
 
         // Record the intended change, and wait until the log permits it.
-        self.announce_binding(name);
+        self.announce_entry_change(entry);
         if deletion.needs_sync() {
-            self.journal.require();
+            self.journal.require_sync();
         }
-        self.admit(&[name])?;
+        self.wait_before_entry_changes(&[entry])?;
 
-        // Delete the entry from this process if possible, or else let the thread make its call.
-        // After any failure, record that the entry still refers to `victim`.
-        let result = if self.try_delete_directly(caller, name, victim, deletion)? {
+        // A successful deletion by this process counts as a system call that has returned zero.
+        let result = if self.try_delete_directly(caller, entry, victim, deletion)? {
             Some(0)
         } else {
-            self.execute_with_backup(caller, name, backup)
-                .inspect_err(|_| self.confirm_binding(name, Some(victim.id)))?
+            let record_as_unchanged = || self.record_occupant(entry, Some(victim.id));
+            self.execute_with_backup(caller, entry, backup)
+                .inspect_err(|_| record_as_unchanged())?
         };
-        if !name.was_changed(result) {
-            self.confirm_binding(name, Some(victim.id));
-            return self.check_space(result);
-        }
-        self.confirm_binding(name, None);
-        self.on_deleted(name, victim);
 
-        // The thread must skip its call if this process has made the deletion.
-        Ok(Outcome::Return(0))
+        if entry.was_changed(result) {
+            self.record_occupant(entry, None);
+            self.on_deleted(entry, victim);
+            // The thread must skip its call if this process has made the deletion.
+            Ok(Outcome::Return(0))
+        } else {
+            // The call has failed, so the entry still refers to `victim`.
+            self.record_occupant(entry, Some(victim.id));
+            self.proceed_unless_disk_full(result)
+        }
     }
 
-    /// Tries to delete `name` from this process, which saves the thread `caller` a second ptrace
+    /// Tries to delete `entry` from this process, which saves the thread `caller` a second ptrace
     /// stop. Returns `false` if the entry still exists. The thread must then make its own call,
     /// which also gives it the kernel's error, if any.
     fn try_delete_directly(
         &self,
         caller: &mut dyn Caller,
-        name: &Name<'_>,
+        entry: &ReservedEntry<'_>,
         victim: &Stat,
         deletion: Deletion<'_>,
     ) -> Result<bool> {
@@ -147,25 +156,23 @@ impl Recorder {
             return Ok(false);
         }
         match deletion.method() {
-            Method::MoveToBackup(backup) => self.move_to_backup(name, victim, backup),
-            Method::Execute => Ok(false),
-            Method::Unlink => {
-                Ok(unlinkat(&name.entry.directory, &name.entry.name, AtFlags::empty()).is_ok())
-            }
+            Method::MoveToBackup(backup) => self.move_to_backup(entry, victim, backup),
+            Method::LeaveToThread => Ok(false),
+            Method::Unlink => Ok(unlinkat(entry.parent, entry.name, AtFlags::empty()).is_ok()),
         }
     }
 
-    /// Prepares for `victim` to lose the directory entry `name`: ends its fast-path writes, and
+    /// Prepares for `victim` to lose the directory entry `entry`: ends its fast-path writes, and
     /// decides whether a rollback needs a backup of it. Returns the name for that backup, if so.
     ///
-    /// Call this before the change to `name` is announced, because the backup's name depends on
+    /// Call this before the change to `entry` is announced, because the backup's name depends on
     /// whether the job has changed the entry before.
     pub(super) fn prepare_deletion<'a>(
         &self,
-        name: &Name<'a>,
+        entry: &ReservedEntry<'a>,
         victim: &Stat,
     ) -> Result<Option<BackupName<'a>>> {
-        let revoked = self.revoke(victim.id)?;
+        let revoked_slot = self.revoke_grant(victim.id)?;
         let state = self.state();
         let changes = &state.changes;
         let Some(node) = changes.get(victim.id) else {
@@ -180,15 +187,14 @@ impl Recorder {
             .names
             .iter()
             .filter_map(|place| changes.location_of(place));
-        let other_names = Vec::from_iter(names.filter(|it| *it != name.location));
+        let other_names = Vec::from_iter(names.filter(|it| *it != entry.location));
         drop(state);
 
         // Fast-path writes may have changed the file since `victim` was read, so record its final
         // version while it still has a name.
-        if revoked.is_some()
-            && let Some(current) = name.look_up()
-        {
-            self.verify(&current);
+        let had_write_grant = revoked_slot.is_some();
+        if had_write_grant && let Some(current) = entry.look_up() {
+            self.check_for_other_writers(&current);
         }
 
         // A file needs no backup if another of its names keeps it alive for a rollback. This
@@ -202,70 +208,75 @@ impl Recorder {
         if !victim.is_directory() && other_names.iter().any(preserves_file) {
             return Ok(None);
         }
-        Ok(Some(self.backup_name(name, victim)))
+        Ok(Some(self.backup_name(entry, victim)))
     }
 
-    /// Names the backup of `victim`. That includes its origin if `name` has not changed before.
-    fn backup_name<'a>(&self, name: &Name<'a>, victim: &Stat) -> BackupName<'a> {
-        let binding = self.state().changes.binding(name.node, &name.entry.name);
-        let fits = name.entry.name.len() <= BackupName::NAME_BYTES_MAX;
+    /// Names the backup of `victim`. That includes its origin if `entry` has not changed before.
+    fn backup_name<'a>(&self, entry: &ReservedEntry<'a>, victim: &Stat) -> BackupName<'a> {
+        let recorded = self
+            .state()
+            .changes
+            .entry_state(entry.parent_node, entry.name);
+        let fits = entry.name.len() <= BackupName::NAME_BYTES_MAX;
         BackupName {
             id: victim.id,
-            origin: (!binding.is_changed && fits).then_some((name.directory.id, &name.entry.name)),
+            origin: (!recorded.is_changed && fits).then_some((entry.parent_stat.id, entry.name)),
         }
     }
 
-    /// Deletes the entry `name` by renaming its object `victim` to `backup` in a hidden backup
+    /// Deletes `entry` by renaming its object `victim` to `backup` in a hidden backup
     /// directory. Returns `false` if the entry is unchanged, so that the thread must make its own
     /// call.
     fn move_to_backup(
         &self,
-        name: &Name<'_>,
+        entry: &ReservedEntry<'_>,
         victim: &Stat,
         backup: &BackupName<'_>,
     ) -> Result<bool> {
         // `rmdir` must fail for a directory with entries, whereas a rename would succeed.
-        if victim.is_directory() && !name.is_empty_directory() {
+        if victim.is_directory() && !entry.is_empty_directory() {
             return Ok(false);
         }
-        let entry = name.entry;
-        let moved = self.store_backup(&name.location, name.directory.id.device, |directory| {
-            match renameat(
-                &entry.directory,
-                &entry.name,
-                &directory.handle,
-                backup.encode(),
-            ) {
+        let move_into = |directory: &Arc<BackupDirectory>| -> io::Result<()> {
+            match renameat(entry.parent, entry.name, &directory.handle, backup.encode()) {
+                Ok(()) => {
+                    directory.account_for(victim);
+                    Ok(())
+                }
                 // The backup directory is inside the victim, as when the job deletes its own
                 // working directory. `CrossesDevices` makes `store_backup` try another one.
-                Err(Errno::INVAL) => return Err(io::ErrorKind::CrossesDevices.into()),
-                result => result?,
+                Err(Errno::INVAL) => Err(io::ErrorKind::CrossesDevices.into()),
+                Err(errno) => Err(errno.into()),
             }
-            directory.add(victim);
-            Ok(())
-        })?;
+        };
+
+        // Only a failure of the undo log is an error. The inner result is that of the move.
+        let moved = self.store_backup(&entry.location, entry.parent_stat.id.device, move_into)?;
         Ok(moved.is_ok())
     }
 
-    /// Lets the thread make a call that removes or replaces the entry `name`. If a `backup` is
+    /// Lets the thread make a call that removes or replaces `entry`. If a `backup` is
     /// wanted, first links or copies the entry's object to that name in a backup directory.
     ///
     /// Returns the result of the call, or `None` if the thread has died.
     pub(super) fn execute_with_backup(
         &self,
         caller: &mut dyn Caller,
-        name: &Name<'_>,
+        entry: &ReservedEntry<'_>,
         backup: Option<BackupName<'_>>,
     ) -> Result<Option<i64>> {
-        let (Some(backup), Some(victim)) = (backup, name.occupant) else {
+        let (Some(backup), Some(victim)) = (backup, entry.occupant) else {
             return Ok(caller.execute());
         };
         let backup = backup.encode();
-        let stored = self.store_backup(&name.location, name.directory.id.device, |directory| {
-            self.link_or_copy(name, &victim, directory, &backup)?;
+        let device = entry.parent_stat.id.device;
+
+        // `?` passes on a failure of the undo log. `stored` is the result of the backup itself.
+        let stored = self.store_backup(&entry.location, device, |directory| {
+            self.link_or_copy(entry, &victim, directory, &backup)?;
             Ok(directory.clone())
         })?;
-        let directory = match stored {
+        let backup_directory = match stored {
             Ok(directory) => Some(directory),
             // This error makes the thread retry after a checkpoint has freed space.
             Err(error) if is_full(&error) && self.can_free_space() => {
@@ -276,11 +287,11 @@ impl Recorder {
         };
 
         // A copy can take long, so check again that the job may change files.
-        self.journal.admit()?;
+        self.journal.wait_before_change()?;
         let result = caller.execute();
-        let is_deleted = name.was_changed(result);
-        match directory {
-            Some(directory) if is_deleted => directory.add(&victim),
+        let is_deleted = entry.was_changed(result);
+        match backup_directory {
+            Some(directory) if is_deleted => directory.account_for(&victim),
             Some(directory) => {
                 // The call has failed. If removing the backup fails too, it only wastes space.
                 let path = directory.path(&backup);
@@ -293,50 +304,46 @@ impl Recorder {
         Ok(result)
     }
 
-    /// Creates `backup` in `directory` as a hard link to `victim`, the object at `name`. Makes a
+    /// Creates `backup` in `directory` as a hard link to `victim`, the object at `entry`. Makes a
     /// copy instead if linking is impossible, as it is for directories.
     ///
     /// Fails with `EXDEV` if `directory` is on another mount, so that the caller tries another one.
     fn link_or_copy(
         &self,
-        name: &Name<'_>,
+        entry: &ReservedEntry<'_>,
         victim: &Stat,
         directory: &BackupDirectory,
         backup: &OsStr,
     ) -> io::Result<()> {
-        let link =
+        let link_from =
             |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
-        let linked = match link(name.entry.directory.as_fd(), name.entry.name.as_ref()) {
+        let linked = match link_from(entry.parent.as_fd(), entry.name.as_ref()) {
             // The entry's descriptor may belong to a mount in the thread's container. The path
             // under which this process sees the same file may be on the backup's mount.
-            Err(Errno::XDEV) if self.root.refers_to(&name.location, victim.id.inode) => {
-                link(CWD, &self.root.resolve(&name.location))
+            Err(Errno::XDEV) if self.root.refers_to(&entry.location, victim.id.inode) => {
+                link_from(CWD, &self.root.resolve(&entry.location))
             }
             result => result,
         };
         match linked {
-            Ok(()) | Err(Errno::XDEV) => Ok(linked?),
+            Ok(()) => Ok(()),
+            Err(Errno::XDEV) => Err(Errno::XDEV.into()),
             Err(_) => {
                 // Without write access to the directory, the deletion will fail, so skip the copy.
-                accessat(
-                    &name.entry.directory,
-                    ".",
-                    Access::WRITE_OK,
-                    AtFlags::empty(),
-                )?;
-                duplicate(&name.open()?, &directory.path(backup))
+                accessat(entry.parent, ".", Access::WRITE_OK, AtFlags::empty())?;
+                duplicate(&entry.open()?, &directory.path(backup))
             }
         }
     }
 
-    /// Updates what outlasts the epoch after `victim` has lost `name`.
-    pub(super) fn on_deleted(&self, name: &Name<'_>, victim: &Stat) {
+    /// Updates what outlasts the epoch after `victim` has lost `entry`.
+    pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
         state.shared_logs.forget(victim.id);
         state
             .inventory_changes
-            .on_deleted(&self.scratch_space, &name.location, victim);
-        state.lost_staged_files.remove(&name.location);
+            .on_deleted(&self.scratch_space, &entry.location, victim);
+        state.lost_staged_files.remove(&entry.location);
     }
 }
 
@@ -376,7 +383,7 @@ mod tests {
             let method = match deletion.method() {
                 Method::MoveToBackup(_) => "move",
                 Method::Unlink => "unlink",
-                Method::Execute => "execute",
+                Method::LeaveToThread => "execute",
             };
             assert_eq!(format!("{sync}{method}"), expected);
         }

@@ -2,13 +2,14 @@
 //!
 //! A rollback must know what each changed name referred to. Under a lazy lease, that needs no sync
 //! of its own if the directory is new or listed, if the job has changed the name before, or if the
-//! name of a [backup](crate::backup::BackupName) says so. Moving or linking an old object always
+//! name of a [backup](crate::backup::BackupName) records it. Moving or linking an old object always
 //! needs a sync.
 
 mod create;
 mod delete;
 mod rename;
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 
@@ -26,21 +27,30 @@ const LISTED_BYTES_PER_SYNC: u64 = 32 << 10;
 /// Maximum number of names in one record.
 const NAMES_MAX: usize = 4096;
 
-/// An entry of a reserved directory.
-struct Name<'a> {
-    entry: &'a Entry,
-    /// The metadata and the node of the directory.
-    directory: Stat,
-    node: NodeId,
+/// A directory entry that a call is about to change, and whose directory the request has reserved.
+struct ReservedEntry<'a> {
+    /// The directory that contains the entry, with its metadata and its node in the change set.
+    parent: &'a File,
+    parent_stat: Stat,
+    parent_node: NodeId,
+    name: &'a OsStr,
     location: Location,
     /// The object that the entry has referred to when the request examined it.
     occupant: Option<Stat>,
 }
 
-impl Name<'_> {
+/// What a directory entry refers to before a call changes it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occupant {
+    Absent,
+    CreatedInEpoch,
+    PredatesEpoch,
+}
+
+impl ReservedEntry<'_> {
     /// Returns the object that the entry refers to now.
     fn look_up(&self) -> Option<Stat> {
-        Stat::at(&self.entry.directory, &self.entry.name).ok()?
+        Stat::at(self.parent, self.name).ok()?
     }
 
     fn occupant_id(&self) -> Option<FileId> {
@@ -49,7 +59,7 @@ impl Name<'_> {
 
     fn open(&self) -> io::Result<File> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        Ok(openat(&self.entry.directory, &self.entry.name, flags, 0.into())?.into())
+        Ok(openat(self.parent, self.name, flags, 0.into())?.into())
     }
 
     /// Returns whether a call with `result` has changed the entry. There is no result if the thread
@@ -68,7 +78,7 @@ impl Name<'_> {
 
     /// Returns whether this is a directory that the program sees as empty.
     fn is_empty_directory(&self) -> bool {
-        let path = procfs::path_of(&self.entry.directory).join(&self.entry.name);
+        let path = procfs::path_of(self.parent).join(self.name);
         let Ok(mut entries) = fs::read_dir(path) else {
             return false;
         };
@@ -77,185 +87,217 @@ impl Name<'_> {
 }
 
 impl Recorder {
-    /// Returns the current metadata of the directory that contains `entry`, which must be reserved.
-    fn examine_directory(&self, entry: &Entry) -> io::Result<Stat> {
-        // `entry.stat` was read before the directory was reserved, so another thread may have
-        // changed it since. If the recorded version still matches, skip the system call.
-        let has_version = |node: &Node| node.is_tracked() && node.version == entry.stat.version;
+    /// Returns the current metadata of the directory that contains the entry `requested`. The
+    /// caller must have reserved that directory, so that no other thread of the job changes it.
+    fn current_parent_stat(&self, requested: &Entry) -> io::Result<Stat> {
+        // This was read before the reservation, so another thread may have made it stale.
+        let cached = requested.stat;
+
+        // The change set has the size and times after the job's latest change. If they are still
+        // the cached ones, skip the system call.
+        let has_cached_version =
+            |node: &Node| node.is_claimed_or_new() && node.version == cached.version;
         let is_current = self
             .state()
             .changes
-            .get(entry.stat.id)
-            .is_some_and(has_version);
+            .get(cached.id)
+            .is_some_and(has_cached_version);
         if is_current {
-            Ok(entry.stat)
+            Ok(cached)
         } else {
-            Stat::of(&entry.directory)
+            Stat::of(&requested.directory)
         }
     }
 
-    /// Looks up the directory `entry` that a call is about to change: its path, its directory's
-    /// node in the change set, and the object that it refers to. The directory must be reserved.
+    /// Looks up the path of the directory entry `requested`, which a call is about to change, and
+    /// the object that it refers to. The caller must have reserved the entry's directory.
     ///
-    /// Returns `None` if the call needs no records, because the entry is never rolled back or
+    /// Returns `None` if the call needs no undo records, because the entry is never rolled back or
     /// cannot even be examined. Fails with `Error::Protected` if the entry belongs to Plurix.
     fn examine_entry<'a>(
         &self,
         caller: &mut dyn Caller,
-        entry: &'a Entry,
-    ) -> Result<Option<Name<'a>>> {
-        let (Ok(directory), Ok(occupant)) = (
-            self.examine_directory(entry),
-            Stat::at(&entry.directory, &entry.name),
-        ) else {
+        requested: &'a Entry,
+    ) -> Result<Option<ReservedEntry<'a>>> {
+        let parent: &File = &requested.directory;
+        let name = requested.name.as_os_str();
+        let (Ok(parent_stat), Ok(occupant)) =
+            (self.current_parent_stat(requested), Stat::at(parent, name))
+        else {
             return Ok(None);
         };
-        let Some(node) = self.introduce(caller, &entry.directory, &directory)? else {
+        let Some(parent_node) = self.find_or_add_node(caller, parent, &parent_stat)? else {
             return Ok(None);
         };
-        let known = self.state().changes.location(node);
-        let parent = match known {
-            Some(parent) => parent,
-            // The change set has no path for the directory, because the job has deleted it or
-            // another process has moved it. Find and record its current path.
-            None => {
-                let Some(parent) = self.locate(caller, &entry.directory) else {
-                    return Ok(None);
-                };
-                self.check_unprotected(&parent)?;
-                let found = Record::Found(directory.id, S_IFDIR, Some(parent.clone()));
-                self.record(&mut self.state(), found);
-                parent
-            }
+
+        // The change set has no path for the directory if the job has deleted it, or another
+        // process has moved it.
+        let mut parent_location = self.state().changes.location(parent_node);
+        if parent_location.is_none() {
+            parent_location = self.record_directory_location(caller, parent, parent_stat.id)?;
+        }
+        let Some(parent_location) = parent_location else {
+            return Ok(None);
         };
-        let location = parent.child(&entry.name);
+
+        let location = parent_location.child(name);
         self.check_unprotected(&location)?;
-        Ok(Some(Name {
-            entry,
-            directory,
-            node,
+        Ok(Some(ReservedEntry {
+            parent,
+            parent_stat,
+            parent_node,
+            name,
             location,
             occupant,
         }))
     }
 
-    /// Records what a rollback needs before the entry `name` changes: the original state of its
-    /// directory, and the object that the entry refers to (its occupant).
-    ///
-    /// Returns `true` if there is an occupant that predates this epoch.
-    fn claim_directory(&self, name: &Name<'_>) -> Result<bool> {
-        self.claim(name.node, &name.entry.directory, &name.directory)?;
-        let Some(occupant) = name.occupant else {
-            return Ok(false);
+    /// Finds the current path of the open `directory` with the identity `id`, adds that path to the
+    /// undo log, and returns it. Returns `None` if only the thread's container can see the
+    /// directory. Fails with `Error::Protected` if the directory belongs to Plurix.
+    fn record_directory_location(
+        &self,
+        caller: &mut dyn Caller,
+        directory: &File,
+        id: FileId,
+    ) -> Result<Option<Location>> {
+        let Some(location) = self.locate(caller, directory) else {
+            return Ok(None);
+        };
+        self.check_unprotected(&location)?;
+        let found = Record::Found(id, S_IFDIR, Some(location.clone()));
+        self.record(&mut self.state(), found);
+        Ok(Some(location))
+    }
+
+    /// Records what a rollback needs before the directory entry `entry` changes: the original state
+    /// of its parent, and the object that the entry refers to (its occupant). Returns whether there
+    /// is an occupant, and whether it is older than this epoch, so that a rollback must put it
+    /// back.
+    fn record_state_before_change(&self, entry: &ReservedEntry<'_>) -> Result<Occupant> {
+        self.claim_original_state(entry.parent_node, entry.parent, &entry.parent_stat)?;
+        let Some(occupant) = entry.occupant else {
+            return Ok(Occupant::Absent);
         };
 
-        // The call advances the occupant's status change time, so first check it for other writers.
-        self.verify_status(&occupant);
-        let state = &mut *self.state();
+        // The call will advance the occupant's status change time, and so erase any trace that
+        // another writer has left there.
+        self.check_status_time(&occupant);
 
-        // Record the occupant, unless the change set already has it under this name.
-        let recorded = state.changes.binding(name.node, &name.entry.name).current;
-        if recorded.is_none() || recorded != state.changes.find(occupant.id) {
-            let parent = state.changes.location(name.node);
-            let location = parent.map(|it| it.child(&name.entry.name));
+        let state = &mut *self.state();
+        let recorded = state.changes.entry_state(entry.parent_node, entry.name);
+        let is_occupant_recorded =
+            recorded.current.is_some() && recorded.current == state.changes.find(occupant.id);
+        if !is_occupant_recorded {
+            let parent_location = state.changes.location(entry.parent_node);
+            let location = parent_location.map(|parent| parent.child(entry.name));
             self.record(state, Record::Found(occupant.id, occupant.kind(), location));
         }
-        Ok(state.changes.get(occupant.id).is_none_or(|it| !it.is_new()))
+
+        if state.changes.get(occupant.id).is_some_and(Node::is_new) {
+            Ok(Occupant::CreatedInEpoch)
+        } else {
+            Ok(Occupant::PredatesEpoch)
+        }
     }
 
-    /// Announces that the job is about to change `name`.
-    fn announce_binding(&self, name: &Name<'_>) {
-        let event = Event::Binding(name.entry.name.clone(), name.occupant_id());
-        self.announce(name.directory.id, event);
+    /// Announces that the job is about to change `entry`.
+    fn announce_entry_change(&self, entry: &ReservedEntry<'_>) {
+        let event = Event::EntryChanging(entry.name.to_owned(), entry.occupant_id());
+        self.announce_change(entry.parent_stat.id, event);
     }
 
-    /// Records that the job is about to make the entry `name` refer to another object.
+    /// Records that the job is about to make the directory entry `entry` refer to another object.
     ///
     /// A rollback must know what the entry referred to before (invariant 1). The change therefore
     /// waits for a sync, unless the log already has that information: from a complete listing of
-    /// the directory, or from an earlier change to the entry.
-    fn announce_new_occupant(&self, name: &Name<'_>) -> Result<()> {
+    /// the parent directory, or from an earlier change to the entry.
+    fn announce_new_occupant(&self, entry: &ReservedEntry<'_>) -> Result<()> {
         let state = self.state();
-        let directory = &state.changes[name.node];
-        let is_already_logged = directory.is_listed()
-            || state
-                .changes
-                .binding(name.node, &name.entry.name)
-                .is_changed;
+        let parent = &state.changes[entry.parent_node];
+        let recorded = state.changes.entry_state(entry.parent_node, entry.name);
+        let is_already_logged = parent.is_listed() || recorded.is_changed;
 
-        // One listing avoids the syncs for all further names. It is made once the entries handled
-        // so far, at about one sync each, have cost as much as the listing would.
-        let cost_in_syncs = name.directory.allocated_bytes / LISTED_BYTES_PER_SYNC;
+        // Logging a listing once avoids the syncs for all further entries. Do so when the entries
+        // so far, at about one sync each, have cost as much as the listing would. In a directory
+        // that other processes change too (a contended one), each change is synced anyway.
+        let syncs_so_far = parent.entries.len() as u64;
+        let listing_cost_in_syncs = entry.parent_stat.allocated_bytes / LISTED_BYTES_PER_SYNC;
         let is_worth_listing =
-            !directory.sharing.is_contended && directory.entries.len() as u64 >= cost_in_syncs;
+            !parent.sharing.is_contended && syncs_so_far >= listing_cost_in_syncs;
         drop(state);
 
-        // Without a lazy lease, every change waits for a sync anyway.
+        // A listing helps only in lazy mode, where changes may precede the sync of their records.
         if !is_already_logged && is_worth_listing && self.is_lazy() {
-            self.record_listing(name)?;
+            self.record_listing(entry)?;
         }
-        self.announce_binding(name);
+        self.announce_entry_change(entry);
         if !is_already_logged {
-            self.journal.require();
+            self.journal.require_sync();
         }
         Ok(())
     }
 
-    /// Records the hashes of all names in the directory that contains `name`. A rollback can then
+    /// Records the hashes of all names in the directory that contains `entry`. A rollback can then
     /// tell new names from old ones, so that creating a name no longer needs a sync of its own.
-    fn record_listing(&self, name: &Name<'_>) -> Result<()> {
+    fn record_listing(&self, entry: &ReservedEntry<'_>) -> Result<()> {
         let list = || -> io::Result<Vec<u64>> {
-            let entries = fs::read_dir(procfs::path_of(&name.entry.directory))?;
+            let entries = fs::read_dir(procfs::path_of(entry.parent))?;
             entries
-                .map(|entry| Ok(hash_name(&entry?.file_name())))
+                .map(|sibling| Ok(hash_name(&sibling?.file_name())))
                 .collect()
         };
 
         // An unreadable directory gets no listing, and each name in it keeps needing a sync.
         let Ok(hashes) = list() else { return Ok(()) };
+
+        // The hashes may take several records. An empty one marks the listing as complete.
         let end_of_listing: &[u64] = &[];
         for chunk in hashes.chunks(NAMES_MAX).chain([end_of_listing]) {
-            self.journal.make_room()?;
-            self.record_event(name.directory.id, Event::Listed(chunk.to_vec()));
+            self.journal.make_room_in_ring()?;
+            self.record_event(entry.parent_stat.id, Event::Listed(chunk.to_vec()));
         }
         Ok(())
     }
 
-    /// Records what `name` refers to after the job's call.
-    fn confirm_binding(&self, name: &Name<'_>, occupant: Option<FileId>) {
-        self.confirm_bindings(&[(name, occupant)]);
+    /// Records what `entry` refers to after the job's call.
+    fn record_occupant(&self, entry: &ReservedEntry<'_>, occupant: Option<FileId>) {
+        self.record_occupants(&[(entry, occupant)]);
     }
 
-    /// Records the result of a call that may have changed directory entries. `bindings` pairs each
+    /// Records the outcome of a call that may have changed directory entries. `outcomes` pairs each
     /// entry with the object that it refers to now, or with `None` if it does not exist.
-    fn confirm_bindings(&self, bindings: &[(&Name<'_>, Option<FileId>)]) {
-        for (name, occupant) in bindings {
-            let event = Event::Bound(name.entry.name.clone(), *occupant);
-            self.record_event(name.directory.id, event);
+    fn record_occupants(&self, outcomes: &[(&ReservedEntry<'_>, Option<FileId>)]) {
+        for (entry, occupant) in outcomes {
+            let event = Event::EntryChanged(entry.name.to_owned(), *occupant);
+            self.record_event(entry.parent_stat.id, event);
         }
 
-        // Record each directory's new version once, so that it is not blamed on another process.
-        for same_directory in bindings.chunk_by(|(one, _), (next, _)| one.node == next.node) {
-            let (name, _) = same_directory[0];
-            if let Ok(directory) = Stat::of(&name.entry.directory) {
-                self.confirm(name.directory.id, name.directory.version, directory.version);
+        // The call has also changed the times of the parent directories. Record them once for each
+        // parent, so that they are not blamed on another process.
+        for siblings in outcomes.chunk_by(|(one, _), (next, _)| one.parent_node == next.parent_node)
+        {
+            let (entry, _) = siblings[0];
+            let before = entry.parent_stat;
+            if let Ok(after) = Stat::of(entry.parent) {
+                self.record_own_version(before.id, before.version, after.version);
             }
         }
     }
 
-    /// Waits until the log is durable enough for the announced changes to the entries `names` to
+    /// Waits until the log is durable enough for the announced changes to `entries` to
     /// start.
     ///
     /// # Errors
     /// [`Error::Busy`] if another process has changed one of the entries during a sync.
-    fn admit(&self, names: &[&Name<'_>]) -> Result<()> {
-        let must_wait = self.journal.must_wait();
-        self.journal.admit()?;
+    fn wait_before_entry_changes(&self, entries: &[&ReservedEntry<'_>]) -> Result<()> {
+        let has_to_sync = self.journal.is_sync_required();
+        self.journal.wait_before_change()?;
         // A sync is slow enough for another process to replace an entry, which invalidates the
         // preparations. Record the announced changes as not made, and let the call be retried.
-        if must_wait && names.iter().any(|name| name.has_other_occupant()) {
-            for name in names {
-                self.confirm_binding(name, name.occupant_id());
+        if has_to_sync && entries.iter().any(|entry| entry.has_other_occupant()) {
+            for entry in entries {
+                self.record_occupant(entry, entry.occupant_id());
             }
             return Err(Error::Busy);
         }

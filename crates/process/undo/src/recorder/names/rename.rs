@@ -1,13 +1,14 @@
 //! Renames and exchanges.
 
 use std::fs;
+use std::sync::Arc;
 
 use libc::{EBUSY, RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
 use rustix::fs::OFlags;
 
-use super::Name;
+use super::{Occupant, ReservedEntry};
 use crate::access::{open, readable_entries};
-use crate::backup::{BackupName, duplicate};
+use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
 use crate::log::record::Record;
 use crate::recorder::{INSPECT, Recorder};
@@ -34,10 +35,16 @@ impl Effect {
             Some(occupant) if occupant.id == moved.id => None,
             _ if flags & RENAME_EXCHANGE != 0 => Some(Self::Exchange(occupant)),
             None => Some(Self::Move),
+            // These two fail with `EEXIST`, and with `EISDIR` or `ENOTDIR`.
             Some(_) if flags & RENAME_NOREPLACE != 0 => None,
             Some(victim) if victim.is_directory() != moved.is_directory() => None,
             Some(victim) => Some(Self::Replace(victim)),
         }
+    }
+
+    /// Returns whether renaming `moved` can change the paths of other objects too.
+    fn changes_other_paths(self, moved: &Stat) -> bool {
+        moved.is_directory() || matches!(self, Self::Exchange(_))
     }
 }
 
@@ -51,7 +58,7 @@ impl Recorder {
         to: &Entry,
         flags: c_uint,
     ) -> Result<Outcome> {
-        let _directories = self.reservations.reserve_both([from.stat.id, to.stat.id]);
+        let _parent_reservations = self.reservations.reserve_both([from.stat.id, to.stat.id]);
         let (Some(from), Some(to)) = (
             self.examine_entry(caller, from)?,
             self.examine_entry(caller, to)?,
@@ -67,10 +74,12 @@ impl Recorder {
         } else {
             None
         };
-        if let Some(name) = protected {
-            self.warn_of_protection(&name.location);
+        if let Some(entry) = protected {
+            self.warn_of_protection(&entry.location);
             return Ok(Outcome::failure(EBUSY));
         }
+
+        // Shared paths are never rolled back.
         if self.shared_paths.contains(&from.location) && self.shared_paths.contains(&to.location) {
             return Ok(Outcome::Proceed);
         }
@@ -78,7 +87,7 @@ impl Recorder {
         // The call has an effect only if the source exists and both names are on one file system.
         if let Some(moved) = from.occupant
             && let Some(effect) = Effect::of(&moved, to.occupant, flags)
-            && from.directory.id.device == to.directory.id.device
+            && from.parent_stat.id.device == to.parent_stat.id.device
         {
             self.execute_rename(caller, &from, &to, &moved, effect)
         } else {
@@ -86,11 +95,11 @@ impl Recorder {
         }
     }
 
-    /// Returns whether `name` is the job's `--dir`, or a directory above it.
-    fn contains_job_directory(&self, name: &Name<'_>) -> bool {
+    /// Returns whether `entry` is the job's `--dir`, or a directory above it.
+    fn contains_job_directory(&self, entry: &ReservedEntry<'_>) -> bool {
         let job_directory = self.job_directory.as_ref();
-        name.occupant.is_some_and(|it| it.is_directory())
-            && job_directory.is_some_and(|it| it.is_below(&self.root, &name.location))
+        entry.occupant.is_some_and(|it| it.is_directory())
+            && job_directory.is_some_and(|it| it.is_below(&self.root, &entry.location))
     }
 
     /// Lets the thread rename `moved` from the entry `from` to the entry `to`. Records how to undo
@@ -98,28 +107,60 @@ impl Recorder {
     fn execute_rename(
         &self,
         caller: &mut dyn Caller,
-        from: &Name<'_>,
-        to: &Name<'_>,
+        from: &ReservedEntry<'_>,
+        to: &ReservedEntry<'_>,
         moved: &Stat,
         effect: Effect,
     ) -> Result<Outcome> {
         // Keep other requests from changing a file that is about to be replaced.
-        let _victim = match effect {
+        let _victim_reservation = match effect {
             Effect::Replace(victim) if victim.is_file() => {
                 Some(self.reservations.reserve(victim.id))
             }
             _ => None,
         };
+        let victim_backup = self.announce_rename(from, to, moved, effect)?;
+        self.wait_before_entry_changes(&[from, to])?;
 
-        // An object is old if it predates this epoch, so that a rollback must put it back.
-        let is_source_old = self.claim_directory(from)?;
-        let is_target_old = self.claim_directory(to)?;
-        let backup = match effect {
+        // Keep other requests from recording paths that this call is about to change.
+        let changes_other_paths = effect.changes_other_paths(moved);
+        let _rename_lock = changes_other_paths.then(|| self.rename_lock.write());
+
+        let executed = self.execute_with_backup(caller, to, victim_backup);
+        let is_renamed = matches!(executed, Ok(result) if to.was_changed(result));
+        if !is_renamed {
+            // Record that both entries are unchanged, even if an error is returned next.
+            self.record_occupants(&[(to, to.occupant_id()), (from, Some(moved.id))]);
+            return self.proceed_unless_disk_full(executed?);
+        }
+        self.confirm_rename(from, to, moved, effect);
+
+        // The host must know if the job's working directory has moved. That takes a source outside
+        // that directory, and only such locations are absolute.
+        let may_move_working_directory = changes_other_paths && from.location.path().has_root();
+        if may_move_working_directory && let Some(working_directory) = self.root.path() {
+            self.host.set_directory(&working_directory)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Records how to undo the upcoming rename of `moved` from the entry `from` to the entry `to`.
+    /// If it replaces an object that a rollback needs, returns the name for that object's backup.
+    fn announce_rename<'a>(
+        &self,
+        from: &ReservedEntry<'_>,
+        to: &ReservedEntry<'a>,
+        moved: &Stat,
+        effect: Effect,
+    ) -> Result<Option<BackupName<'a>>> {
+        let source = self.record_state_before_change(from)?;
+        let target = self.record_state_before_change(to)?;
+        let victim_backup = match effect {
             Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
             Effect::Move | Effect::Exchange(_) => None,
         };
 
-        // Scratch space can be lost with the host, so back up what moves there.
+        // Scratch space, such as `/tmp`, can be lost with the host, so back up what moves there.
         if self.scratch_space.is_scratch(&to.location)
             && !self.scratch_space.is_scratch(&from.location)
         {
@@ -127,43 +168,32 @@ impl Recorder {
         }
 
         self.announce_new_occupant(to)?;
-        self.announce_binding(from);
+        self.announce_entry_change(from);
 
-        // The records must be durable first if an old object moves or is replaced, or if other
-        // recorded paths may change. A backup whose name has its origin is a record in itself.
-        let changes_paths = moved.is_directory() || matches!(effect, Effect::Exchange(_));
-        let is_recorded_by_backup = backup.as_ref().is_some_and(BackupName::records_deletion);
-        if is_source_old || changes_paths || (is_target_old && !is_recorded_by_backup) {
-            self.journal.require();
+        // A rollback must put back each object that predates the epoch, so the records of where it
+        // was must be durable first. For the target, the name of its backup can record that too.
+        let is_recorded_by_backup = victim_backup
+            .as_ref()
+            .is_some_and(BackupName::records_deletion);
+        let source_needs_record = source == Occupant::PredatesEpoch;
+        let target_needs_record = target == Occupant::PredatesEpoch && !is_recorded_by_backup;
+        if source_needs_record || target_needs_record || effect.changes_other_paths(moved) {
+            self.journal.require_sync();
         }
-        self.admit(&[from, to])?;
-
-        // Keep other requests from recording paths that this call is about to change.
-        let _paths = changes_paths.then(|| self.paths.write());
-        let result = self.execute_with_backup(caller, to, backup);
-        if !result.as_ref().is_ok_and(|it| to.was_changed(*it)) {
-            // The rename has not happened, so record that both entries are unchanged.
-            self.confirm_bindings(&[(to, to.occupant_id()), (from, Some(moved.id))]);
-            return self.check_space(result?);
-        }
-        self.confirm_rename(from, to, moved, effect);
-
-        // Paths inside the job's working directory are relative, so only an absolute one can have
-        // moved that directory itself. The host must know its new path.
-        if changes_paths
-            && from.location.path().has_root()
-            && let Some(path) = self.root.path()
-        {
-            self.host.set_directory(&path)?;
-        }
-        Ok(Outcome::Proceed)
+        Ok(victim_backup)
     }
 
     /// Records what the entries `from` and `to` refer to after a successful rename of `moved`, and
     /// updates the paths that the recorder remembers beyond this epoch.
-    fn confirm_rename(&self, from: &Name<'_>, to: &Name<'_>, moved: &Stat, effect: Effect) {
+    fn confirm_rename(
+        &self,
+        from: &ReservedEntry<'_>,
+        to: &ReservedEntry<'_>,
+        moved: &Stat,
+        effect: Effect,
+    ) {
         if let Effect::Exchange(Some(partner)) = effect {
-            self.confirm_bindings(&[(to, Some(moved.id)), (from, Some(partner.id))]);
+            self.record_occupants(&[(to, Some(moved.id)), (from, Some(partner.id))]);
             // `on_renamed` handles one move at a time, so describe the exchange as three moves
             // through a temporary name. The job cannot use a name with this prefix.
             let spare = to.location.sibling(BACKUP_PREFIX);
@@ -171,7 +201,7 @@ impl Recorder {
             self.on_renamed(moved, &from.location, &to.location);
             self.on_renamed(&partner, &spare, &from.location);
         } else {
-            self.confirm_bindings(&[(to, Some(moved.id)), (from, None)]);
+            self.record_occupants(&[(to, Some(moved.id)), (from, None)]);
             if let Effect::Replace(victim) = effect {
                 self.on_deleted(to, &victim);
             }
@@ -193,9 +223,6 @@ impl Recorder {
     /// Backs up the tree at `top` before the job moves it into scratch space (a temporary or
     /// host-local directory), where it can be lost with the host. Only objects that predate this
     /// epoch need a backup, because a rollback deletes the others.
-    ///
-    /// Backups are copies where possible. The program would notice a hard link: `gzip`, for
-    /// example, rejects a file that has several.
     fn back_up_tree(&self, top: &Location) -> Result<()> {
         let mut pending = vec![top.clone()];
         while let Some(location) = pending.pop() {
@@ -209,6 +236,7 @@ impl Recorder {
             }
 
             let mut state = self.state();
+            // A forfeited epoch is never rolled back, so it needs no backups at all.
             let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
             if is_new || state.changes.is_forfeited {
                 continue;
@@ -219,20 +247,22 @@ impl Recorder {
             );
             drop(state);
 
-            let name = BackupName::without_origin(stat.id).encode();
-            // A failed backup is ignored. It matters only if the object is really lost, and the
-            // rollback then reports it as missing.
-            let _ = self.store_backup(top, stat.id.device, |directory| {
-                directory.add(&stat);
-                // A file that already has several names is linked, since a copy would not share
-                // their inode.
+            let backup_name = BackupName::without_origin(stat.id).encode();
+            let copy_into = |directory: &Arc<BackupDirectory>| {
+                directory.account_for(&stat);
+                // Prefer a copy, because programs such as `gzip` reject a file with several hard
+                // links. A file that has several already must keep sharing its inode with them.
                 if stat.links > 1 && !stat.is_directory() {
-                    fs::hard_link(&path, directory.path(&name))
+                    fs::hard_link(&path, directory.path(&backup_name))
                 } else {
-                    duplicate(&file, &directory.path(&name))
+                    duplicate(&file, &directory.path(&backup_name))
                 }
-            })?;
-            self.journal.make_room()?;
+            };
+
+            // `?` passes on a failure of the undo log. The result of the copy itself is ignored: it
+            // matters only if the object is really lost, which the rollback then reports.
+            let _copy_result = self.store_backup(top, stat.id.device, copy_into)?;
+            self.journal.make_room_in_ring()?;
         }
         Ok(())
     }

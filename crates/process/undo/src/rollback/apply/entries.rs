@@ -17,93 +17,102 @@ use crate::rollback::scan::Occupant;
 use crate::{Error, Location, Result, procfs};
 
 impl Rollback<'_> {
-    /// Calls `change` with the path of the directory entry `place`. If the program has made the
+    /// Calls `change` with the path of the directory entry. If the program has made the parent
     /// directory read-only, repeats the call with write permission added temporarily.
     ///
-    /// The outer error means that the directory has moved since the scan. The inner result is that
-    /// of `change`.
+    /// Fails with `ResourceBusy` if another process has moved the parent directory meanwhile.
     fn change_entry(
         &self,
-        place: &Place,
+        entry: &Place,
         change: impl Fn(&Path) -> io::Result<()>,
-    ) -> Result<io::Result<()>> {
-        let (directory, _) = self.open(place.directory)?;
+    ) -> io::Result<()> {
+        let Ok((directory, _)) = self.open(entry.directory) else {
+            return Err(ErrorKind::ResourceBusy.into());
+        };
         let parent = procfs::path_of(&directory);
-        let path = parent.join(&place.name);
-        Ok(match change(&path) {
+        let path = parent.join(&entry.name);
+        match change(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 with_owner_access(&parent, || change(&path))
             }
             result => result,
-        })
+        }
     }
 
-    /// Frees every name that refers to another object than at the checkpoint, unless the plan keeps
-    /// it, so that the old objects can return to their names.
-    pub(super) fn vacate_entries(&mut self) -> Result<()> {
+    /// Removes each directory entry that refers to another object than at the checkpoint, so that
+    /// the old objects can get their names back. Skips the entries that the plan keeps.
+    pub(super) fn remove_wrong_entries(&mut self) -> Result<()> {
         // In reverse order, a directory is emptied before it is removed.
-        for (place, occupant) in std::mem::take(&mut self.scan.entries).into_iter().rev() {
-            let location = self.scan.location_of(&place).ok_or(Error::Busy)?;
-            if self.plan.displaced.contains(&place) {
+        for (entry, occupant) in std::mem::take(&mut self.scan.entries).into_iter().rev() {
+            let location = self.scan.entry_location(&entry).ok_or(Error::Busy)?;
+            if self.plan.entries_to_set_aside.contains(&entry) {
                 // Another process needs the object, so it is only renamed to `NAME.conflict-ID`.
                 let path = self.context.root.resolve(&location);
                 self.copies
-                    .set_aside(&location, |copy| rename(&path, copy))?;
-            } else if let Occupant::Node(id) = occupant
-                && !self.plan.kept_entries.contains(&place)
-                && self.scan.changes.binding_at(&place).old != Some(id)
-            {
-                self.vacate(id, &place, &location)?;
+                    .set_aside(&location, |new_path| rename(&path, new_path))?;
+                continue;
+            }
+            // All other objects of other processes stay.
+            let Occupant::Node(id) = occupant else {
+                continue;
+            };
+            let is_as_at_checkpoint = self.scan.changes.entry_state_at(&entry).old == Some(id);
+            if !is_as_at_checkpoint && !self.plan.kept_entries.contains(&entry) {
+                self.remove_wrong_entry(id, &entry, &location)?;
             }
         }
         Ok(())
     }
 
-    /// Removes the directory entry `place`, whose path is `location`, from the object `id`. If the
-    /// object existed at the checkpoint and this is its only link, it is moved to a backup
-    /// directory instead, from where `put_back` later returns it to its old name.
-    fn vacate(&mut self, id: NodeId, place: &Place, location: &Location) -> Result<()> {
-        self.context.journal.admit()?;
+    /// Removes the directory entry at `location`, which refers to the object `id` but did not at
+    /// the checkpoint. If the object is still needed and has no other link, it is moved to a backup
+    /// directory instead of being deleted, and later gets its old name back from there.
+    fn remove_wrong_entry(&mut self, id: NodeId, entry: &Place, location: &Location) -> Result<()> {
+        self.context.journal.wait_before_change()?;
         let found = &self.scan.found[&id];
-        let has_other_link =
-            !found.stat.is_directory() && found.names.len() + found.backups.len() > 1;
-        let backup = if self.scan.changes[id].is_new() || has_other_link {
-            self.remove(id, place, location)?;
-            None
+        let link_count = found.visible_names.len() + found.backups.len();
+        let has_other_link = !found.stat.is_directory() && link_count > 1;
+        let existed_at_checkpoint = !self.scan.changes[id].is_new();
+        let new_backup = if existed_at_checkpoint && !has_other_link {
+            Some(self.move_to_backup_directory(id, entry, location)?)
         } else {
-            Some(self.stage(id, place, location)?)
+            self.delete_entry(id, entry, location)?;
+            None
         };
-        // Keep the scan up to date, because the later stages find the object through it.
+
+        // Update the object's known links, through which the later stages find it.
         if let Some(found) = self.scan.found.get_mut(&id) {
-            found.names.retain(|name| name != place);
-            found.backups.extend(backup);
+            found.visible_names.retain(|name| name != entry);
+            found.backups.extend(new_backup);
         }
         Ok(())
     }
 
-    /// Deletes the directory entry `place`, whose path is `location` and which refers to the object
-    /// `id`. A directory that is not empty stays, and is added to the plan's `kept_directories`.
-    fn remove(&mut self, id: NodeId, place: &Place, location: &Location) -> Result<()> {
+    /// Deletes the directory entry at `location`, which refers to the object `id`. A directory
+    /// that is not empty stays, and is added to the plan's `kept_directories`.
+    fn delete_entry(&mut self, id: NodeId, entry: &Place, location: &Location) -> Result<()> {
         let stat = self.scan.found[&id].stat;
-        // An object that the job has created after the checkpoint is deleted for good.
-        if self.scan.changes[id].is_new() {
-            // Close the descriptor that holds the rollback's lock first. NFS does not delete an
-            // open file, but renames it to `.nfsXXXX`.
-            self.plan.locks.remove(&id);
-            if stat.is_file() && !self.plan.unrestored.contains(&id) {
-                self.check_unused(id, location)?;
+        let is_created_after_checkpoint = self.scan.changes[id].is_new();
+        if is_created_after_checkpoint {
+            // Close the rollback's own descriptor of the file, if it holds one for a lock. NFS does
+            // not delete an open file, but renames it to `.nfsXXXX`.
+            self.plan.database_locks.remove(&id);
+            // Such a file has no backup, so make sure that no other process's data is lost.
+            if stat.is_file() && !self.plan.keeping_contents.contains(&id) {
+                self.check_safe_to_delete(id, location)?;
             }
         }
-        let remove = |path: &Path| {
+
+        let delete = |path: &Path| {
             if stat.is_directory() {
                 fs::remove_dir(path)
             } else {
                 fs::remove_file(path)
             }
         };
-        if let Err(error) = self.change_entry(place, remove)? {
+        if let Err(error) = self.change_entry(entry, delete) {
             match error.kind() {
-                ErrorKind::DirectoryNotEmpty => self.plan.kept_directories.push(place.clone()),
+                ErrorKind::DirectoryNotEmpty => self.plan.kept_directories.push(entry.clone()),
                 ErrorKind::NotFound => {}
                 _ => return Err(self.failure(location, error)),
             }
@@ -111,60 +120,73 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Checks that the file `id` at `location`, which the job has created after the checkpoint, is
-    /// still safe to delete. Fails with [`Error::Busy`] if another process has changed it since the
-    /// scan, or has it open for writing. A file passes if it cannot be opened, or if the user has
-    /// `overridden` its conflict with `--on-conflict roll-back`.
-    fn check_unused(&self, id: NodeId, location: &Location) -> Result<()> {
+    /// Checks that the rollback can delete the file `id` at `location` without losing another
+    /// process's data. Fails with [`Error::Busy`], which restarts the rollback, if such a process
+    /// has just changed the file or has it open for writing.
+    fn check_safe_to_delete(&self, id: NodeId, location: &Location) -> Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        if let Ok(file) = open(&self.context.root.resolve(location), flags)
-            && self.check_unchanged(id, &file)? == Users::Writers
-            && !self.plan.overridden.contains(&id)
-        {
+        let Ok(file) = open(&self.context.root.resolve(location), flags) else {
+            // Both checks need a descriptor.
+            return Ok(());
+        };
+        let other_users = Users::of(&file);
+        self.check_unchanged_since_scan(id, &file)?;
+        // With `--on-conflict roll-back`, the user has accepted other writers.
+        if other_users == Users::Writers && !self.plan.forced_rollbacks.contains(&id) {
             return Err(Error::Busy);
         }
         Ok(())
     }
 
-    /// Frees the directory entry `place`, whose path is `location`, by moving its object `id` to a
-    /// hidden backup directory on the same device. Returns the new location, where the object waits
-    /// until its name from the checkpoint is free.
-    fn stage(&self, id: NodeId, place: &Place, location: &Location) -> Result<Location> {
+    /// Moves the object `id` from the directory entry at `location` to a hidden backup directory
+    /// on the same device, where it waits until its name from the checkpoint is free. Returns its
+    /// new location.
+    fn move_to_backup_directory(
+        &self,
+        id: NodeId,
+        entry: &Place,
+        location: &Location,
+    ) -> Result<Location> {
         let Context { root, journal, .. } = *self.context;
-        let name =
-            BackupName::without_origin(self.scan.changes[id].id.unwrap_or_default()).encode();
-        let device = self.scan.found[&place.directory].stat.id.device;
-        let staged = self
+        let file_id = self.scan.changes[id].id.unwrap_or_default();
+        let name = BackupName::without_origin(file_id).encode();
+        let device = self.scan.found[&entry.directory].stat.id.device;
+
+        // `store` chooses or creates the backup directory, and returns the closure's own result.
+        let move_result = self
             .staging
             .store(root, journal, location, device, |directory| {
-                match self.change_entry(place, |path| rename(path, &directory.path(&name))) {
-                    Ok(Ok(())) => Ok(directory.location.child(&name)),
-                    // `EINVAL`: the object is a directory that contains this backup directory.
-                    // `EXDEV` makes `store` try another one.
-                    Ok(Err(error)) if error.kind() == ErrorKind::InvalidInput => {
+                match self.change_entry(entry, |path| rename(path, &directory.path(&name))) {
+                    Ok(()) => Ok(directory.location.child(&name)),
+                    // The object is a directory that contains this backup directory (`EINVAL`).
+                    // Report `EXDEV` instead, which makes `store` try another one.
+                    Err(error) if error.kind() == ErrorKind::InvalidInput => {
                         Err(ErrorKind::CrossesDevices.into())
                     }
-                    Ok(Err(error)) => Err(error),
-                    // Another process has moved the object's parent directory. `failure` turns this
-                    // into `Error::Busy`, which restarts the rollback.
-                    Err(_) => Err(ErrorKind::ResourceBusy.into()),
+                    Err(error) => Err(error),
                 }
             })?;
-        staged.map_err(|error| self.failure(location, error))
+        move_result.map_err(|error| self.failure(location, error))
     }
 
     /// Gives the objects that existed at the checkpoint their names from that time. Walks the tree
     /// from the top down, so that each directory is back in place before its entries are restored.
     pub(super) fn restore_entries(&mut self) -> Result<()> {
-        // The walk starts at the job's directory and at `/`. It would not reach the `unmoved`
-        // directories, which keep their present names, so these are starting points too.
-        let has_name = |id: &NodeId| {
+        // The walk starts at the job's directory and at `/`. It follows the old names, and so would
+        // miss the directories that keep their present names. Start at those too.
+        let has_visible_name = |id: &NodeId| {
             self.scan
                 .found
                 .get(id)
-                .is_some_and(|found| !found.names.is_empty())
+                .is_some_and(|found| !found.visible_names.is_empty())
         };
-        let mut pending = Vec::from_iter(self.plan.unmoved.iter().copied().filter(has_name));
+        let mut pending = Vec::from_iter(
+            self.plan
+                .keeping_name
+                .iter()
+                .copied()
+                .filter(has_visible_name),
+        );
         pending.extend([NodeId::WORKING, NodeId::ROOT]);
 
         let mut visited = BTreeSet::new();
@@ -172,10 +194,10 @@ impl Rollback<'_> {
             if !visited.insert(directory) {
                 continue;
             }
-            for (place, id) in self.old_entries(directory) {
+            for (entry, id) in self.entries_at_checkpoint(directory) {
                 let is_directory = self.scan.found[&id].stat.is_directory();
-                if self.must_put_back(id, &place) {
-                    self.put_back(id, place)?;
+                if self.must_recreate_entry(id, &entry) {
+                    self.recreate_entry(id, entry)?;
                 }
                 if is_directory {
                     pending.push(id);
@@ -187,10 +209,10 @@ impl Rollback<'_> {
 
     /// Returns the entries that `directory` had at the checkpoint, as far as the undo log mentions
     /// them, each with the object that it referred to. Omits objects that the scan has not found.
-    fn old_entries(&self, directory: NodeId) -> Vec<(Place, NodeId)> {
+    fn entries_at_checkpoint(&self, directory: NodeId) -> Vec<(Place, NodeId)> {
         let mut entries = Vec::new();
-        for (name, binding) in &self.scan.changes[directory].entries {
-            if let Some(id) = binding.old
+        for (name, logged) in &self.scan.changes[directory].entries {
+            if let Some(id) = logged.old
                 && self.scan.found.contains_key(&id)
             {
                 entries.push((Place::new(directory, name.clone()), id));
@@ -199,50 +221,51 @@ impl Rollback<'_> {
         entries
     }
 
-    /// Returns whether the rollback must re-create the directory entry `place`, which referred to
-    /// the object `id` at the checkpoint.
-    fn must_put_back(&self, id: NodeId, place: &Place) -> bool {
+    /// Returns whether the rollback must re-create the directory entry, which referred to the
+    /// object `id` at the checkpoint.
+    fn must_recreate_entry(&self, id: NodeId, entry: &Place) -> bool {
         let found = &self.scan.found[&id];
-        // If the job has not changed the entry, another process may have removed it. That is not
-        // undone, unless the object has no visible name left.
-        let is_wanted = self.scan.changes.binding_at(place).is_changed || found.names.is_empty();
-        // The entry is made by moving a backup, or else by a hard link to another name.
-        let can_link = !found.stat.is_directory() && !found.names.is_empty();
-        is_wanted
-            && (!found.backups.is_empty() || can_link)
-            && !found.names.contains(place)
-            && !self.plan.kept_entries.contains(place)
+        let already_exists = found.visible_names.contains(entry);
+        if already_exists || self.plan.kept_entries.contains(entry) {
+            return false;
+        }
+        // A removal by another process is not undone, unless the object has no other name.
+        let has_other_name = !found.visible_names.is_empty();
+        let is_changed_by_job = self.scan.changes.entry_state_at(entry).is_changed;
+        if !is_changed_by_job && has_other_name {
+            return false;
+        }
+        // The entry needs a source: a backup to move, or another name to make a hard link to.
+        let can_link = has_other_name && !found.stat.is_directory();
+        !found.backups.is_empty() || can_link
     }
 
-    /// Re-creates the directory entry `place` for the object `id`. Moves the object out of its
+    /// Re-creates the directory entry for the object `id`. Moves the object out of its
     /// backup directory if it is in one, and otherwise makes a hard link to one of its visible
     /// names.
-    fn put_back(&mut self, id: NodeId, place: Place) -> Result<()> {
+    fn recreate_entry(&mut self, id: NodeId, entry: Place) -> Result<()> {
         let root = self.context.root;
-        self.context.journal.admit()?;
-        let moved = match self.scan.found[&id].backups.last() {
-            Some(backup) => {
-                self.change_entry(&place, |path| rename_or_copy(&root.resolve(backup), path))?
-            }
-            None => {
-                let (_, other_name) = self.open(id)?;
-                self.change_entry(&place, |path| {
-                    fs::hard_link(root.resolve(&other_name), path)
-                })?
-            }
+        self.context.journal.wait_before_change()?;
+        let result = if let Some(backup) = self.scan.found[&id].backups.last() {
+            self.change_entry(&entry, |path| rename_or_copy(&root.resolve(backup), path))
+        } else {
+            let (_, other_name) = self.open(id)?;
+            self.change_entry(&entry, |path| {
+                fs::hard_link(root.resolve(&other_name), path)
+            })
         };
-        let location = self.scan.location_of(&place);
-        if let Err(error) = moved {
+        let location = self.scan.entry_location(&entry);
+        if let Err(error) = result {
             return Err(self.failure(&location.unwrap_or_default(), error));
         }
 
-        // Update the scan for the later stages. A backup on another mount has been copied, so the
-        // object may have a new inode.
-        let restored = location.and_then(|location| root.stat(&location).ok()?);
+        // Update the object's known links for the later stages. Its inode may have changed too,
+        // because a backup on another mount is copied.
+        let new_stat = location.and_then(|location| root.stat(&location).ok().flatten());
         if let Some(found) = self.scan.found.get_mut(&id) {
-            found.stat = restored.unwrap_or(found.stat);
+            found.stat = new_stat.unwrap_or(found.stat);
             found.backups.pop();
-            found.names.push(place);
+            found.visible_names.push(entry);
         }
         Ok(())
     }
@@ -250,18 +273,18 @@ impl Rollback<'_> {
 
 /// Renames a file or directory. Fails if `to` exists, provided that the file system can check that.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let rename = || match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+    let try_rename = || match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         // NFS does not support `RENAME_NOREPLACE`, so fall back to a plain rename.
         Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
         result => Ok(result?),
     };
-    match rename() {
+    match try_rename() {
         // Moving a directory rewrites its `..` entry, which needs write permission for that
         // directory. Add the permission temporarily.
         Err(error)
             if error.kind() == ErrorKind::PermissionDenied && from.symlink_metadata()?.is_dir() =>
         {
-            with_owner_access(from, rename)
+            with_owner_access(from, try_rename)
         }
         result => result,
     }

@@ -24,9 +24,9 @@ use crate::error::Context as _;
 use crate::log::change_set::{Access, Author, NodeId};
 use crate::log::record::{Change, ChangeKind, Event, Leftovers, Record};
 use crate::mutant::Mutant;
-use crate::stat::set_times;
+use crate::stat::{Version, set_times};
 use crate::warnings::name_first;
-use crate::{Error, Location, RangeSet, Result, Stat, Unsynced, procfs};
+use crate::{Error, FileId, Location, RangeSet, Result, Stat, Unsynced, procfs};
 
 /// Contents are restored in parts of this size, between which the lease is checked.
 const PART_BYTES: u64 = 1 << 20;
@@ -77,7 +77,7 @@ pub(super) fn apply(context: &Context<'_>, scan: Scan, plan: Plan) -> Result<App
     let kept_directories = plan
         .kept_directories
         .iter()
-        .filter_map(|place| scan.location_of(place));
+        .filter_map(|entry| scan.entry_location(entry));
     Ok(Applied {
         leftovers: Leftovers {
             directories: kept_directories.collect(),
@@ -92,21 +92,21 @@ pub(super) fn apply(context: &Context<'_>, scan: Scan, plan: Plan) -> Result<App
 }
 
 impl Rollback<'_> {
-    /// Performs the stages of the rollback. The first two copy data that may belong to other
-    /// processes, and the third logs the rollback, so that an interruption of the later ones loses
-    /// nothing.
+    /// Performs the stages of the rollback, in an order in which an interruption loses nothing.
     fn run(&mut self) -> Result<()> {
-        self.salvage_unattributed()?;
-        self.set_aside_overridden()?;
-        let restored = self.announce()?;
-        for id in &restored {
+        // Before any change, copy the data that may belong to other processes, and log the intent.
+        self.salvage_discarded_data()?;
+        self.copy_conflicting_files()?;
+        let objects_to_restore = self.log_objects_to_restore()?;
+
+        for id in &objects_to_restore {
             self.restore_contents(*id)?;
         }
         // All wrong names are removed before the first old name returns, because the job may have
         // swapped names.
-        self.vacate_entries()?;
+        self.remove_wrong_entries()?;
         self.restore_entries()?;
-        self.restore_metadata(&restored)
+        self.restore_metadata(&objects_to_restore)
     }
 
     /// Converts the error of a call for `location`. Interference by another process becomes
@@ -125,7 +125,7 @@ impl Rollback<'_> {
     /// Fails with [`Error::Busy`], which restarts the rollback, if another process has moved or
     /// replaced the object since the scan.
     fn open(&self, id: NodeId) -> Result<(File, Location)> {
-        let location = self.scan.location(id).ok_or(Error::Busy)?;
+        let location = self.scan.object_location(id).ok_or(Error::Busy)?;
         let expected = self.scan.found[&id].stat;
         // Only a directory is reached through a symbolic link, because the user may have moved it
         // and left a link in its place.
@@ -143,47 +143,49 @@ impl Rollback<'_> {
     }
 
     /// Copies data that the rollback would destroy, and that another process may have written, to a
-    /// directory where the user can find it. This covers the bytes whose author is unknown, and
-    /// whole files that the job has deleted but that cannot get their old name back.
-    fn salvage_unattributed(&mut self) -> Result<()> {
+    /// directory where the user can find it.
+    fn salvage_discarded_data(&mut self) -> Result<()> {
         let root = self.context.root;
-        // A stranded file has no visible name and gets none, so it would be deleted with the
-        // backups.
-        let mut stranded = self.plan.unmoved.clone();
-        stranded.retain(|id| {
-            let found = self.scan.found.get(id);
-            found.is_some_and(|found| found.names.is_empty() && found.stat.is_file())
-        });
-        // The rollback does not delete an `unmoved` file. It still restores the old contents of one
-        // that has a claim, which discards the present ones.
-        let stays_intact = |id: &NodeId| {
-            let has_old_contents = self.scan.changes[*id].claim.is_some();
-            self.plan.unmoved.contains(id)
-                && (!has_old_contents || self.plan.unrestored.contains(id))
-        };
-        let mut discarded = self.plan.salvaged.clone();
-        discarded.retain(|id| !stays_intact(id));
+        // These files exist only in a backup directory, and would be deleted with it.
+        let mut nameless_files = self.plan.keeping_name.clone();
+        nameless_files.retain(|id| self.is_file_without_visible_name(*id));
+        // The rollback deletes or overwrites bytes of an unknown author in these files.
+        let mut doubtful_files = self.plan.to_salvage.clone();
+        doubtful_files.retain(|id| !self.survives_unchanged(*id));
 
-        for &id in discarded.union(&stranded) {
+        for &id in doubtful_files.union(&nameless_files) {
             let (file, location) = self.open(id)?;
-            let ranges = if stranded.contains(&id) {
+            let ranges = if nameless_files.contains(&id) {
                 Ok(RangeSet::from(0..u64::MAX))
             } else {
                 let size = self.scan.found[&id].stat.version.size;
                 unattributed_bytes(root, &self.scan.changes[id], &file, size)
             };
             let name = self.scan.changes.old_location(id).unwrap_or(location);
-            let salvaged = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
-            salvaged.context(format_args!("preserve {}", root.describe(&name)))?;
+            let result = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
+            result.context(format_args!("preserve {}", root.describe(&name)))?;
         }
         Ok(())
     }
 
+    /// Returns whether `id` is a regular file that exists only in a backup directory.
+    fn is_file_without_visible_name(&self, id: NodeId) -> bool {
+        let found = self.scan.found.get(&id);
+        found.is_some_and(|found| found.visible_names.is_empty() && found.stat.is_file())
+    }
+
+    /// Returns whether the file `id` keeps both its present name and its present contents.
+    fn survives_unchanged(&self, id: NodeId) -> bool {
+        let has_old_contents = self.scan.changes[id].claim.is_some();
+        let gets_old_contents = has_old_contents && !self.plan.keeping_contents.contains(&id);
+        self.plan.keeping_name.contains(&id) && !gets_old_contents
+    }
+
     /// Copies each file that `--on-conflict roll-back` rolls back despite a conflict to
     /// `NAME.conflict-ID`, so that the changes of the other process are not lost.
-    fn set_aside_overridden(&mut self) -> Result<()> {
+    fn copy_conflicting_files(&mut self) -> Result<()> {
         let whole_file = RangeSet::from(0..u64::MAX);
-        for &id in &self.plan.overridden {
+        for &id in &self.plan.forced_rollbacks {
             let (file, location) = self.open(id)?;
             let name = self.scan.name_for_user(id, &location);
             self.copies
@@ -192,118 +194,142 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Selects the objects that get their contents and modification time from the checkpoint back,
-    /// and returns them. Logs durably that the rollback is about to change them. If it is
-    /// interrupted, the next attempt therefore does not mistake these changes for those of another
-    /// process.
-    fn announce(&self) -> Result<BTreeSet<NodeId>> {
+    /// Returns the objects that get their contents and modification time from the checkpoint back,
+    /// and logs durably that the rollback is about to change them. After an interruption, the next
+    /// attempt therefore does not mistake these changes for those of another process.
+    fn log_objects_to_restore(&self) -> Result<BTreeSet<NodeId>> {
         let journal = self.context.journal;
-        let mut restored = BTreeSet::new();
-        // Log a lease, which is the period in which this process may change files. With `None`,
-        // changes wait until their records are durable.
-        journal.renew(None);
-        for (id, found) in &self.scan.found {
-            let node = &self.scan.changes[*id];
-            // Only an object with a claim, the record of its state at the checkpoint, can be
-            // restored.
-            let (Some(file_id), Some(claim)) = (node.id, &node.claim) else {
-                continue;
-            };
-            // Another process has changed the object, and the plan does not preserve that data.
-            let is_foreign = self.scan.author(*id) == Author::Other
-                && !self.plan.overridden.contains(id)
-                && !self.plan.messages.contains_key(id);
-            let stays = self.plan.unrestored.contains(id);
-            assert!(
-                !is_foreign || !found.stat.is_file() || stays,
-                "invariant 3: the plan discards foreign data"
-            );
-            if is_foreign || stays {
-                continue;
-            }
+        // Log that this process starts to change files. `None` permits no change before its record
+        // is durable.
+        journal.renew_lease(None);
 
-            restored.insert(*id);
-            // Log the present size and times, and the start of the undo. The mutant is a deliberate
-            // bug that only tests enable.
-            if !Mutant::UnrecordedRollback.is_active() {
-                let present = found.stat.version;
-                let undo = Change {
-                    kind: ChangeKind::Undo,
-                    size: present.size,
-                    next_size: claim.version.size,
-                };
-                journal.append(&Record::Object(file_id, Event::Changed(present)));
-                journal.append(&Record::Object(file_id, Event::Changing(undo)));
-                journal.make_room()?;
+        let mut objects = BTreeSet::new();
+        for (&id, found) in &self.scan.found {
+            let node = &self.scan.changes[id];
+            // An object without a saved state from the checkpoint is new or unchanged.
+            if let (Some(file_id), Some(old_state)) = (node.id, &node.claim)
+                && self.may_restore_contents(id)
+            {
+                objects.insert(id);
+                self.log_start_of_undo(file_id, found.stat.version, old_state.version.size)?;
             }
         }
+
         // Wait until these records are durable.
-        journal.require();
-        journal.admit()?;
-        Ok(restored)
+        journal.require_sync();
+        journal.wait_before_change()?;
+        Ok(objects)
+    }
+
+    /// Returns whether the rollback may replace the present contents of the object `id`. It may not
+    /// if the plan keeps them, or if that would lose the changes of another process.
+    fn may_restore_contents(&self, id: NodeId) -> bool {
+        let is_changed_by_other = self.scan.author(id) == Author::Other;
+        // The other process's data survives in a copy, or is appended again afterwards.
+        let is_data_preserved = self.plan.forced_rollbacks.contains(&id)
+            || self.plan.messages_to_append.contains_key(&id);
+        if self.plan.keeping_contents.contains(&id) {
+            return false;
+        }
+        if is_changed_by_other && !is_data_preserved {
+            // The plan must have kept every regular file of this kind.
+            let is_file = self.scan.found[&id].stat.is_file();
+            assert!(!is_file, "invariant 3: the plan discards foreign data");
+            return false;
+        }
+        true
+    }
+
+    /// Logs the `present` size and times of the file `id`, and that the rollback starts to return
+    /// it to `old_size` bytes.
+    fn log_start_of_undo(&self, id: FileId, present: Version, old_size: u64) -> Result<()> {
+        // Only tests enable this deliberate bug.
+        if Mutant::UnrecordedRollback.is_active() {
+            return Ok(());
+        }
+        let undo = Change {
+            kind: ChangeKind::Undo,
+            size: present.size,
+            next_size: old_size,
+        };
+        let journal = self.context.journal;
+        journal.append(&Record::Object(id, Event::Changed(present)));
+        journal.append(&Record::Object(id, Event::Changing(undo)));
+        journal.make_room_in_ring()?;
+        Ok(())
     }
 
     /// Fails with [`Error::Busy`] if another process has written the `file` of object `id` since
-    /// the scan, unless the user has overridden its conflict. Returns the file's other users. New
-    /// ones wait until `file` is closed, if the file system supports that.
-    fn check_unchanged(&self, id: NodeId, file: &File) -> Result<Users> {
-        let users = Users::of(file);
+    /// the scan, unless the user forces its rollback with `--on-conflict roll-back`.
+    fn check_unchanged_since_scan(&self, id: NodeId, file: &File) -> Result<()> {
         let scanned = self.scan.found[&id].stat.version;
         let is_unchanged = Stat::of(file).is_ok_and(|now| now.version.has_same_contents(scanned));
-        if !is_unchanged && !self.plan.overridden.contains(&id) {
+        if !is_unchanged && !self.plan.forced_rollbacks.contains(&id) {
             return Err(Error::Busy);
         }
-        Ok(users)
+        Ok(())
     }
 
-    /// Returns the file `id` to the size, bytes and modification time in its claim, which is the
-    /// record of its state at the checkpoint. Does nothing unless it is a regular file that the job
-    /// has written. Fails with [`Error::Busy`] if another process has written it since the scan.
+    /// Returns the object `id` to its size, bytes and modification time at the checkpoint, if it is
+    /// a regular file that the job has written.
     fn restore_contents(&self, id: NodeId) -> Result<()> {
-        let Context { root, journal, .. } = *self.context;
         let node = &self.scan.changes[id];
         let stat = self.scan.found[&id].stat;
-        let Some(claim) = &node.claim else {
+        let Some(old_state) = &node.claim else {
             return Ok(());
         };
-        let old_size = claim.version.size;
-        let is_written = node.access > Access::None
-            || stat.version.size != old_size
-            || !claim.contents.is_empty();
-        if !stat.is_file() || !is_written {
-            return Ok(());
-        }
-
-        let (handle, location) = self.open(id)?;
-        let fail = |error| self.failure(&location, error);
-        let reopen = |access| open_as_owner(&procfs::path_of(&handle), access);
-        let file = reopen(OFlags::RDWR)
-            .or_else(|_| reopen(OFlags::WRONLY))
-            .map_err(fail)?;
-        // Opening can be slow, so check afterwards that this host may still change the job's files.
-        journal.admit()?;
-        // Only the contents are checked. The other users that the call returns are ignored, because
-        // a descriptor for writing cannot tell readers from writers.
-        self.check_unchanged(id, &file)?;
-
-        file.set_len(old_size).map_err(fail)?;
-        // If the file is on standard output or standard error, its offset must not stay past the
-        // end.
-        root.rewind_outputs(stat.id, old_size).map_err(fail)?;
-        self.write_old_bytes(&file, &location, &claim.contents)?;
-        // The truncation has also cut off Plurix's own messages in such a file, so append them
-        // again.
-        match self.plan.messages.get(&id) {
-            Some(messages) => root.append_to_output(stat.id, messages).map_err(fail)?,
-            None => set_times(&handle, None, Some(claim.version.modified)),
-        }
-        // Log the resulting size and times, so that a later attempt can detect other writers by
-        // them. A mutant is a deliberate bug that only tests enable.
-        if !Mutant::UnrecordedRollback.is_active() {
-            let restored = Event::Changed(Stat::of(&file).map_err(fail)?.version);
-            journal.append(&Record::Object(node.id.unwrap_or_default(), restored));
+        let is_written = node.access != Access::None
+            || stat.version.size != old_state.version.size
+            || !old_state.contents.is_empty();
+        if stat.is_file() && is_written {
+            self.rewrite_file(id, old_state.version, &old_state.contents)?;
         }
         Ok(())
+    }
+
+    /// Gives the regular file `id` the size and modification time of `old`, and its `old_bytes`
+    /// from the checkpoint. Fails with [`Error::Busy`] if another process has just written it.
+    fn rewrite_file(&self, id: NodeId, old: Version, old_bytes: &BeforeImage) -> Result<()> {
+        let Context { root, journal, .. } = *self.context;
+        let present_id = self.scan.found[&id].stat.id;
+        let (handle, location) = self.open(id)?;
+        let fail = |error| self.failure(&location, error);
+        let file = self.reopen_for_undo(id, &handle, &location)?;
+
+        file.set_len(old.size).map_err(fail)?;
+        // If the file is the job's standard output or error, the stream's offset must not stay past
+        // the end, and Plurix's own messages, which the truncation has cut off, are appended again.
+        root.rewind_outputs(present_id, old.size).map_err(fail)?;
+        self.write_old_bytes(&file, &location, old_bytes)?;
+        match self.plan.messages_to_append.get(&id) {
+            Some(messages) => root.append_to_output(present_id, messages).map_err(fail)?,
+            None => set_times(&handle, None, Some(old.modified)),
+        }
+
+        // Log the resulting size and times, by which a later attempt detects other writers. The
+        // mutant is a deliberate bug that only tests enable.
+        if !Mutant::UnrecordedRollback.is_active() {
+            let logged_id = self.scan.changes[id].id.unwrap_or_default();
+            let version = Stat::of(&file).map_err(fail)?.version;
+            journal.append(&Record::Object(logged_id, Event::Changed(version)));
+        }
+        Ok(())
+    }
+
+    /// Opens the file `id` for writing through its `O_PATH` descriptor `handle`, and checks that it
+    /// is still safe to overwrite. `location` names the file in errors.
+    fn reopen_for_undo(&self, id: NodeId, handle: &File, location: &Location) -> Result<File> {
+        let reopen = |access| open_as_owner(&procfs::path_of(handle), access);
+        let file = reopen(OFlags::RDWR)
+            .or_else(|_| reopen(OFlags::WRONLY))
+            .map_err(|error| self.failure(location, error))?;
+        // Opening can be slow, so check afterwards that this host may still change the job's files.
+        self.context.journal.wait_before_change()?;
+        // Called only for its side effect: if possible, it takes a kernel lease, which makes other
+        // processes wait in `open` until `file` is closed.
+        Users::of(&file);
+        self.check_unchanged_since_scan(id, &file)?;
+        Ok(file)
     }
 
     /// Writes `old`, the saved contents from the checkpoint, back to `file`. Pages that already
@@ -322,13 +348,13 @@ impl Rollback<'_> {
                 continue;
             }
             for part in RangeSet::from(extent.range).chunks(PART_BYTES) {
-                let different = old.differences(root, file, &part).map_err(fail)?;
-                // A large file takes long, so check for each part that this host may still change
-                // it.
-                journal.admit()?;
-                for pages in different.iter().flat_map(|range| old.within(range)) {
-                    let bytes = reader.read(&pages).map_err(fail)?;
-                    file.write_all_at(bytes, pages.range.start).map_err(fail)?;
+                let changed_ranges = old.differences(root, file, &part).map_err(fail)?;
+                // Check before each part that this host may still change the job's files.
+                journal.wait_before_change()?;
+                for old_extent in changed_ranges.iter().flat_map(|range| old.within(range)) {
+                    let bytes = reader.read(&old_extent).map_err(fail)?;
+                    file.write_all_at(bytes, old_extent.range.start)
+                        .map_err(fail)?;
                 }
             }
         }
@@ -336,9 +362,9 @@ impl Rollback<'_> {
     }
 
     /// Ends the rollback: restores the owner, mode and extended attributes of the objects that the
-    /// job has changed, and syncs these objects to disk. Those in `restored` also get their old
-    /// modification time. Attributes that cannot be restored cause only a warning.
-    fn restore_metadata(&self, restored: &BTreeSet<NodeId>) -> Result<()> {
+    /// job has changed, and syncs them to disk. Attributes that cannot be restored cause only a
+    /// warning. The objects with `restored_contents` also get their old modification time.
+    fn restore_metadata(&self, restored_contents: &BTreeSet<NodeId>) -> Result<()> {
         let Context {
             root,
             host,
@@ -351,31 +377,33 @@ impl Rollback<'_> {
         let mut first_error = None;
         for (id, found) in self.scan.found.iter().rev() {
             let node = &self.scan.changes[*id];
-            // The claim has the metadata from the checkpoint. An object without one is new or
-            // unchanged.
-            let Some(claim) = &node.claim else { continue };
-            // An object that another process has moved meanwhile is left alone, as is a `--shared`
-            // path.
+            // An object without a saved state from the checkpoint is new or unchanged.
+            let Some(old_state) = &node.claim else {
+                continue;
+            };
+            // Skip an object that another process has moved meanwhile, and a `--shared` path.
             let Ok((file, location)) = self.open(*id) else {
                 continue;
             };
             if shared_paths.contains(&location) {
                 continue;
             }
-            journal.admit()?;
+            journal.wait_before_change()?;
 
-            let is_restored = restored.contains(id);
+            let has_old_contents = restored_contents.contains(id);
             // A write clears the set-user-ID and set-group-ID bits without a call to `chmod`.
-            let needs_attributes = node.has_new_attributes
-                || (is_restored && claim.attributes.has_lost_privileges(&found.stat));
-            if needs_attributes && let Err(error) = claim.attributes.restore(&file) {
+            let has_lost_set_id_bits =
+                has_old_contents && old_state.attributes.has_lost_privileges(&found.stat);
+            if (node.has_new_attributes || has_lost_set_id_bits)
+                && let Err(error) = old_state.attributes.restore(&file)
+            {
                 failed_files.push(root.describe(&self.scan.name_for_user(*id, &location)));
                 first_error.get_or_insert(error);
             }
-            // `restore_contents` has already set the time of a file that the job has written.
-            let needs_time = |stat: Stat| !stat.is_file() || node.access == Access::None;
-            if is_restored && Stat::of(&file).is_ok_and(needs_time) {
-                set_times(&file, None, Some(claim.version.modified));
+            // A rewritten file has got its time together with its contents.
+            let is_rewritten = |stat: Stat| stat.is_file() && node.access != Access::None;
+            if has_old_contents && Stat::of(&file).is_ok_and(|stat| !is_rewritten(stat)) {
+                set_times(&file, None, Some(old_state.version.modified));
             }
             unsynced.add(&root.resolve(&location));
         }

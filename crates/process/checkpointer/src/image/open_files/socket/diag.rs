@@ -170,9 +170,13 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     while flags == NLM_F_DUMP || replies.is_empty() {
         let received = socket.read(&mut buffer)?;
         let mut rest = &buffer[..received];
-        // Split the datagram into messages, each of which starts with its length. `word` returns 0
-        // once `rest` is empty, which ends the loop.
-        while let length @ HEADER.. = word(rest, 0) as usize {
+        // Split the datagram into messages, each of which starts with its length.
+        loop {
+            // `word` reads a 32-bit word by its index, and returns 0 once `rest` is empty.
+            let length = word(rest, 0) as usize;
+            if length < HEADER {
+                break;
+            }
             let kind = word(rest, 1) as c_int & 0xffff;
             let error = word(&rest[HEADER..], 0) as c_int;
             match kind {

@@ -93,17 +93,22 @@ impl Restorer<'_> {
     pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = endpoint.class.open()?;
         endpoint.options.restore_before_bind(&socket)?;
-        for name in [SO_REUSEADDR, SO_REUSEPORT] {
-            let id = (SOL_SOCKET, name);
+        for option in [SO_REUSEADDR, SO_REUSEPORT] {
+            let id = (SOL_SOCKET, option);
             // A TCP listener shares its port with its restored connections.
-            let is_needed = endpoint.transport == Transport::Tcp && name == SO_REUSEADDR;
+            let is_needed = endpoint.transport == Transport::Tcp && option == SO_REUSEADDR;
             // Sockets share a port only if all of them have the option, so set it if any saved
             // socket on this port had it.
-            let had_option = |(_, other): (_, &Endpoint)| {
+            let shared_port_with_option = |(_, other): (_, &Endpoint)| {
                 other.name.inet().port() == endpoint.name.inet().port()
                     && other.options.changed.contains_key(&id)
             };
-            if is_needed || self.saved.of(endpoint.transport).any(had_option) {
+            if is_needed
+                || self
+                    .saved
+                    .with_transport(endpoint.transport)
+                    .any(shared_port_with_option)
+            {
                 options::set(&socket, id, 1)?;
             }
         }
@@ -112,7 +117,11 @@ impl Restorer<'_> {
 
     /// Records a warning for the user if the restored `socket` has another local address than the
     /// saved `endpoint` that it replaces.
-    pub(super) fn check_name(&mut self, socket: &OwnedFd, endpoint: &Endpoint) -> io::Result<()> {
+    pub(super) fn warn_if_address_changed(
+        &mut self,
+        socket: &OwnedFd,
+        endpoint: &Endpoint,
+    ) -> io::Result<()> {
         if Address::of(socket)? != endpoint.name {
             let kind = match endpoint.transport {
                 Transport::Tcp => "connection",
@@ -159,7 +168,7 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
 }
 
 /// Replaces an IP address that this host lacks with the loopback address.
-pub(super) fn localize(address: SocketAddr) -> SocketAddr {
+pub(super) fn local_or_loopback(address: SocketAddr) -> SocketAddr {
     match address.ip() {
         ip if is_local(ip) && !ip.is_unspecified() => address,
         IpAddr::V6(_) if is_local(Ipv6Addr::LOCALHOST.into()) => {
@@ -170,7 +179,7 @@ pub(super) fn localize(address: SocketAddr) -> SocketAddr {
 }
 
 /// Returns whether a socket that is bound to `name` receives the packets for `destination`.
-pub(super) fn serves(name: &Address, destination: SocketAddr) -> bool {
+pub(super) fn receives_at(name: &Address, destination: SocketAddr) -> bool {
     let name = name.inet();
     let is_wildcard = name.ip().is_unspecified() && (name.is_ipv6() || destination.is_ipv4());
     name == destination

@@ -236,14 +236,14 @@ impl Sockets {
         let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
         // A queued message can carry further sockets, which extend the list during the loop.
-        while let Some((inode, holder)) = collector.sockets.pop() {
+        while let Some((inode, descriptor)) = collector.sockets.pop() {
             // A restore holds up to three descriptors for each socket: the socket, a temporary
             // peer, and the socket's file.
             if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
                 let text = "has too many sockets for the limit on open files (ulimit -Hn)";
                 return unsupported(text);
             }
-            let socket = holder.duplicate().context(CAPTURE)?.into();
+            let socket = descriptor.duplicate().context(CAPTURE)?.into();
             let mut endpoint = Endpoint::new(&socket)?;
             // The data of a TCP connection is captured later, because that involves both ends.
             if matches!(endpoint.transport, Transport::Unix | Transport::Udp)
@@ -269,7 +269,7 @@ impl Sockets {
     }
 
     /// Iterates over the sockets of one transport.
-    fn of(&self, transport: Transport) -> impl Iterator<Item = (Inode, &Endpoint)> {
+    fn with_transport(&self, transport: Transport) -> impl Iterator<Item = (Inode, &Endpoint)> {
         self.endpoints
             .iter()
             .filter(move |(_, endpoint)| endpoint.transport == transport)
@@ -296,7 +296,7 @@ impl Sockets {
     }
 
     /// Returns whether a socket is created together with its peer, or with a stand-in for it.
-    fn is_paired(&self, inode: Inode) -> bool {
+    fn is_created_as_pair(&self, inode: Inode) -> bool {
         match self.endpoints[&inode].state {
             State::Connected(peer) => {
                 peer != inode && self.endpoints[&peer].state == State::Connected(inode)
@@ -375,7 +375,7 @@ impl<'a> Restorer<'a> {
         files: &BTreeMap<usize, OwnedFd>,
         process: &mut Target<'_>,
     ) -> Result<()> {
-        for (inode, endpoint) in self.saved.of(Transport::Unix) {
+        for (inode, endpoint) in self.saved.with_transport(Transport::Unix) {
             self.fill_unix(inode, endpoint, files).context(RESTORE)?;
         }
         for (inode, endpoint) in &self.saved.endpoints {
@@ -385,14 +385,12 @@ impl<'a> Restorer<'a> {
                 .restore(socket, endpoint.class)
                 .context(RESTORE)?;
             self.warnings.extend(warnings);
-            for (bit, direction) in [
-                (RCV_SHUTDOWN, Shutdown::Read),
-                (SEND_SHUTDOWN, Shutdown::Write),
-            ] {
-                if endpoint.shutdown & bit != 0 {
-                    // An unconnected socket reports an error, but is shut down nevertheless.
-                    let _ = net::shutdown(socket, direction);
-                }
+            // An unconnected socket reports an error, but is shut down nevertheless.
+            if endpoint.shutdown & RCV_SHUTDOWN != 0 {
+                let _ = net::shutdown(socket, Shutdown::Read);
+            }
+            if endpoint.shutdown & SEND_SHUTDOWN != 0 {
+                let _ = net::shutdown(socket, Shutdown::Write);
             }
         }
 

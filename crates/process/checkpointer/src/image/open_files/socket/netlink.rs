@@ -16,7 +16,7 @@ impl Sockets {
     /// Checks that each netlink socket can be restored by merely binding a new one, which sets its
     /// port and its first 32 multicast groups. Refuses the checkpoint otherwise.
     pub(super) fn capture_netlink(&self, handles: &Handles) -> Result<()> {
-        for (inode, endpoint) in self.of(Transport::Netlink) {
+        for (inode, endpoint) in self.with_transport(Transport::Netlink) {
             let socket = &handles[&inode];
             // This is a bitmap of the groups. The address for `bind` holds only its first four
             // bytes.
@@ -39,15 +39,15 @@ impl Restorer<'_> {
     /// Re-creates the netlink sockets. Each one that was bound joins its former multicast groups,
     /// and gets its former port if that is free.
     pub(super) fn restore_netlink(&mut self) -> io::Result<()> {
-        for (inode, endpoint) in self.saved.of(Transport::Netlink) {
+        for (inode, endpoint) in self.saved.with_transport(Transport::Netlink) {
             let socket = endpoint.class.open()?;
             if let Address::Netlink { port, groups } = endpoint.name
                 && (port != 0 || groups != 0)
             {
                 let bind = |port| net::bind(&socket, &SocketAddrNetlink::new(port, groups));
-                // Port 0 lets the kernel choose another port, about which `check_name` warns.
+                // Port 0 lets the kernel choose another port.
                 bind(port).or_else(|_| bind(0))?;
-                self.check_name(&socket, endpoint)?;
+                self.warn_if_address_changed(&socket, endpoint)?;
                 if groups != 0 {
                     self.warnings
                         .insert("the program may have missed netlink notifications".to_owned());

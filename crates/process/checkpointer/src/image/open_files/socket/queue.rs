@@ -49,17 +49,7 @@ pub(super) fn capture(
     let _options = Override::new(socket, &options);
     let parts = peek_queue(socket, class)?;
 
-    // A peek with an offset shows an empty datagram only once, unless it is the first in the queue.
-    // This capture has seen it, but later ones would miss it. So mark the socket, and refuse
-    // further checkpoints until its queue has been empty.
-    let unreadable = &mut process.file_calls.sockets.unreadable;
-    if parts.is_empty() {
-        unreadable.remove(&inode);
-    } else if unreadable.contains(&inode) {
-        return unsupported("has an unread empty datagram in a socket");
-    } else if parts[1..].iter().any(|part| part.data.is_empty()) {
-        unreadable.insert(inode);
-    }
+    check_empty_datagrams(&parts, inode, process)?;
 
     let mut messages = Vec::new();
     for Part { data, details } in parts {
@@ -77,6 +67,23 @@ pub(super) fn capture(
         });
     }
     Ok(messages)
+}
+
+/// Refuses the checkpoint if the peeked `parts` of socket `inode` may lack an empty datagram.
+///
+/// A peek with an offset shows an empty datagram only once, unless it is the first in the queue.
+/// A socket in which a capture has seen one is therefore marked, and prevents further checkpoints
+/// until its queue has been empty.
+fn check_empty_datagrams(parts: &[Part], inode: Inode, process: &mut Target<'_>) -> Result<()> {
+    let marked = &mut process.file_calls.sockets.unreadable;
+    if parts.is_empty() {
+        marked.remove(&inode);
+    } else if marked.contains(&inode) {
+        return unsupported("has an unread empty datagram in a socket");
+    } else if parts[1..].iter().any(|part| part.data.is_empty()) {
+        marked.insert(inode);
+    }
+    Ok(())
 }
 
 /// Copies the receive queue of a stream or datagram socket, without consuming it. Refuses the
@@ -122,8 +129,9 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
         // data, keep only that; the next iteration then peeks at the message itself.
         if !part.details.files.is_empty() {
             options::set(socket, PEEK_OFFSET, offset as c_int)?;
-            if let start @ 1.. = last_message_start(socket, part.data.len())? {
-                part.data.truncate(start);
+            let bytes_before_message = last_message_start(socket, part.data.len())?;
+            if bytes_before_message > 0 {
+                part.data.truncate(bytes_before_message);
                 part.details.files.clear();
             }
         }

@@ -12,7 +12,7 @@ use rustix::event::PollFlags;
 use rustix::net::{self, SocketFlags, sockopt};
 
 use super::diag::{self, InetStatus, state::*};
-use super::inet::{end_time_wait, is_local, localize, serves};
+use super::inet::{end_time_wait, is_local, local_or_loopback, receives_at};
 use super::{
     Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Restorer,
     SEND_SHUTDOWN, Sockets, State, Transport, is_ready, refuse_unaccepted, tcp_queue, word,
@@ -53,7 +53,7 @@ impl Sockets {
         // Find the connections within the job first, and then classify the remaining sockets.
         let mut states = self.find_tcp_pairs(handles)?;
         let mut warnings = Vec::new();
-        for (inode, endpoint) in self.of(Transport::Tcp) {
+        for (inode, endpoint) in self.with_transport(Transport::Tcp) {
             if states.contains_key(&inode) {
                 continue;
             }
@@ -79,7 +79,7 @@ impl Sockets {
     /// local and peer address with the reversed pair. Returns `State::Connected` for each such end.
     fn find_tcp_pairs(&self, handles: &Handles) -> Result<BTreeMap<Inode, State>> {
         let mut connections = BTreeMap::new();
-        for (inode, endpoint) in self.of(Transport::Tcp) {
+        for (inode, endpoint) in self.with_transport(Transport::Tcp) {
             if !matches!(Info::of(&handles[&inode])?.state, LISTEN | CLOSE | SYN_SENT) {
                 connections.insert((&endpoint.name, &endpoint.peer_name), inode);
             }
@@ -126,8 +126,8 @@ impl Sockets {
             .into_iter()
             .find(|other| other.name == peer_name && other.peer_name == name);
         let listener = self
-            .of(Transport::Tcp)
-            .find(|(_, other)| other.is_listening() && serves(&other.name, peer_name));
+            .with_transport(Transport::Tcp)
+            .find(|(_, other)| other.is_listening() && receives_at(&other.name, peer_name));
         match (peer, listener) {
             // A socket has an inode only while it is open, here in a process outside the job.
             (Some(peer), _) if peer.inode != 0 => Ok(State::Outside),
@@ -161,13 +161,13 @@ impl Sockets {
     /// restore loses. Refuses the checkpoint if a queued connection may hold data from the job.
     fn has_outside_clients(&self, listener: &Endpoint) -> Result<bool> {
         let is_of_job = |client: SocketAddr| {
-            self.of(Transport::Tcp)
+            self.with_transport(Transport::Tcp)
                 .any(|(_, endpoint)| endpoint.name.inet() == client)
         };
         let mut queue = diag::inet(IPPROTO_TCP, listener.name.inet().port())?;
         queue.retain(|server| {
             is_unaccepted(server)
-                && serves(&listener.name, server.name)
+                && receives_at(&listener.name, server.name)
                 && !is_of_job(server.peer_name)
         });
 
@@ -218,9 +218,16 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
         ..Message::default()
     });
 
+    capture_shutdown(endpoint, socket)
+}
+
+/// Sets `endpoint.shutdown` to the `shutdown(2)` calls that a restore must repeat for the connected
+/// TCP `socket`. On entry, that field only shows whether the receiving side is shut down.
+fn capture_shutdown(endpoint: &mut Endpoint, socket: &OwnedFd) -> Result<()> {
     let info = Info::of(socket)?;
-    // If the peer has ended the stream, its replacement does so again after the data. Shutting down
-    // the receiving side would overtake that data, so that is repeated only if the program did it.
+    // The receiving side also looks shut down after the peer's FIN. The restored peer sends that
+    // again after the queued data, and a local shutdown would overtake the data, so omit it. A
+    // connection to a peer outside the job is reset instead.
     let has_peer_ended = !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2);
     if has_peer_ended || endpoint.state == State::Outside {
         endpoint.shutdown = 0;
@@ -235,17 +242,17 @@ impl Restorer<'_> {
     /// Re-creates the job's TCP sockets. Listeners start to listen only after the connections have
     /// been restored, because no other socket can be bound to a port once a socket listens on it.
     pub(super) fn restore_tcp(&mut self) -> Result<()> {
-        let sockets = self.saved.of(Transport::Tcp);
+        let sockets = self.saved.with_transport(Transport::Tcp);
         // A paired socket is created together with its peer, or with a temporary stand-in for it.
         // The single ones are listeners, unconnected sockets, and clients that were not accepted.
         let (paired, single): (Vec<_>, Vec<_>) =
-            sockets.partition(|(inode, _)| self.saved.is_paired(*inode));
+            sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
         // Bind the single sockets.
         for &(inode, endpoint) in &single {
             let socket = match endpoint.state {
                 // A client may get another address, because nothing connects to it.
-                State::Unaccepted { .. } => bind_preferably(endpoint.class, endpoint.name.inet()),
+                State::Unaccepted { .. } => bind_at_or_near(endpoint.class, endpoint.name.inet()),
                 _ => self.bind_exactly(endpoint),
             };
             self.handles
@@ -266,21 +273,28 @@ impl Restorer<'_> {
             }
         }
 
-        // Put the unaccepted clients back into the accept queues.
-        for (inode, endpoint) in &single {
+        for &(inode, endpoint) in &single {
             if let State::Unaccepted { .. } = endpoint.state {
-                let server = endpoint.class.address(localize(endpoint.peer_name.inet()));
-                // This fails if the listener has an address that this host lacks. The client is
-                // then replaced with one whose connection has been reset.
-                if net::connect(&self.handles[inode], &server).is_err() {
-                    let text = format!(
-                        "the program's connection to {} was reset",
-                        endpoint.peer_name
-                    );
-                    self.warnings.insert(text);
-                    self.restore_connection(*inode, endpoint).context(RESTORE)?;
-                }
+                self.reconnect_unaccepted(inode, endpoint)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Puts the restored TCP client `inode` back into the accept queue of its listener. If that
+    /// fails, because the listener has an address that this host lacks, the client is replaced with
+    /// one whose connection has been reset, and the user gets a warning.
+    fn reconnect_unaccepted(&mut self, inode: Inode, endpoint: &Endpoint) -> Result<()> {
+        let server = endpoint
+            .class
+            .address(local_or_loopback(endpoint.peer_name.inet()));
+        if net::connect(&self.handles[&inode], &server).is_err() {
+            let text = format!(
+                "the program's connection to {} was reset",
+                endpoint.peer_name
+            );
+            self.warnings.insert(text);
+            self.restore_connection(inode, endpoint).context(RESTORE)?;
         }
         Ok(())
     }
@@ -303,17 +317,17 @@ impl Restorer<'_> {
         let (socket, peer_socket) = connect_pair(endpoint.class, name, peer_class, peer_name)
             .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))?;
 
-        let fill = |sender, receiver, saved: &Endpoint| {
+        let resend_queue = |sender, receiver, saved: &Endpoint| {
             let mut queue = saved.queue.iter();
             queue.try_for_each(|message| tcp_queue::fill(sender, receiver, &message.data))
         };
-        fill(&peer_socket, &socket, endpoint)?;
+        resend_queue(&peer_socket, &socket, endpoint)?;
         match endpoint.state {
             State::Connected(peer) => {
-                let saved = &self.saved.endpoints[&peer];
-                fill(&socket, &peer_socket, saved)?;
-                self.check_name(&socket, endpoint)?;
-                self.check_name(&peer_socket, saved)?;
+                let saved_peer = &self.saved.endpoints[&peer];
+                resend_queue(&socket, &peer_socket, saved_peer)?;
+                self.warn_if_address_changed(&socket, endpoint)?;
+                self.warn_if_address_changed(&peer_socket, saved_peer)?;
                 self.handles.insert(peer, peer_socket);
             }
             state => {
@@ -331,8 +345,8 @@ impl Restorer<'_> {
 }
 
 /// Creates a socket at `address`, or at a similar address if that one is unavailable.
-fn bind_preferably(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
-    let address = localize(address);
+fn bind_at_or_near(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
+    let address = local_or_loopback(address);
     class.open_at(address).or_else(|_| {
         end_time_wait(class, address.port());
         let any_port = |_| class.open_at((address.ip(), 0).into());
@@ -348,8 +362,8 @@ fn connect_pair(
     client_class: Class,
     client_name: SocketAddr,
 ) -> io::Result<(OwnedFd, OwnedFd)> {
-    let listener = bind_preferably(server_class, server_name)?;
-    let client = bind_preferably(client_class, client_name)?;
+    let listener = bind_at_or_near(server_class, server_name)?;
+    let client = bind_at_or_near(client_class, client_name)?;
     net::listen(&listener, SOMAXCONN)?;
     let name = Address::of(&listener)?.inet();
     net::connect(&client, &client_class.address(name))?;

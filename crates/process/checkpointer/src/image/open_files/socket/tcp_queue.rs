@@ -52,7 +52,7 @@ fn maximum_size(name: &str) -> usize {
 /// Only the receive queue can be peeked at. If the send queue has data too, everything is normally
 /// read and then written again. Where that is impossible, all data must fit into the receive queue.
 pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) -> Result<Vec<u8>> {
-    if is_flushed(sender) {
+    if is_send_queue_empty(sender) {
         return peek_all(receiver);
     }
 
@@ -60,17 +60,24 @@ pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) 
     acknowledge(receiver);
     // Avoid rewriting if it has become unnecessary, or is impossible: a sender cannot write after
     // its FIN, and without `SO_BUF_LOCK` (Linux 5.15), a buffer of a fixed size cannot grow.
-    if is_flushed(sender)
+    if is_send_queue_empty(sender)
         || sender_info.has_sent_fin()
         || options::get(receiver, BUFFER_LOCK).is_err()
     {
         return flush(sender, receiver).and_then(|()| peek_all(receiver));
     }
 
-    // Read the data only if it is certain to fit again.
+    drain_and_refill(sender, receiver)
+}
+
+/// Returns the data that `sender` has written to a TCP connection and `receiver` has not read, by
+/// reading all of it and writing it again. Refuses the checkpoint unless it is certain to fit.
+fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
     let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;
-    if bytes > *RECEIVE_CAPACITY + usize::min(*SEND_CAPACITY, send_buffer / 2) {
+    // The kernel may need half of a buffer for its own overhead.
+    let capacity = *RECEIVE_CAPACITY + usize::min(*SEND_CAPACITY, send_buffer / 2);
+    if bytes > capacity {
         // Restrict the buffers, so that the program cannot queue as much again. A checkpoint then
         // becomes possible as soon as the receiver has read some of the data.
         options::set(receiver, RECEIVE_BUFFER, *RECEIVE_CAPACITY as c_int / 2).context(CAPTURE)?;
@@ -119,7 +126,7 @@ pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
 /// Moves the contents of the send queue to the receive queue.
 pub(super) fn flush(sender: &OwnedFd, receiver: &OwnedFd) -> Result<()> {
     let _options = Override::new(sender, &NO_DELAY);
-    pull(receiver, || is_flushed(sender))
+    pull(receiver, || is_send_queue_empty(sender))
 }
 
 /// Makes room in the receive queue until the sender `is_done`.
@@ -128,7 +135,7 @@ pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()>
     if !is_done() {
         grow(receiver, *RECEIVE_CAPACITY);
     }
-    transfer(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
+    poll_until_done(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
 }
 
 /// Reads and returns all data that `sender` has written to a TCP connection and `receiver` has not
@@ -139,12 +146,12 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
     let _sender = Override::new(sender, &NO_DELAY);
     let _receiver = Override::new(receiver, &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, -1)]);
     let mut data = Vec::with_capacity(bytes);
-    transfer(receiver, TRANSFER_TIMEOUT, || {
+    poll_until_done(receiver, TRANSFER_TIMEOUT, || {
         while let count @ 1.. = unread(receiver) {
             data.reserve(count);
             net::recv(receiver, spare_capacity(&mut data), RecvFlags::DONTWAIT)?;
         }
-        Ok(is_flushed(sender) && unread(receiver) == 0)
+        Ok(is_send_queue_empty(sender) && unread(receiver) == 0)
     })?;
     Ok(data)
 }
@@ -159,14 +166,16 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
         is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
     );
     // This is the amount of data for which the receive buffer has been enlarged, if any.
-    let mut room = 0;
-    transfer(receiver, TRANSFER_TIMEOUT, || {
+    let mut enlarged_to = 0;
+    poll_until_done(receiver, TRANSFER_TIMEOUT, || {
         match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            // The buffers are full, so enlarge that of the receiver by at least one segment.
             Err(Errno::AGAIN) => {
-                room = room.max(unread(receiver) / 2) + SEGMENT_BYTES;
-                grow(receiver, room);
+                enlarged_to = enlarged_to.max(unread(receiver) / 2) + SEGMENT_BYTES;
+                grow(receiver, enlarged_to);
             }
-            sent => data = &data[sent?..],
+            Err(error) => return Err(error.into()),
+            Ok(sent) => data = &data[sent..],
         }
         Ok(data.is_empty())
     })?;
@@ -174,7 +183,7 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
 
     // The program would fill the added room, so that each capture would need more than the last.
     // Limit its unsent data to prevent that.
-    if room > 0 {
+    if enlarged_to > 0 {
         limit_unsent(sender)?;
     }
     Ok(())
@@ -183,7 +192,7 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
 /// Calls `step`, which moves data through a TCP connection, until it returns `true`. Between the
 /// calls, `receiver` acknowledges its data and announces its window, so that the sender continues
 /// without delay. After `timeout`, the data is assumed not to fit into the buffers.
-fn transfer(
+fn poll_until_done(
     receiver: &OwnedFd,
     timeout: Duration,
     mut step: impl FnMut() -> io::Result<bool>,
@@ -200,7 +209,7 @@ fn transfer(
     Ok(())
 }
 
-fn is_flushed(sender: &OwnedFd) -> bool {
+fn is_send_queue_empty(sender: &OwnedFd) -> bool {
     unsent(sender).is_ok_and(|it| it == 0)
 }
 

@@ -9,7 +9,7 @@ use libc::{IPPROTO_UDP, SK_MEMINFO_OPTMEM, SO_BROADCAST, SO_MEMINFO, SOL_SOCKET}
 use rustix::event::PollFlags;
 use rustix::net::{self, SendFlags};
 
-use super::inet::{is_local, localize, serves};
+use super::inet::{is_local, local_or_loopback, receives_at};
 use super::options::{Override, RECEIVE_BUFFER};
 use super::{
     Address, CAPTURE, Endpoint, Handles, Message, RESTORE, Restorer, Sockets, State, Transport,
@@ -23,7 +23,7 @@ impl Sockets {
     /// connected, with its peer inside or outside the job. Refuses the checkpoint for a multicast
     /// membership or an unsent datagram.
     pub(super) fn capture_udp(&mut self, handles: &Handles) -> Result<()> {
-        let sockets = self.of(Transport::Udp);
+        let sockets = self.with_transport(Transport::Udp);
         let names = Vec::from_iter(sockets.map(|(inode, it)| (inode, it.name.clone())));
         for (inode, endpoint) in &mut self.endpoints {
             if endpoint.transport != Transport::Udp {
@@ -49,7 +49,7 @@ impl Sockets {
                 endpoint.shutdown |= status.shutdown;
             }
             if let Address::Inet(peer_name) = endpoint.peer_name {
-                endpoint.state = match names.iter().find(|(_, name)| serves(name, peer_name)) {
+                endpoint.state = match names.iter().find(|(_, name)| receives_at(name, peer_name)) {
                     Some((peer, _)) => State::Connected(*peer),
                     None => State::Outside,
                 };
@@ -64,13 +64,13 @@ impl Restorer<'_> {
     /// other's queued datagrams again. Each is connected only after its queue has been filled,
     /// because a connected socket accepts datagrams only from its peer.
     pub(super) fn restore_udp(&mut self) -> Result<()> {
-        for (inode, endpoint) in self.saved.of(Transport::Udp) {
+        for (inode, endpoint) in self.saved.with_transport(Transport::Udp) {
             let socket = self
                 .bind_udp(endpoint)
                 .map_err(|error| endpoint.cannot_bind(error))?;
             self.handles.insert(inode, socket);
         }
-        for (inode, endpoint) in self.saved.of(Transport::Udp) {
+        for (inode, endpoint) in self.saved.with_transport(Transport::Udp) {
             let socket = &self.handles[&inode].try_clone().context(RESTORE)?;
             // Enlarge the buffer for this iteration, so that all datagrams fit.
             let _buffer = Override::enlarge(socket, RECEIVE_BUFFER);
@@ -86,7 +86,7 @@ impl Restorer<'_> {
             let peer = match endpoint.state {
                 State::Unconnected => continue,
                 State::Outside => endpoint.peer_name.inet(),
-                _ => localize(endpoint.peer_name.inet()),
+                _ => local_or_loopback(endpoint.peer_name.inet()),
             };
             // The peer may be a broadcast address, to which `connect` needs this option.
             let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
@@ -94,7 +94,8 @@ impl Restorer<'_> {
                 let text = format!("cannot connect the program to {peer} again: {error}");
                 self.warnings.insert(text);
             }
-            self.check_name(socket, endpoint).context(RESTORE)?;
+            self.warn_if_address_changed(socket, endpoint)
+                .context(RESTORE)?;
         }
         Ok(())
     }
@@ -111,7 +112,9 @@ impl Restorer<'_> {
                 Ok(socket)
             }
             // The peer is in the job, and this host lacks the address, so use the loopback address.
-            State::Connected(_) if !is_local(name.ip()) => endpoint.class.open_at(localize(name)),
+            State::Connected(_) if !is_local(name.ip()) => {
+                endpoint.class.open_at(local_or_loopback(name))
+            }
             _ => self.bind_exactly(endpoint),
         }
     }
@@ -135,8 +138,8 @@ impl Restorer<'_> {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
 
-        let mut sockets = self.saved.of(Transport::Udp);
-        let (sender, class) = match sockets.find(|(_, other)| serves(&other.name, source)) {
+        let mut sockets = self.saved.with_transport(Transport::Udp);
+        let (sender, class) = match sockets.find(|(_, other)| receives_at(&other.name, source)) {
             Some((inode, sender)) => (&self.handles[&inode], sender.class),
             None => (&endpoint.class.open_at(source)?, endpoint.class),
         };

@@ -18,7 +18,7 @@ use rustix::process::{self, Pid};
 
 use super::diag::{self, UnixStatus, state};
 use super::options::{Override, SEND_BUFFER};
-use super::unix_name::{SocketFile, bind_deleted};
+use super::unix_name::{SocketFile, bind_without_file};
 use super::{
     Address, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Restorer, Sockets, State,
     Transport, is_ready,
@@ -42,7 +42,7 @@ impl Sockets {
         process: &mut Target<'_>,
     ) -> Result<()> {
         let mut statuses = BTreeMap::new();
-        for (inode, _) in self.of(Transport::Unix) {
+        for (inode, _) in self.with_transport(Transport::Unix) {
             statuses.insert(inode, diag::unix(inode)?);
         }
 
@@ -69,7 +69,7 @@ impl Sockets {
             }
         }
 
-        for (inode, endpoint) in self.of(Transport::Unix) {
+        for (inode, endpoint) in self.with_transport(Transport::Unix) {
             if !self.is_reproducible(inode, endpoint) {
                 return unsupported("has a Unix datagram socket that has changed its peer");
             }
@@ -85,18 +85,18 @@ impl Sockets {
             return true;
         }
         // Without a name, a socket can receive only from the other end of a socket pair.
-        let can_be_filled = endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
+        let can_resend_queue = endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
         let is_from_peer = |message: &Message| {
             message.sender == endpoint.peer_name || message.sender == Address::Unnamed
         };
         match endpoint.state {
-            State::Unconnected => can_be_filled,
+            State::Unconnected => can_resend_queue,
             // A connected socket accepts messages only from its peer.
             _ if !endpoint.queue.iter().all(is_from_peer) => false,
             // The peer is not connected back to this socket. To be connected to, the peer must have
             // a name, and must not be connected to a third socket.
-            State::Connected(peer) if peer != inode && !self.is_paired(inode) => {
-                can_be_filled
+            State::Connected(peer) if peer != inode && !self.is_created_as_pair(inode) => {
+                can_resend_queue
                     && endpoint.peer_name != Address::Unnamed
                     && self.endpoints[&peer].state == State::Unconnected
             }
@@ -106,29 +106,32 @@ impl Sockets {
 }
 
 /// Returns the state to save for the Unix socket `inode`, given the `sock_diag(7)` `statuses` of
-/// all Unix sockets of the job. The kernel reports the inode number 0 for a peer or client that is
-/// closed or has not been accepted.
+/// all Unix sockets of the job.
 fn classify(
     inode: Inode,
     endpoint: &Endpoint,
     socket: &OwnedFd,
     statuses: &BTreeMap<Inode, UnixStatus>,
 ) -> Result<State> {
+    /// The inode number of a socket that is closed or has not been accepted.
+    const NO_INODE: Inode = 0;
+
     let status = &statuses[&inode];
-    // Finds this socket in the accept queue of another socket.
-    let unaccepted = |(&listener, other): (_, &UnixStatus)| {
+    let find_in_accept_queue = |(&listener, other): (_, &UnixStatus)| {
         let position = other.clients.iter().position(|client| *client == inode)?;
         Some(State::Unaccepted { listener, position })
     };
     Ok(match status.peer {
         // A closed client in the accept queue may have left data, which cannot be read.
-        None if status.clients.contains(&0) => return super::refuse_unaccepted(&endpoint.name),
+        None if status.clients.contains(&NO_INODE) => {
+            return super::refuse_unaccepted(&endpoint.name);
+        }
         None if status.state == state::LISTEN => State::Listening {
             backlog: status.backlog,
         },
         None => State::Unconnected,
-        Some(0) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
-        Some(0) => match statuses.iter().find_map(unaccepted) {
+        Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
+        Some(NO_INODE) => match statuses.iter().find_map(find_in_accept_queue) {
             // Data that was sent to an unaccepted connection cannot be read either.
             Some(state) if unsent(socket).is_ok_and(|bytes| bytes == 0) => state,
             Some(_) => return super::refuse_unaccepted(&endpoint.peer_name),
@@ -146,11 +149,11 @@ fn classify(
 impl<'a> Restorer<'a> {
     /// Re-creates, binds and connects the job's Unix sockets. Their queues are filled later.
     pub(super) fn restore_unix(&mut self, process: &mut Target<'_>) -> Result<()> {
-        let sockets = self.saved.of(Transport::Unix);
+        let sockets = self.saved.with_transport(Transport::Unix);
         // A paired socket is created together with its peer, or with a temporary stand-in for a
         // peer that is closed or outside the job. The single ones are created on their own.
         let (paired, single): (Vec<_>, Vec<_>) =
-            sockets.partition(|(inode, _)| self.saved.is_paired(*inode));
+            sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
         // Create the single sockets. Those that must connect to another one are noted as clients,
         // each with its position in the accept queue (0 for datagrams) and its server.
@@ -172,11 +175,30 @@ impl<'a> Restorer<'a> {
             }
         }
 
-        // Create the pairs. A socket exists already if its peer came first.
         let listeners = self.abstract_listeners()?;
-        for (inode, endpoint) in paired {
-            if !self.handles.contains_key(&inode) {
-                let (socket, peer_socket) = pair(endpoint, &listeners).context(RESTORE)?;
+        self.create_unix_pairs(paired, &listeners, process)?;
+
+        // Connect in the order of the positions, which reproduces the accept queues.
+        clients.sort_unstable();
+        for (_, inode, server) in clients {
+            net::connect(&self.handles[&inode], &self.routes[&server].address).context(RESTORE)?;
+        }
+        Ok(())
+    }
+
+    /// Creates each of the connected Unix `sockets` together with its peer, and binds it. If the
+    /// peer was closed or outside the job, a temporary stand-in takes its place. A socket with an
+    /// abstract name is accepted from the one of `listeners` that has the name.
+    fn create_unix_pairs(
+        &mut self,
+        sockets: Vec<(Inode, &Endpoint)>,
+        listeners: &Listeners<'_>,
+        process: &mut Target<'_>,
+    ) -> Result<()> {
+        for (inode, endpoint) in sockets {
+            let was_created_with_peer = self.handles.contains_key(&inode);
+            if !was_created_with_peer {
+                let (socket, peer_socket) = pair(endpoint, listeners).context(RESTORE)?;
                 self.handles.insert(inode, socket);
                 match endpoint.state {
                     State::Connected(peer) => self.handles.insert(peer, peer_socket),
@@ -185,12 +207,6 @@ impl<'a> Restorer<'a> {
             }
             self.bind_unix(inode, endpoint, process)
                 .map_err(|error| endpoint.cannot_bind(error))?;
-        }
-
-        // Connect in the order of the positions, which reproduces the accept queues.
-        clients.sort_unstable();
-        for (_, inode, server) in clients {
-            net::connect(&self.handles[&inode], &self.routes[&server].address).context(RESTORE)?;
         }
         Ok(())
     }
@@ -203,8 +219,8 @@ impl<'a> Restorer<'a> {
         endpoint: &Endpoint,
         process: &mut Target<'_>,
     ) -> io::Result<()> {
-        // Through a datagram socket, or a named one (below), the job can pass descriptors outside.
-        // Checkpoints can then no longer assume that only the job writes to its mapped files.
+        // Through a datagram socket, the job can pass a descriptor to an outside process, which
+        // could then write to a file that the job maps. Checkpoints must allow for that.
         if endpoint.class.kind == SOCK_DGRAM {
             process.events.mapped.may_be_shared = true;
         }
@@ -216,8 +232,9 @@ impl<'a> Restorer<'a> {
         }
         let route = match &endpoint.file {
             Some(file) => file.bind(socket, &endpoint.name, process)?,
-            None => bind_deleted(socket, &endpoint.name)?,
+            None => bind_without_file(socket, &endpoint.name)?,
         };
+        // A socket with a name can reach outside processes too.
         process.events.mapped.may_be_shared = true;
         self.routes.insert(inode, route);
         Ok(())
@@ -229,7 +246,7 @@ impl<'a> Restorer<'a> {
     ///
     /// These are the job's own listeners, and temporary stand-ins for those that it has closed.
     fn abstract_listeners(&self) -> Result<Listeners<'a>> {
-        let sockets = self.saved.of(Transport::Unix);
+        let sockets = self.saved.with_transport(Transport::Unix);
         let (listening, others): (Vec<_>, Vec<_>) = sockets
             .filter(|(_, endpoint)| matches!(endpoint.name, Address::Abstract(_)))
             .partition(|(_, endpoint)| endpoint.is_listening());
@@ -246,7 +263,7 @@ impl<'a> Restorer<'a> {
             let key = (endpoint.class.kind, &endpoint.name);
             if !seen.insert(key) && !listeners.contains_key(&key) {
                 let stand_in = endpoint.class.open().context(RESTORE)?;
-                bind_deleted(&stand_in, &endpoint.name)
+                bind_without_file(&stand_in, &endpoint.name)
                     .map_err(|error| endpoint.cannot_bind(error))?;
                 net::listen(&stand_in, 1).context(RESTORE)?;
                 listeners.insert(key, stand_in);
@@ -270,11 +287,11 @@ impl<'a> Restorer<'a> {
         let stand_in = self.stand_ins.remove(&inode);
         // Give the stand-in the peer's name. It stays unnamed if the real peer still has the name.
         if let Some(peer) = &stand_in {
-            let _ = bind_deleted(peer, &endpoint.peer_name);
+            let _ = bind_without_file(peer, &endpoint.peer_name);
         }
         // The sender needs an address, unless it is connected to the socket.
         let destination = match self.routes.get(&inode) {
-            Some(route) if !self.saved.is_paired(inode) => Some(&route.address),
+            Some(route) if !self.saved.is_created_as_pair(inode) => Some(&route.address),
             _ => None,
         };
         for message in &endpoint.queue {
@@ -289,17 +306,7 @@ impl<'a> Restorer<'a> {
         match endpoint.state {
             State::Outside if endpoint.class.kind == SOCK_DGRAM => {
                 drop(stand_in);
-                // Reconnect to the service outside the job, such as syslog. If it is absent, the
-                // program's next message fails as if the service had exited.
-                let _ = match &endpoint.peer_name {
-                    Address::Path(path) if path.as_encoded_bytes()[0] == b'/' => {
-                        net::connect(socket, &SocketAddrUnix::new(path)?)
-                    }
-                    Address::Abstract(name) => {
-                        net::connect(socket, &SocketAddrUnix::new_abstract_name(name)?)
-                    }
-                    _ => Ok(()),
-                };
+                reconnect_outside(socket, &endpoint.peer_name)?;
             }
             // Send a byte to the stand-in. Closing it with unread data resets the connection.
             State::Outside | State::Reset => drop(net::send(socket, &[0], SendFlags::DONTWAIT)?),
@@ -312,7 +319,7 @@ impl<'a> Restorer<'a> {
     /// it has the source address `name`. That is the job's socket with this name, or else a
     /// temporary stand-in.
     fn unix_sender(&self, receiver: &Endpoint, name: &Address) -> io::Result<OwnedFd> {
-        let mut sockets = self.saved.of(Transport::Unix);
+        let mut sockets = self.saved.with_transport(Transport::Unix);
         if *name != Address::Unnamed
             && let Some((inode, _)) =
                 sockets.find(|(_, it)| it.class == receiver.class && it.name == *name)
@@ -321,9 +328,23 @@ impl<'a> Restorer<'a> {
         }
         // If the name is unavailable, the datagram is sent without a source address.
         let stand_in = receiver.class.open()?;
-        let _ = bind_deleted(&stand_in, name);
+        let _ = bind_without_file(&stand_in, name);
         Ok(stand_in)
     }
+}
+
+/// Tries to connect the restored datagram `socket` to its former peer outside the job, such as
+/// syslog. A failure to connect is ignored: the program's next message then fails as if the peer
+/// had exited. Only an invalid `peer_name` is an error.
+fn reconnect_outside(socket: &OwnedFd, peer_name: &Address) -> io::Result<()> {
+    let address = match peer_name {
+        Address::Path(path) if path.as_encoded_bytes()[0] == b'/' => SocketAddrUnix::new(path)?,
+        Address::Abstract(name) => SocketAddrUnix::new_abstract_name(name)?,
+        // The peer had no name, or a path relative to an unknown directory.
+        _ => return Ok(()),
+    };
+    let _ = net::connect(socket, &address);
+    Ok(())
 }
 
 /// Creates a connected pair of Unix sockets, and returns the one for `endpoint` and its peer.

@@ -139,9 +139,9 @@ impl SocketFile {
 
         // The file may have been renamed since it was bound to `name`. So it is created in a
         // temporary directory, and then moved into place.
-        let route = bind_below(&[parent], socket, name)?;
+        let route = bind_in_temporary_directory(&[parent], socket, name)?;
         if let Some((_, directory)) = &route.file {
-            fs::rename(directory.0.join(BOUND), &path)?;
+            fs::rename(directory.0.join(SOCKET_FILE_NAME), &path)?;
         }
         fs::set_permissions(&path, Permissions::from_mode(self.mode))?;
         process.file_calls.sockets.on_bind(&path);
@@ -150,18 +150,22 @@ impl SocketFile {
 }
 
 /// The name of a socket's file in its temporary directory.
-const BOUND: &str = ".plurix-socket";
+const SOCKET_FILE_NAME: &str = ".plurix-socket";
 
 /// Binds a socket. Its file, if any, is deleted with the route.
-pub(super) fn bind_deleted(socket: &OwnedFd, name: &Address) -> io::Result<Route> {
+pub(super) fn bind_without_file(socket: &OwnedFd, name: &Address) -> io::Result<Route> {
     let parents = ["/dev/shm".into(), "/tmp".into(), std::env::temp_dir()];
-    bind_below(&parents, socket, name)
+    bind_in_temporary_directory(&parents, socket, name)
 }
 
 /// Binds `socket` so that it reports `name` as its address, but leaves no file at that path. The
 /// file ends up in a temporary directory, normally below the first writable one of `parents`.
 /// Returns an address that reaches the socket; dropping that value deletes the directory.
-fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Result<Route> {
+fn bind_in_temporary_directory(
+    parents: &[PathBuf],
+    socket: &OwnedFd,
+    name: &Address,
+) -> io::Result<Route> {
     let path = match name {
         Address::Path(path) => Path::new(path),
         Address::Abstract(name) => {
@@ -185,18 +189,20 @@ fn bind_below(parents: &[PathBuf], socket: &OwnedFd, name: &Address) -> io::Resu
         _ => TemporaryDirectory::in_any(parents)?,
     };
 
-    let bound = std::path::absolute(directory.0.join(BOUND))?;
+    let target = std::path::absolute(directory.0.join(SOCKET_FILE_NAME))?;
     if is_isolated {
         // With the temporary directory as the root, every path is available.
-        sys::socket::in_root(&directory.0, || bind_and_move(socket, path, BOUND.as_ref()))?;
+        sys::socket::in_root(&directory.0, || {
+            bind_and_move(socket, path, SOCKET_FILE_NAME.as_ref())
+        })?;
     } else if path.is_absolute() {
-        bind_at_real_path(socket, path, &bound, &directory)?;
+        bind_at_real_path(socket, path, &target, &directory)?;
     } else {
-        bind_at_relative_path(socket, path, &bound, &directory)?;
+        bind_at_relative_path(socket, path, &target, &directory)?;
     }
 
     // A path through `/proc` remains valid when the file is moved.
-    let file = open_path(&directory.0.join(BOUND))?;
+    let file = open_path(&directory.0.join(SOCKET_FILE_NAME))?;
     Ok(Route {
         address: SocketAddrUnix::new(procfs::path_of(&file))?,
         file: Some((file, directory)),
@@ -251,13 +257,13 @@ fn bind_at_relative_path(
     directory: &TemporaryDirectory,
 ) -> io::Result<()> {
     // Changing the working directory is safe, because no other thread uses a relative path.
-    let former = open_path(".".as_ref())?;
+    let former_directory = open_path(".".as_ref())?;
     // The path may contain `..`, so start one level deep for each of its components.
     let start = directory.0.join("d/".repeat(path.iter().count()));
     let result = fs::create_dir_all(&start)
         .and_then(|()| std::env::set_current_dir(&start))
         .and_then(|()| bind_and_move(socket, path, target));
-    rustix::process::fchdir(former)?;
+    rustix::process::fchdir(former_directory)?;
     result
 }
 

@@ -3,11 +3,12 @@
 //! Code and system data are stored in the checkpoint and restored from memory, so that the files
 //! need not exist any more. Other files are mapped again, because they may be very large.
 
+mod backing;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use libc::{MAP_ANONYMOUS, MAP_FIXED_NOREPLACE, MAP_GROWSDOWN, MAP_PRIVATE, MAP_SHARED};
 use libc::{O_RDONLY, O_RDWR};
@@ -15,16 +16,17 @@ use serde::{Deserialize, Serialize};
 
 use super::Vdso;
 use super::mapping_attributes::{Attributes, MAPPINGS_PER_BATCH};
-use super::open_files::unnamed::{find_allocated, is_write_sealed};
+use super::open_files::unnamed::find_allocated;
 use crate::arch::kernel_interfaces::LEGACY_CALL_PAGE;
 use crate::arch::{ADDRESS_BITS, ADDRESS_END};
-use crate::error::{Context as _, Result, device_remedy, unsupported};
-use crate::files::{Location, NamedFile, is_unlinked};
+use crate::error::{Context as _, Result, unsupported};
+use crate::files::{Location, NamedFile};
 use crate::memory::{ObjectId, PAGE_BYTES};
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
 use crate::tracer::translation::shifts_clocks;
 use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
+use backing::find_backing;
 
 /// The distance that the kernel keeps between a growing stack and the mapping below it.
 pub(crate) const STACK_GAP: u64 = 1 << 20;
@@ -34,14 +36,6 @@ const SHARED_BYTES_MAX: u64 = 4 << 30;
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
 /// The prefixes of mappings that the kernel provides again.
 const KERNEL_NAMES: [&str; 3] = ["[vvar", LEGACY_CALL_PAGE, "[uprobes]"];
-/// The prefixes of mappings that cannot be restored.
-const REFUSED_NAMES: [&str; 5] = [
-    "/SYSV",
-    "anon_inode:",
-    "socket:",
-    "/secretmem (",
-    "/dmabuf:",
-];
 const ACTION: &str = "restore the program's memory mappings";
 /// Read-only files in these directories, such as locale data, are stored like code.
 const SYSTEM_DIRECTORIES: [&str; 9] = [
@@ -219,22 +213,27 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     // All mappings of one object (a file or shared memory) must be restored alike. So first find
     // the objects that contain code, and those that can change through a shared mapping.
     let is_executable = |vma: &&Vma| vma.protection & libc::PROT_EXEC != 0;
-    let code = BTreeSet::from_iter(maps.iter().filter(is_executable).map(ObjectId::of_shared));
+    let code_objects = BTreeSet::from_iter(
+        maps.iter()
+            .filter(is_executable)
+            .map(ObjectId::without_name),
+    );
     let can_change = |vma: &&Vma| {
         vma.is_shared
             && (vma.protection & libc::PROT_WRITE != 0
                 || process.files.is_mapped_for_writing(vma.inode)
                 || SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)))
     };
-    let shared = BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::of_shared));
+    let changeable_objects =
+        BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::without_name));
 
     let mut mappings = Vec::with_capacity(maps.len());
     for vma in &maps {
-        let object = ObjectId::of_shared(vma);
-        let backing = match find_backing(process, vma, &code, unnamed)? {
+        let object = ObjectId::without_name(vma);
+        let backing = match find_backing(process, vma, &code_objects, unnamed)? {
             // An object that cannot be opened again normally becomes a private copy. If it can
             // change, it must remain shared, so that processes see each other's writes.
-            Backing::Copy if shared.contains(&object) => Backing::Shared(object),
+            Backing::Copy if changeable_objects.contains(&object) => Backing::Shared(object),
             backing => backing,
         };
         mappings.push(Mapping {
@@ -293,157 +292,6 @@ pub(super) fn assert_ordered(mappings: &[Mapping]) {
         );
         previous_end = end;
     }
-}
-
-/// Decides where a restore gets the contents of the mapping `vma` from, or refuses the checkpoint.
-/// `code` lists the files that have an executable mapping, and `unnamed` the job's open deleted
-/// files and memfds.
-fn find_backing(
-    process: &mut Target<'_>,
-    vma: &Vma,
-    code: &BTreeSet<ObjectId>,
-    unnamed: &[(usize, File)],
-) -> Result<Backing> {
-    // A System V segment can be restored only in the job's own IPC namespace. Otherwise, its name
-    // is among those that are refused next.
-    if vma.is_named("/SYSV") && super::system_v::is_isolated() {
-        return Ok(segment_backing(process.pid, vma));
-    }
-    if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {
-        return refuse(vma);
-    }
-
-    let is_code = code.contains(&ObjectId::of_shared(vma));
-    // Two kinds of file mappings are restored as anonymous memory: the inaccessible ones with which
-    // libraries reserve the gaps between their segments, and private ones of `/dev/zero`.
-    let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
-    let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
-    if vma.inode != 0 && !is_gap && !is_private_zeros {
-        file_backing(process, vma, code, unnamed)
-    } else if vma.is_named("[stack]") {
-        Ok(Backing::Stack)
-    } else if vma.is_named("[vdso]") {
-        // The program has cached addresses in this vDSO, and another kernel has a different one.
-        Ok(Backing::Copy)
-    } else {
-        Ok(Backing::Anonymous)
-    }
-}
-
-/// Describes the System V segment that process `pid` has attached as `vma`.
-fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
-    // The mode of this link shows how the segment was attached, whatever `mprotect` did later.
-    let Range { start, end } = vma.range;
-    let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
-    let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
-    Backing::Segment {
-        // The inode number is only the segment's id, so `of_code` adds the name to make it unique.
-        object: ObjectId::of_code(vma),
-        id: vma.inode as i32,
-        flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
-    }
-}
-
-/// Decides where a restore gets the contents of `vma`, which maps a file.
-///
-/// Code and read-only system files are stored in the checkpoint, because another host may lack
-/// them. Other files are mapped again by name. If the file cannot be opened, the mapped pages are
-/// copied. `code` lists the files that have an executable mapping, and `unnamed` the job's open
-/// deleted files and memfds.
-fn file_backing(
-    process: &mut Target<'_>,
-    vma: &Vma,
-    code: &BTreeSet<ObjectId>,
-    unnamed: &[(usize, File)],
-) -> Result<Backing> {
-    let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
-    let id = ObjectId::of_code(vma);
-    // The companion already has this code file open, so its name no longer matters.
-    if !is_writable && process.code.contains(&id) {
-        return Ok(Backing::Code(id));
-    }
-
-    // If the mapped name has been deleted, the file may still have another hard link.
-    let root = process.files.root();
-    let hard_link = process
-        .files
-        .other_name(vma.inode)
-        .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
-    let is_nameless = hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name));
-    if is_nameless {
-        return Ok(unnamed_backing(vma, unnamed));
-    }
-
-    let is_code = code.contains(&ObjectId::of_shared(vma));
-    if !is_writable && (is_code || is_system_file(vma)) {
-        let is_open = process.code.try_open(&id);
-        return Ok(if is_open {
-            Backing::Code(id)
-        } else {
-            Backing::Copy
-        });
-    }
-
-    let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
-    match fs::metadata(root.resolve(&location)) {
-        Ok(metadata) if metadata.is_file() => {
-            let file = NamedFile::new(location);
-            Ok(Backing::File { file, is_writable })
-        }
-        // This is a device or a similar object, whose state cannot be saved.
-        Ok(_) => refuse(vma),
-        Err(_) => Ok(Backing::Copy),
-    }
-}
-
-/// Finds the file of `vma`, which has no name, among the job's open `unnamed` files (deleted files
-/// and memfds). If it is not there, it cannot be opened, so the mapped pages are copied.
-fn unnamed_backing(vma: &Vma, unnamed: &[(usize, File)]) -> Backing {
-    for (index, file) in unnamed {
-        if maps_file(vma, &procfs::path_of(file)) {
-            return Backing::Unnamed {
-                index: *index,
-                is_write_sealed: is_write_sealed(file),
-            };
-        }
-    }
-    Backing::Copy
-}
-
-/// Refuses the checkpoint because `vma` maps a device or a similar object.
-fn refuse(vma: &Vma) -> Result<Backing> {
-    let name = &vma.name;
-    unsupported(format!("maps {}{}", name.display(), device_remedy(name)))
-}
-
-/// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Equal inode numbers
-/// do not prove that, because each tmpfs counts from 1, so the file systems must match too.
-fn maps_file(vma: &Vma, path: &Path) -> bool {
-    let Ok(file) = path.metadata() else {
-        return false;
-    };
-    if file.ino() != vma.inode {
-        return false;
-    }
-    if file.dev() == vma.device {
-        return true;
-    }
-
-    // The devices differ. For memfds and anonymous shared memory, that is conclusive.
-    if SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)) {
-        return false;
-    }
-
-    // For Btrfs and overlays, however, `/proc` shows another device than `stat` does. So take the
-    // device from the mapped name's nearest surviving directory. Failing that, `path` may be a link
-    // in `/proc/PID/fd` that shows the same deleted name.
-    let directory = vma
-        .name
-        .ancestors()
-        .skip(1)
-        .find_map(|it| it.metadata().ok());
-    directory.is_some_and(|directory| directory.dev() == file.dev())
-        || fs::read_link(path).is_ok_and(|target| target == vma.name)
 }
 
 /// Refuses the checkpoint if `mappings` have shared memory that cannot be stored. This concerns
@@ -535,8 +383,8 @@ impl Mapping {
         }
 
         let no_descriptor = u64::MAX;
-        let (anonymous_flag, number, offset) = match file {
-            Some(number) => (0, number, self.offset),
+        let (anonymous_flag, descriptor, offset) = match file {
+            Some(descriptor) => (0, descriptor, self.offset),
             None => (MAP_ANONYMOUS, no_descriptor, 0),
         };
         let kind = match self.backing {
@@ -545,10 +393,17 @@ impl Mapping {
             _ => MAP_PRIVATE,
         };
         let flags = (kind | anonymous_flag | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
-        let arguments = [start, length, self.protection as u64, flags, number, offset];
+        let arguments = [
+            start,
+            length,
+            self.protection as u64,
+            flags,
+            descriptor,
+            offset,
+        ];
         batch.call(ACTION, libc::SYS_mmap, &arguments);
         if file.is_some() {
-            batch.call(ACTION, libc::SYS_close, &[number]);
+            batch.call(ACTION, libc::SYS_close, &[descriptor]);
         }
     }
 }
@@ -566,11 +421,14 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
 
 /// Makes `process` restore those attributes of its `mappings` that must wait until the pages have
 /// been written, such as guard regions, memory locks, protection keys and seals.
-pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<()> {
+pub(super) fn restore_late_attributes(
+    process: &mut Target<'_>,
+    mappings: &[Mapping],
+) -> Result<()> {
     for mappings in mappings.chunks(MAPPINGS_PER_BATCH) {
         let mut batch = Batch::default();
         for mapping in mappings {
-            mapping.attributes.restore_access(
+            mapping.attributes.restore_after_loading(
                 &mut batch,
                 mapping.span(),
                 mapping.protection as u64,
@@ -579,21 +437,4 @@ pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<
         process.run(&mut batch)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn equal_inode_numbers_on_different_file_systems_are_distinguished() {
-        let file = tempfile::tempfile().unwrap();
-        let (path, inode) = (procfs::path_of(&file), file.metadata().unwrap().ino());
-        let maps = |name: &Path| {
-            let line = format!("0-1000 rw-s 0 00:00 {inode} {}", name.display());
-            maps_file(&Vma::parse(line.as_bytes()).unwrap(), &path)
-        };
-        assert!(maps(&fs::read_link(&path).unwrap()));
-        assert!(!maps("/memfd:a (deleted)".as_ref()) && !maps("/proc/a (deleted)".as_ref()));
-    }
 }

@@ -1,0 +1,74 @@
+//! What the daemon does when its launchers fall silent or disconnect.
+
+use std::net::Shutdown;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::{Daemon, HostedJob, LONG_GRACE_TIMEOUTS, Next, SHORT_GRACE_TIMEOUTS};
+
+impl Daemon {
+    /// Closes the connections of the launchers that have sent no heartbeat for a long time.
+    pub(super) fn disconnect_silent_launchers(&mut self, now: Duration) {
+        let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
+        self.launchers.retain(|_, launcher| {
+            let is_alive = now - launcher.last_seen < silence_max;
+            if !is_alive {
+                // The connection may already be closed.
+                let _ = launcher.stream.shutdown(Shutdown::Both);
+            }
+            is_alive
+        });
+    }
+
+    /// Decides whether the daemon exits because no launcher (`plurix run`) attends to it any
+    /// longer. A launcher first gets a short grace period to reconnect.
+    pub(super) fn poll_abandonment(&mut self, now: Duration) -> Next {
+        let unattended = now - self.last_seen;
+        let is_grace_over = unattended > SHORT_GRACE_TIMEOUTS * self.failure_timeout();
+        let has_launcher = !self.launchers.is_empty();
+        let has_had_launcher = self.connection_count > 0;
+
+        let is_abandoned = match &mut self.hosted {
+            // Without a job, wait only for the first launcher.
+            None => !has_launcher && (has_had_launcher || is_grace_over),
+            // A fully started job with a data directory continues on its own, because another
+            // launcher can attach and collect the result.
+            Some(hosted) if hosted.job.is_committed && hosted.job.dir.is_some() => {
+                hosted.update_busy_time(now, unattended);
+                is_grace_over && hosted.is_finished_or_blocked(now)
+            }
+            // Any other job ends with its launcher.
+            Some(_) => !has_launcher && is_grace_over,
+        };
+        if is_abandoned {
+            Next::Exit
+        } else {
+            Next::Continue
+        }
+    }
+}
+
+impl HostedJob {
+    /// Sets `busy_at` to `now`, unless the agent has found that the job has no work left. The agent
+    /// checks that only once the job has been `unattended` by launchers for a failure timeout.
+    fn update_busy_time(&mut self, now: Duration, unattended: Duration) {
+        let liveness = &self.agent.liveness;
+        let should_check = unattended > self.job.settings.failure_timeout;
+        liveness
+            .should_check_idle
+            .store(should_check, Ordering::Relaxed);
+        if !liveness.is_idle.load(Ordering::Relaxed) {
+            self.busy_at = now;
+        }
+    }
+
+    /// Whether the job has no work left, or its cluster has had no leader or no stations for long.
+    fn is_finished_or_blocked(&self, now: Duration) -> bool {
+        let timeout = self.job.settings.failure_timeout;
+        // Keep a finished job's page servers up for a while, so that the other agents can also see
+        // that the job is over.
+        let is_finished = now - self.busy_at > 2 * timeout;
+        let is_blocked = now - self.stations_seen_at > LONG_GRACE_TIMEOUTS * timeout;
+        is_finished || is_blocked
+    }
+}

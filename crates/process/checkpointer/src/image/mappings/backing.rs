@@ -1,0 +1,194 @@
+//! Decides where a restore gets the contents of each mapping from.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::{Backing, SHARED_MEMORY_NAMES, is_system_file};
+use crate::error::{Result, device_remedy, unsupported};
+use crate::files::{NamedFile, is_unlinked};
+use crate::image::open_files::unnamed::is_write_sealed;
+use crate::image::system_v;
+use crate::memory::ObjectId;
+use crate::procfs::{self, Vma};
+use crate::sys::Pid;
+use crate::tracer::Target;
+
+/// The prefixes of mappings that cannot be restored.
+const REFUSED_NAMES: [&str; 5] = [
+    "/SYSV",
+    "anon_inode:",
+    "socket:",
+    "/secretmem (",
+    "/dmabuf:",
+];
+
+/// Decides where a restore gets the contents of the mapping `vma` from, or refuses the checkpoint.
+/// `code` lists the files that have an executable mapping, and `unnamed` the job's open deleted
+/// files and memfds.
+pub(super) fn find_backing(
+    process: &mut Target<'_>,
+    vma: &Vma,
+    code: &BTreeSet<ObjectId>,
+    unnamed: &[(usize, File)],
+) -> Result<Backing> {
+    // A System V segment can be restored only in the job's own IPC namespace. Without one, the
+    // next check refuses it, because `REFUSED_NAMES` includes "/SYSV".
+    if vma.is_named("/SYSV") && system_v::is_isolated() {
+        return Ok(segment_backing(process.pid, vma));
+    }
+    if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {
+        return refuse(vma);
+    }
+
+    let is_code = code.contains(&ObjectId::without_name(vma));
+    // Two kinds of file mappings are restored as anonymous memory: the inaccessible ones with which
+    // libraries reserve the gaps between their segments, and private ones of `/dev/zero`.
+    let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
+    let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
+    let maps_a_file = vma.inode != 0;
+    if maps_a_file && !is_gap && !is_private_zeros {
+        file_backing(process, vma, code, unnamed)
+    } else if vma.is_named("[stack]") {
+        Ok(Backing::Stack)
+    } else if vma.is_named("[vdso]") {
+        // The program has cached addresses in this vDSO, and another kernel has a different one.
+        Ok(Backing::Copy)
+    } else {
+        Ok(Backing::Anonymous)
+    }
+}
+
+/// Describes the System V segment that process `pid` has attached as `vma`.
+fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
+    // The mode of this link shows how the segment was attached, whatever `mprotect` did later.
+    let Range { start, end } = vma.range;
+    let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
+    let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
+    Backing::Segment {
+        // The inode number is only the segment's id, so the name is needed to make it unique.
+        object: ObjectId::with_name(vma),
+        id: vma.inode as i32,
+        flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
+    }
+}
+
+/// Decides where a restore gets the contents of `vma`, which maps a file.
+///
+/// Code and read-only system files are stored in the checkpoint, because another host may lack
+/// them. Other files are mapped again by name. If the file cannot be opened, the mapped pages are
+/// copied. `code` lists the files that have an executable mapping, and `unnamed` the job's open
+/// deleted files and memfds.
+fn file_backing(
+    process: &mut Target<'_>,
+    vma: &Vma,
+    code: &BTreeSet<ObjectId>,
+    unnamed: &[(usize, File)],
+) -> Result<Backing> {
+    let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
+    let id = ObjectId::with_name(vma);
+    // `process.code` has the code files that the checkpointer already holds open. Their names no
+    // longer matter.
+    if !is_writable && process.code.contains(&id) {
+        return Ok(Backing::Code(id));
+    }
+
+    // If the mapped name has been deleted, the file may still have another hard link.
+    let root = process.files.root();
+    let hard_link = process
+        .files
+        .other_name(vma.inode)
+        .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
+    let is_nameless = hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name));
+    if is_nameless {
+        return Ok(unnamed_backing(vma, unnamed));
+    }
+
+    let is_code = code.contains(&ObjectId::without_name(vma));
+    if !is_writable && (is_code || is_system_file(vma)) {
+        if process.code.try_open(&id) {
+            return Ok(Backing::Code(id));
+        }
+        return Ok(Backing::Copy);
+    }
+
+    let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
+    match fs::metadata(root.resolve(&location)) {
+        Ok(metadata) if metadata.is_file() => {
+            let file = NamedFile::new(location);
+            Ok(Backing::File { file, is_writable })
+        }
+        // This is a device or a similar object, whose state cannot be saved.
+        Ok(_) => refuse(vma),
+        Err(_) => Ok(Backing::Copy),
+    }
+}
+
+/// Finds the file of `vma`, which has no name, among the job's open `unnamed` files (deleted files
+/// and memfds). If it is not there, it cannot be opened, so the mapped pages are copied.
+fn unnamed_backing(vma: &Vma, unnamed: &[(usize, File)]) -> Backing {
+    for (index, file) in unnamed {
+        if maps_file(vma, &procfs::path_of(file)) {
+            return Backing::Unnamed {
+                index: *index,
+                is_write_sealed: is_write_sealed(file),
+            };
+        }
+    }
+    Backing::Copy
+}
+
+/// Refuses the checkpoint because `vma` maps a device or a similar object.
+fn refuse(vma: &Vma) -> Result<Backing> {
+    let name = &vma.name;
+    unsupported(format!("maps {}{}", name.display(), device_remedy(name)))
+}
+
+/// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Equal inode numbers
+/// do not prove that, because each tmpfs counts from 1, so the file systems must match too.
+fn maps_file(vma: &Vma, path: &Path) -> bool {
+    let Ok(file) = path.metadata() else {
+        return false;
+    };
+    if file.ino() != vma.inode {
+        return false;
+    }
+    if file.dev() == vma.device {
+        return true;
+    }
+
+    // The devices differ. For memfds and anonymous shared memory, that is conclusive.
+    if SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)) {
+        return false;
+    }
+
+    // For Btrfs and overlays, however, `/proc` shows another device than `stat` does. So take the
+    // device from the mapped name's nearest surviving directory. Failing that, `path` may be a link
+    // in `/proc/PID/fd` that shows the same deleted name.
+    let directory = vma
+        .name
+        .ancestors()
+        .skip(1)
+        .find_map(|it| it.metadata().ok());
+    directory.is_some_and(|directory| directory.dev() == file.dev())
+        || fs::read_link(path).is_ok_and(|target| target == vma.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_inode_numbers_on_different_file_systems_are_distinguished() {
+        let file = tempfile::tempfile().unwrap();
+        let (path, inode) = (procfs::path_of(&file), file.metadata().unwrap().ino());
+        let maps = |name: &Path| {
+            let line = format!("0-1000 rw-s 0 00:00 {inode} {}", name.display());
+            maps_file(&Vma::parse(line.as_bytes()).unwrap(), &path)
+        };
+        assert!(maps(&fs::read_link(&path).unwrap()));
+        assert!(!maps("/memfd:a (deleted)".as_ref()) && !maps("/proc/a (deleted)".as_ref()));
+    }
+}

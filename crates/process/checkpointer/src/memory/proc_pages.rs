@@ -1,0 +1,48 @@
+//! Reads the flags and the contents of a process's pages through `/proc`.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use procfs_core::process::MemoryPageFlags as Page;
+
+use super::{PAGE_BYTES, read_pages};
+use crate::sys::Pid;
+use crate::tracer::RESERVED;
+use crate::{RangeSet, procfs};
+
+/// Size of an entry in `/proc/PID/pagemap`.
+pub(super) const ENTRY_BYTES: u64 = 8;
+
+/// Returns whether the soft-dirty bits of a process cover all writes since the companion cleared
+/// them. The stub's code is kept dirty, so its bit is missing if the kernel has no such bits, or if
+/// the program clears them too, as some garbage collectors do.
+pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
+    let mut entry = [0; ENTRY_BYTES as usize];
+    let offset = RESERVED.start / PAGE_BYTES * ENTRY_BYTES;
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"));
+    let is_stub_dirty = pagemap.is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
+        && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY);
+    let mut open_files = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
+    is_stub_dirty && !open_files.any(|path| path.ends_with("clear_refs"))
+}
+
+/// Returns whether a page exists, and belongs to the process rather than to a file.
+pub(super) fn is_private(flags: Page) -> bool {
+    flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE)
+}
+
+/// Returns whether a page may have changed since the soft-dirty bits were cleared. That includes
+/// any shared page, because a discarded page that was read again is the shared zero page.
+pub(super) fn may_be_written(flags: Page) -> bool {
+    flags.contains(Page::SOFT_DIRTY) || !flags.intersects(Page::MMAP_EXCLUSIVE | Page::SWAP)
+}
+
+/// Fills `buffer` from `/proc/PID/mem`, which also reads inaccessible pages, and leaves shared
+/// pages shared. Returns the unreadable pages.
+pub(super) fn read_proc_mem(memory: &File, address: u64, buffer: &mut [u8]) -> RangeSet {
+    let mut unreadable = RangeSet::default();
+    let read = |at, it: &mut _| Ok::<_, Infallible>(memory.read_at(it, at).unwrap_or(0));
+    let Ok(()) = read_pages(address, buffer, &mut unreadable, read);
+    unreadable
+}

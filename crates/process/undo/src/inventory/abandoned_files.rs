@@ -1,0 +1,168 @@
+//! Tracks the scratch files that the job leaves behind when it moves to another host, and deletes
+//! these outdated copies if it returns.
+
+use std::fs;
+use std::time::SystemTime;
+
+use super::{Catalog, Entry, Recovery, Relocation, Role, Status, is_own};
+use crate::error::Result;
+use crate::rollback::Context;
+use crate::rollback::scan::Scan;
+use crate::{FileId, Location, Root};
+
+/// Maximum number of files that are remembered from before the latest move.
+const ABANDONED_MAX: usize = 1 << 14;
+
+impl Catalog {
+    /// Bounds the list of scratch files that the job has left behind on other hosts. Retains those
+    /// whose names the job still uses, and at most [`ABANDONED_MAX`] others. A forgotten file is
+    /// not deleted if the job returns to its host.
+    fn limit_abandoned(&mut self) {
+        let mut unused_name_count = 0;
+        self.abandoned.retain(|file, copies| {
+            if copies.is_empty() {
+                return false;
+            }
+            if self.entries.contains_key(file) {
+                return true;
+            }
+            unused_name_count += 1;
+            unused_name_count <= ABANDONED_MAX
+        });
+    }
+}
+
+impl Recovery {
+    /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
+    pub(crate) fn is_outdated_copy(&self, root: &Root, file: &Location) -> bool {
+        if !self.catalog.abandoned.contains_key(file) {
+            return false;
+        }
+        let path = root.resolve(file);
+        let is_unchanged = |now| self.catalog.compare_abandoned(file, &now) == Some(true);
+        Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
+    }
+
+    /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
+    /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
+    /// on this host, and logs the files that now remain on the previous one.
+    pub(crate) fn clean_up_scratch_copies(
+        &mut self,
+        context: &Context<'_>,
+        scan: &Scan,
+    ) -> Result<()> {
+        self.delete_outdated_copies(context)?;
+        self.catalog.limit_abandoned();
+        self.log_upcoming_ctime_changes(context, scan)?;
+
+        let abandoned = self.find_files_left_behind(context.root, scan);
+        self.log_relocation(context, &abandoned, |batch| {
+            Relocation::Abandoned(batch, SystemTime::now())
+        })
+    }
+
+    /// Deletes the temporary files that the job has left on this host when it moved away earlier.
+    fn delete_outdated_copies(&self, context: &Context<'_>) -> Result<()> {
+        // In reverse order, a directory is emptied before it is removed.
+        for file in self.catalog.abandoned.keys().rev() {
+            let path = context.root.resolve(file);
+            if self.is_outdated_copy(context.root, file) {
+                // Fail if the job may be running on another host by now.
+                context.host.check_lease()?;
+                // The error is ignored, because a directory that has other files is meant to stay.
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs which of the checkpoint's files the rollback is about to touch, so that a later restore
+    /// does not mistake their new ctime for a write by another process.
+    fn log_upcoming_ctime_changes(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
+        let mut files = Vec::new();
+        for (file, Entry { status, .. }) in &self.catalog.entries {
+            // The entry has no ctime if an earlier restore has logged the file already.
+            if status.changed.is_none() {
+                continue;
+            }
+            let is_path_in_undo_log = scan.locate_old_path(file).node.is_some();
+            if is_path_in_undo_log || scan.changes.get(status.id).is_some() {
+                files.push((file.clone(), status.id));
+            }
+        }
+        self.log_relocation(context, &files, Relocation::RolledBack)
+    }
+
+    /// Returns the scratch files that the job has created or changed on a previous host, and that
+    /// this host does not see. The rollback cannot reach them, so the caller records them for
+    /// deletion in case the job returns to that host.
+    fn find_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+        let mut files = self.listed_files_left_behind(root, scan);
+        // If the job has renamed a file after the checkpoint, the other host may have either name.
+        let renamed = files
+            .iter()
+            .filter_map(|(file, id)| Some((new_name(scan, file)?, *id)));
+        files.extend(Vec::from_iter(renamed));
+
+        files.extend(new_files_left_behind(scan));
+        files.retain(|(file, _)| self.catalog.scratch_space.is_scratch(file));
+        files
+    }
+
+    /// Returns the job's own scratch files in the checkpoint whose inodes are not on this host.
+    /// Only those that the checkpoint can re-create count, because these copies may be deleted.
+    fn listed_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+        let mut files = Vec::new();
+        for (file, entry) in &self.catalog.entries {
+            let belongs_to_job = match entry.role {
+                Role::Created => true,
+                Role::Changed => entry.stored.is_some(),
+                Role::Input | Role::Parent => false,
+            };
+            let is_disposable = belongs_to_job && entry.can_be_recreated();
+            if !is_disposable || !self.catalog.scratch_space.is_scratch(file) {
+                continue;
+            }
+            let location = scan.locate_old_path(file).location;
+            let present = location.and_then(|location| Status::at(&root.resolve(&location)));
+            let is_on_this_host = present.is_some_and(|now| now.id.is_same_inode(entry.status.id));
+            if !is_on_this_host {
+                files.push((file.clone(), entry.status.id));
+            }
+        }
+        files
+    }
+}
+
+/// Returns the names of the objects that the job has created after the checkpoint, and that `scan`
+/// has not found on this host.
+fn new_files_left_behind(scan: &Scan) -> Vec<(Location, FileId)> {
+    let mut files = Vec::new();
+    for (id, node) in scan.changes.iter() {
+        if node.is_new()
+            && !scan.found.contains_key(&id)
+            && let Some(file_id) = node.id
+        {
+            for entry in &node.names {
+                if let Some(location) = scan.changes.location_of(entry) {
+                    files.push((location, file_id));
+                }
+            }
+        }
+    }
+    files
+}
+
+/// Returns the name that `file` has got since the checkpoint, if the job has renamed it or a
+/// directory above it.
+fn new_name(scan: &Scan, file: &Location) -> Option<Location> {
+    let with_node = |ancestor: Location| {
+        scan.locate_old_path(&ancestor)
+            .node
+            .map(|node| (ancestor, node))
+    };
+    let (recorded_ancestor, node) = file.ancestors().find_map(with_node)?;
+    let mut latest = file.clone();
+    latest.on_rename(&recorded_ancestor, &scan.changes.location(node)?);
+    (latest != *file).then_some(latest)
+}

@@ -1,0 +1,245 @@
+//! Decides which directory entries a rollback leaves in place, and what must then stay with them.
+
+use std::collections::BTreeSet;
+
+use super::conflict_plan::{Plan, Planner};
+use super::scan::Occupant;
+use crate::log::change_set::{NodeId, Place};
+use crate::{Creation, Location, nfs};
+
+impl Planner<'_> {
+    /// Reports a conflict for the directory entry, which is then moved out of the way or kept.
+    fn report_name_conflict(&mut self, entry: &Place, problem: &str) {
+        self.report_conflict(
+            &self.scan.entry_location(entry).unwrap_or_default(),
+            problem,
+        );
+        if self.is_rollback_forced() {
+            self.plan.entries_to_set_aside.insert(entry.clone());
+        } else {
+            self.plan.kept_entries.insert(entry.clone());
+        }
+    }
+
+    /// Plans for the directory entries that other processes have created (`Foreign`). A directory
+    /// with such an entry is shared, which casts doubt on the entries in it that are attributed to
+    /// the job only by their timestamps, so those are checked too.
+    pub(super) fn plan_foreign_entries(&mut self) {
+        let scan = self.scan;
+        let mut shared_directories = BTreeSet::new();
+        for (entry, occupant) in &scan.entries {
+            if let Occupant::Foreign(_) = occupant {
+                shared_directories.insert(entry.directory);
+            }
+        }
+        for (entry, occupant) in &scan.entries {
+            match *occupant {
+                Occupant::Foreign(kind) => self.plan_foreign_entry(entry, kind),
+                Occupant::Node(id) if shared_directories.contains(&entry.directory) => {
+                    self.check_presumed_creation(entry, id);
+                }
+                Occupant::Node(_) => {}
+            }
+        }
+    }
+
+    /// Plans for the directory entry, at which another process has put an object of the file type
+    /// `kind`. The object stays, and is a conflict if the job needs its name.
+    fn plan_foreign_entry(&mut self, entry: &Place, kind: u32) {
+        let changes = &self.scan.changes;
+        let logged = changes.entry_state_at(entry);
+        let (object_at_checkpoint, object_of_job) = (logged.old, logged.current);
+
+        // If the job has created a directory of this name too, the restored program can use the
+        // other process's directory when it repeats its `mkdir`.
+        let is_new_directory = |id: NodeId| changes[id].is_directory() && changes[id].is_new();
+        let has_job_made_directory =
+            object_at_checkpoint.is_none() && object_of_job.is_some_and(is_new_directory);
+        if kind == libc::S_IFDIR && has_job_made_directory {
+            self.plan.kept_directories.push(entry.clone());
+            self.plan.kept_entries.insert(entry.clone());
+            return;
+        }
+
+        // The rollback, or the program's repeated call, would replace the other process's object.
+        let job_needs_name =
+            logged.is_changed && (object_at_checkpoint.is_some() || object_of_job.is_some());
+        if job_needs_name && !self.is_exempt(entry) {
+            self.report_name_conflict(entry, "another file has taken its name");
+        } else {
+            self.plan.kept_entries.insert(entry.clone());
+        }
+    }
+
+    /// Returns whether the directory entry has a path that the rollback leaves alone.
+    fn is_exempt(&self, entry: &Place) -> bool {
+        let location = self.scan.entry_location(entry).unwrap_or_default();
+        self.exempt_paths.contains(&location)
+    }
+
+    /// Reports a conflict if the rollback would delete the object `id` at `entry` although only its
+    /// timestamps suggest that the job has created it. That happens if the record of its creation
+    /// was lost with the job's host, and other processes also write to its directory.
+    fn check_presumed_creation(&mut self, entry: &Place, id: NodeId) {
+        let node = &self.scan.changes[id];
+        // A reconstructed record has one of these two kinds, and never the flags of an `open`.
+        let may_be_reconstructed =
+            matches!(node.creation, Some(Creation::Other | Creation::Directory));
+        if !(node.is_unattributed && may_be_reconstructed) {
+            return;
+        }
+        // On a local disk, any other creator has failed with the host, and no longer uses the
+        // object. On a file server, it may still be running on another host.
+        let location = self.scan.entry_location(entry).unwrap_or_default();
+        if nfs::is_local(&self.context.root.resolve(&location)) {
+            return;
+        }
+        self.report_conflict(
+            &location,
+            "the job or another process has created it when the job's host was lost",
+        );
+        if !self.is_rollback_forced() {
+            self.plan.keeping_name.insert(id);
+        }
+    }
+
+    /// Makes the rollback leave the exempt paths alone, which are those named with `--shared` and
+    /// those with a conflict.
+    pub(super) fn keep_exempt_paths(&mut self) {
+        if self.exempt_paths.is_empty() {
+            return;
+        }
+        // Keep the directory entries that have an exempt path.
+        let scan = self.scan;
+        for (id, directory) in scan.changes.iter().filter(|(_, node)| node.is_directory()) {
+            let Some(parent) = self.scan.object_location(id) else {
+                continue;
+            };
+            for name in directory.entries.keys() {
+                if self.exempt_paths.contains(&parent.child(name)) {
+                    self.plan.kept_entries.insert(Place::new(id, name.clone()));
+                }
+            }
+        }
+        // Keep the contents of the objects that the kept entries refer to.
+        for (entry, occupant) in &self.scan.entries {
+            if let Occupant::Node(id) = occupant
+                && self.plan.kept_entries.contains(entry)
+            {
+                self.plan.keeping_contents.insert(*id);
+            }
+        }
+    }
+
+    /// Propagates the decisions to leave objects and directory entries in place, up to a fixed
+    /// point. An entry that stays keeps its directory from being deleted, and keeps the object that
+    /// formerly had its name from returning, which can in turn force further entries to stay.
+    pub(super) fn propagate_kept_entries(&mut self) {
+        let kept_count = |plan: &Plan| plan.keeping_name.len() + plan.kept_entries.len();
+        loop {
+            let count_before = kept_count(&self.plan);
+            // In reverse order, children precede their parents, so one pass covers a whole subtree.
+            for (entry, occupant) in self.scan.entries.iter().rev() {
+                if let Occupant::Node(id) = *occupant {
+                    self.keep_entry_if_object_stays(entry, id);
+                }
+                self.keep_parent_if_entry_stays(entry);
+            }
+            self.keep_objects_without_way_back();
+            if kept_count(&self.plan) == count_before {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the plan already keeps the directory entry, or sets it aside.
+    fn has_plan_for(&self, entry: &Place) -> bool {
+        self.plan.kept_entries.contains(entry) || self.plan.entries_to_set_aside.contains(entry)
+    }
+
+    /// Keeps the directory entry if `id`, the object that it refers to, must keep its present
+    /// name. That is a conflict if another object had the name at the checkpoint and needs it back.
+    fn keep_entry_if_object_stays(&mut self, entry: &Place, id: NodeId) {
+        if !self.plan.keeping_name.contains(&id) || self.has_plan_for(entry) {
+            return;
+        }
+        let object_at_checkpoint = self.scan.changes.entry_state_at(entry).old;
+        if object_at_checkpoint.is_some_and(|old| old != id) {
+            let problem = "another process uses the file that has taken its name";
+            self.report_name_conflict(entry, problem);
+        } else {
+            self.plan.kept_entries.insert(entry.clone());
+        }
+    }
+
+    /// Keeps the rollback from deleting the parent directory of `entry`, if the job has created
+    /// that directory after the checkpoint but the entry will still exist after the rollback.
+    fn keep_parent_if_entry_stays(&mut self, entry: &Place) {
+        let parent = entry.directory;
+        let existed_at_checkpoint = self.scan.changes.entry_state_at(entry).old.is_some();
+        let exists_afterwards = existed_at_checkpoint || self.has_plan_for(entry);
+        if exists_afterwards && self.scan.changes[parent].is_new() {
+            let is_newly_kept = self.plan.keeping_name.insert(parent);
+            if is_newly_kept {
+                self.plan_undeletable_directory(parent);
+            }
+        }
+    }
+
+    /// Plans for a `directory` that the job has created after the checkpoint, but that cannot be
+    /// deleted because some of its entries stay. That is harmless if the restored program can reuse
+    /// the directory when it repeats its `mkdir`, and otherwise a conflict.
+    fn plan_undeletable_directory(&mut self, directory: NodeId) {
+        let scan = self.scan;
+        let Some(entry) = scan.found[&directory].visible_names.first() else {
+            return;
+        };
+        // Reuse requires that the job's first use of this name was the `mkdir`.
+        let had_other_object = scan.changes.entry_state_at(entry).has_lost_occupant;
+        let is_named_by_mkdir = scan.changes[directory].creation == Some(Creation::Directory);
+        if is_named_by_mkdir && !had_other_object {
+            self.plan.kept_directories.push(entry.clone());
+            return;
+        }
+
+        // The directory cannot be reused, so neither can its subdirectories.
+        let location = scan.entry_location(entry).unwrap_or_default();
+        let is_inside = |inner: &Place| {
+            scan.entry_location(inner)
+                .is_some_and(|path| path.is_within(&location))
+        };
+        self.plan.kept_directories.retain(|kept| !is_inside(kept));
+        if !self.exempt_paths.contains(&location) {
+            self.report_conflict(
+                &location,
+                "it has entries of other processes, and the job needs its name",
+            );
+            if self.is_rollback_forced() {
+                self.plan.entries_to_set_aside.insert(entry.clone());
+            }
+        }
+    }
+
+    /// Makes each object from the checkpoint stay where it is if it cannot return to its old name.
+    /// The exception is a file whose loss the restore can cope with, as by re-creating it.
+    fn keep_objects_without_way_back(&mut self) {
+        let (scan, recovery, root) = (self.scan, self.recovery, self.context.root);
+        for (id, node) in scan.changes.iter() {
+            let is_top_directory = id == NodeId::WORKING || id == NodeId::ROOT;
+            if node.is_new() || is_top_directory || !scan.found.contains_key(&id) {
+                continue;
+            }
+            let can_return = node.old_name.as_ref().is_some_and(|old_entry| {
+                let parent_exists = scan.found.contains_key(&old_entry.directory);
+                parent_exists && !self.plan.kept_entries.contains(old_entry)
+            });
+            if can_return {
+                continue;
+            }
+            let is_loss_covered = |old: Location| recovery.covers_loss_of(root, &old);
+            if node.is_directory() || !scan.changes.old_location(id).is_some_and(is_loss_covered) {
+                self.plan.keeping_name.insert(id);
+            }
+        }
+    }
+}
