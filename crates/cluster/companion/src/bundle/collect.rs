@@ -99,6 +99,25 @@ fn prepend_manifest(manifest: Vec<u8>, mut files: Vec<u8>) -> Vec<u8> {
     files
 }
 
+fn unsupported(path: &Path, reason: String) -> BundleError {
+    BundleError::Unsupported(path.to_owned(), reason)
+}
+
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
+    move |error| BundleError::File(path.to_owned(), error)
+}
+
+/// Fails if the executable at `path` is setuid or setgid, because its copy would not be.
+fn reject_setuid(path: &Path) -> Result<(), BundleError> {
+    let mode = fs::metadata(path).map_err(file_error(path))?.mode();
+    if mode & (Mode::SUID | Mode::SGID).bits() != 0 {
+        let reason = "is setuid or setgid, which has no effect under Plurix; run a copy without \
+                      those bits";
+        return Err(unsupported(path, reason.to_owned()));
+    }
+    Ok(())
+}
+
 /// Returns the byte range within the ELF file `contents` that holds the path of its dynamic loader
 /// (the `PT_INTERP` segment), or `None` for a static executable. The range lets a host replace that
 /// path later. `path` is only used in errors.

@@ -160,7 +160,7 @@ fn unattributed_bytes_are_preserved_in_a_file_that_cannot_get_its_name_back() {
     append_foreign(job.work.join("b"));
     job.policy.on_conflict = OnConflict::Keep;
     job.roll_back().unwrap();
-    assert!(contains(&job.work, b"Xld contents") && contains(&job.work, b"foreign"));
+    assert!(contains(job.top.path(), b"Xld contents") && contains(&job.work, b"foreign"));
 }
 
 #[test]
