@@ -48,7 +48,7 @@ impl Claim {
     /// whether that has succeeded.
     ///
     /// A launcher that attaches to a running job first writes a random challenge to the heap. A
-    /// live launcher clears challenges regularly, so an intact one shows that there is none.
+    /// live launcher clears challenges regularly, so an intact one shows that no launcher is alive.
     fn acquire(&mut self, station: &mut Station) -> plurix::Result<bool> {
         // Set a bit, so that the value differs from `NO_CHALLENGE`.
         let challenge = crate::random() | 1;

@@ -40,8 +40,8 @@ impl Site {
         // Start the processes through `/proc`, because the daemon's executable may be an unlinked
         // copy, or be replaced during a long job.
         symlink(format!("/proc/{}/exe", std::process::id()), &executable)?;
-        let has_initial_hosts = job.revision == 0;
-        let key_files = if has_initial_hosts {
+        let has_initial_layout = job.revision == 0;
+        let key_files = if has_initial_layout {
             job.keys.expose(&keys)?
         } else {
             // The job's layout has changed since its start, so this host may have been added later

@@ -346,18 +346,16 @@ impl Daemon {
         let job = job.filter(|job| job.is_committed).cloned();
         self.reply(launcher_id, Reply::Hello(job.map(Box::new)));
         // Repeat the agent's latest list of its stations, which this launcher has missed.
-        if let Some(stations) = self
-            .hosted
-            .as_ref()
-            .and_then(|it| it.stations_reply.clone())
+        if let Some(hosted) = &self.hosted
+            && let Some(stations) = &hosted.stations_reply
         {
-            self.reply(launcher_id, stations);
+            self.reply(launcher_id, stations.clone());
         }
         Ok(())
     }
 
-    /// Executes a `request` of the launcher `launcher_id`, and sends any
-    /// answer to that launcher. Returns whether the daemon continues.
+    /// Executes a `request` of the launcher `launcher_id`, and sends any answer to that launcher.
+    /// Returns whether the daemon continues.
     fn execute(&mut self, launcher_id: u64, request: Request) -> Result<Next> {
         match request {
             Request::Reserve { dir, run } => self.reserve(launcher_id, dir.into(), run)?,

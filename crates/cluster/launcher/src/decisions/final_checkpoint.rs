@@ -80,16 +80,17 @@ impl FinalCheckpoint {
             }
         }
 
-        // `since` is set once a final checkpoint is wanted.
         if self.wanted_since.is_some() {
             return false;
         }
-        if self.is_resumable && self.program_stage != Stage::Finish {
+        let is_wanted = self.is_resumable && self.program_stage != Stage::Finish;
+        if is_wanted {
             self.wanted_since = Some(now);
         } else {
+            // Recording any result makes the run stop immediately.
             self.abandon(CheckpointError::Disabled);
         }
-        self.wanted_since.is_some()
+        is_wanted
     }
 
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.

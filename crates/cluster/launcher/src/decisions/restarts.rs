@@ -79,12 +79,8 @@ impl MemberTable {
 
     /// Returns the stations that run or wait for their restart.
     pub(super) fn stations(&self) -> Vec<MemberId> {
-        Vec::from_iter(
-            self.restart_states
-                .keys()
-                .copied()
-                .filter(|it| !it.is_server()),
-        )
+        let members = self.restart_states.keys().copied();
+        members.filter(|it| !it.is_server()).collect()
     }
 
     pub(super) fn is_ready(&self, member: MemberId) -> bool {
@@ -183,7 +179,7 @@ impl MemberTable {
         let has_started = process.ready_at.is_some() || !member.is_server();
         let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
 
-        // A healthy run resets the failure counters, a short run only that of the quick failures.
+        // A short healthy run forgives the quick failures, and a long one also the slow failures.
         if has_progressed
             || *exit == ExitCause::Injected
             || cx.simulates_bug(Mutant::ForgetFailures)

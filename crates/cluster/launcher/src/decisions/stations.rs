@@ -189,7 +189,7 @@ impl Stations {
         self.settled_count = (is_settled && self.moved_at.is_none()).then_some(count);
     }
 
-    /// In a job on several hosts, hands over this host's stations that belong elsewhere, and starts
+    /// In a job on several hosts, transfers this host's stations that belong elsewhere, and starts
     /// the missing ones that belong here. `status` is the leader's, as of `requested_at`. Returns
     /// whether all stations have joined the cluster, and none has to leave this host.
     fn follow_placement(

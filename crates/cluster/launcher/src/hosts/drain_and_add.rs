@@ -4,7 +4,7 @@
 //! layouts in the heap. The agents do the rest, so no launcher has to be attached.
 //!
 //! ```text
-//!   drain: close the store ─► promote a voter ─► Draining ─► stations move ─► shards are copied
+//!   drain: drain the store ─► promote a voter ─► Draining ─► stations move ─► shards are copied
 //!              ─► remove the voter ─► Drained ─► the agent exits
 //!   add:   choose an address ─► Active ─► start the agent ─► assign homes ─► stations move
 //! ```

@@ -141,8 +141,8 @@ fn add_voters(
         };
         // A standalone page server has the number 0.
         let number = if voters.len() == 1 { 0 } else { number };
-        let host = position_in_job(job_hosts, *connection)
-            .expect("only hosts that are job_hosts were surveyed");
+        let host =
+            position_in_job(job_hosts, *connection).expect("only hosts that are up were surveyed");
         let address = SocketAddr::new(ip, info.endpoint.port);
         job.servers.push(Server {
             is_seed: seed.is_some(),
