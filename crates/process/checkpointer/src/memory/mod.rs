@@ -17,7 +17,8 @@
 //! 1. **Whole pages.** A checkpoint stores only whole, aligned pages.
 //! 2. **Separate ranges.** Each process and each pool has its own aligned range of [`SPACE_BYTES`]
 //!    addresses, within its part of the diagram.
-//! 3. **One place.** A page of a process is stored in its address space or in a [`pool`], never in
+//! 3. **One place.** A page of a process is stored in its address space or in a
+//! [`shared_page_pool`], never in
 //!    both.
 //! 4. **Complete pools.** A pool stores each page that a member of its family leaves to it.
 //!    [`PageIndex::assert_covers`] asserts this at the same two times.
@@ -25,8 +26,8 @@
 //!    stops intercepting accesses only after it has installed every stored page, because a missing
 //!    page would then read as zeros.
 //!
-//! [`tracker`], [`pool`], [`snapshot`] and [`mapped_files`] each state an invariant about the
-//! contents of pages. Asserting those would take a copy of the memory.
+//! [`tracker`], [`shared_page_pool`], [`fork_snapshot`] and [`mapped_files`] each state an
+//! invariant about the contents of pages. Asserting those would take a copy of the memory.
 
 mod digests;
 mod fork_snapshot;

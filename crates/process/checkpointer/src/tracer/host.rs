@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::error::Result;
 
-/// The storage and the surroundings of a [`ProcessTree`].
+/// The storage and the surroundings of a [`ProcessTree`](crate::ProcessTree).
 pub trait Host {
     /// Shows a warning to the user.
     fn warn(&mut self, text: String);
