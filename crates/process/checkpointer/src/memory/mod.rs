@@ -18,8 +18,7 @@
 //! 2. **Separate ranges.** Each process and each pool has its own aligned range of [`SPACE_BYTES`]
 //!    addresses, within its part of the diagram.
 //! 3. **One place.** A page of a process is stored in its address space or in a
-//! [`shared_page_pool`], never in
-//!    both.
+//!    [`shared_page_pool`], never in both.
 //! 4. **Complete pools.** A pool stores each page that a member of its family leaves to it.
 //!    [`PageIndex::assert_covers`] asserts this at the same two times.
 //! 5. **Complete loading.** A [`PageSource`] delivers no more than was requested. The [`Loader`]

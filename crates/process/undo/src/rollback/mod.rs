@@ -1,8 +1,8 @@
 //! Returns the program's files to their state at a checkpoint.
 //!
 //! A rollback [reads the log](log), [scans](scan) the disk for the objects of the change set,
-//! [plans](plan) what to do with each, and lets the inventory check all other files. Only then does
-//! it [apply] the plan.
+//! [plans](conflict_plan) what to do with each, and lets the inventory check all other files. Only
+//! then does it [apply] the plan.
 
 mod apply;
 mod conflict_copies;
