@@ -1,7 +1,7 @@
 //! `plurix agent`: the hidden command that `plurix run` starts on each host.
 
 use clap::Args;
-use plurix_launcher::daemon::{relay, serve};
+use plurix_launcher::daemon::{Lifetime, relay, serve};
 use plurix_launcher::hosts::executable_identity;
 
 use crate::{Exit, output, signals};
@@ -28,10 +28,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Set the process name, which would be "exe" if the process was started through /proc.
     rustix::thread::set_name(c"plurix")?;
     signals::survive_user_signals();
+    let lifetime = if options.in_step {
+        Lifetime::SlurmStep
+    } else {
+        Lifetime::Detached
+    };
     match &options.name {
         None => output::print_line(executable_identity()?),
-        Some(_) if options.daemon => serve(options.in_step)?,
-        Some(name) => relay(name, options.in_step)?,
+        Some(_) if options.daemon => serve(lifetime)?,
+        Some(name) => relay(name, lifetime)?,
     }
     Ok(Exit::Done)
 }

@@ -62,9 +62,10 @@ fn exit_with(message: &str, code: i32) -> ! {
 
 /// Returns the code with which this process exits after `error`. The code makes the station restart
 /// the worker immediately (`EXIT_RESTART`), retry after a delay (`EXIT_RETRY`), or leave the job to
-/// other hosts (`EXIT_EXCLUDED`).
+/// other hosts (`EXIT_EXCLUDED`). An error from the companion itself (`Host`) brings its own code.
 fn exit_code(error: &Error, stage: Stage) -> i32 {
     match error {
+        // This only wraps an error that occurred while the program was being paused.
         Error::Unhandled(error) => exit_code(error, stage),
         // The program's processes have vanished, which is reported like a kill.
         Error::Gone => Namespaces::EXIT_KILLED,

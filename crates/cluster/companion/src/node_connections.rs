@@ -89,6 +89,14 @@ fn await_home(station: &mut Station, number: u64) -> plurix::Result<Contact> {
     }
 }
 
+/// Starts the thread that uploads a node's part of each checkpoint of job `number`.
+fn start_uploader(station: &mut Station, number: u64) -> Result<ShardUploader> {
+    let job = station.transaction(|tx| UnmodifiedState::get(tx, number));
+    let team = job.map_err(host_error)?.team;
+    let store = CheckpointStore::for_shards(station, team).map_err(host_error)?;
+    ShardUploader::start(store)
+}
+
 /// Serves as a *node* of job `number`: the worker in `slot` that runs some of the program's threads
 /// for the *home*, which is the worker that has the program's process. Waits for the home to
 /// connect, and returns only with an error, at the latest when that connection ends.
@@ -100,11 +108,7 @@ pub(crate) fn run_node(
 ) -> Result<Infallible> {
     let home = await_home(&mut station, number).map_err(host_error)?;
     let endpoint = open_endpoint(&mut station, number, slot, Some(&home)).map_err(host_error)?;
-    let job = station
-        .transaction(|tx| UnmodifiedState::get(tx, number))
-        .map_err(host_error)?;
-    let store = CheckpointStore::for_shards(&station, job.team).map_err(host_error)?;
-    let uploader = ShardUploader::start(store)?;
+    let uploader = start_uploader(&mut station, number)?;
 
     // Wait for the home for as long as it lives. Without an address, `connect` accepts a connection
     // instead of making one.
@@ -127,7 +131,8 @@ pub(crate) fn run_node(
         Ok(())
     })?;
 
-    // `serve` calls this to connect two nodes: one passes the address, and the other accepts.
+    // `serve` runs the program's threads. It calls this closure to connect to another node at
+    // `address`, or, without an address, to accept that node's connection.
     let connect_to_node = |address: Option<&str>| {
         let lost = |cause: &dyn Display| Error::NodeLost(cause.to_string());
         let address = address.map(str::parse).transpose();
@@ -162,7 +167,7 @@ struct Connector {
 ///
 /// Returns a channel with the outcome of each attempt, which is `None` for a failure. Each outcome
 /// also wakes the `tracer` thread.
-pub(crate) fn connect(
+pub(crate) fn start_connecting(
     shared: &Arc<Shared>,
     tracer: &TracerThread,
     offer: &Offer,
@@ -249,38 +254,45 @@ impl Connector {
             is_alive.unwrap_or(false)
         };
         let mut deadline = Instant::now() + CONNECT_TIMEOUT;
-        while is_alive() {
+        let connection = loop {
+            if !is_alive() {
+                return Ok(());
+            }
             let reason = match self.endpoint.connect(Some(address), deadline, is_alive) {
-                Ok(Some(connection)) => {
-                    // The cluster would not notice a break between just these two hosts, so let
-                    // the connection detect that itself.
-                    connection
-                        .detect_host_failure(heap.failure_timeout)
-                        .map_err(host_error)?;
-                    let socket = duplicate(&connection)?;
-                    // Invite the node to run threads. A refusal becomes `None`, because the node
-                    // itself reports its reason.
-                    let link =
-                        Link::open(connection, &self.offer, name.clone(), address.to_string());
-                    self.send_outcome(link.ok());
-                    shut_down_on_failure(&socket, is_alive);
-                    return Ok(());
-                }
+                Ok(Some(connection)) => break connection,
                 Ok(None) => "it does not answer".to_owned(),
                 Err(error) => error.to_string(),
             };
-
             let has_timed_out = Instant::now() >= deadline;
             if has_timed_out && is_alive() {
-                let text = format!("warning: cannot use {name} at {address}: {reason}");
-                heap.notify(tag::WARNING, &text)?;
-                // Report the failure, so that a starting program does not wait for this node.
-                self.send_outcome(None);
+                self.report_unreachable(node, &reason)?;
                 std::thread::sleep(RETRY_DELAY);
                 deadline = Instant::now() + CONNECT_TIMEOUT;
             }
             std::thread::sleep(POLL_PERIOD / 10);
-        }
+        };
+
+        // The cluster would not notice a break between just these two hosts, so let the connection
+        // detect that itself.
+        connection
+            .detect_host_failure(heap.failure_timeout)
+            .map_err(host_error)?;
+        let socket = duplicate(&connection)?;
+        // Invite the node to run threads. A refusal becomes `None`, because the node itself reports
+        // its reason.
+        let link = Link::open(connection, &self.offer, name.clone(), address.to_string());
+        self.send_outcome(link.ok());
+        shut_down_on_failure(&socket, is_alive);
+        Ok(())
+    }
+
+    /// Warns the user that `node` cannot be reached for this `reason`. Also passes the failure on,
+    /// so that a starting program does not wait for the node.
+    fn report_unreachable(&self, node: &Contact, reason: &str) -> Result<()> {
+        let Contact { name, address, .. } = node;
+        let text = format!("warning: cannot use {name} at {address}: {reason}");
+        self.shared.heap.notify(tag::WARNING, &text)?;
+        self.send_outcome(None);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use plurix_checkpointer::{Host, Library, Result};
+use plurix_checkpointer::{Host, Library, Result, Writers};
 use plurix_jobs::unmodified::tag;
 use plurix_undo as undo;
 
@@ -23,9 +23,9 @@ pub(crate) struct JobHost {
 
 impl undo::Host for Shared {
     /// Adds `entry` to the job's undo log, and returns the new end of the log.
-    fn append(&self, entry: &[u8], is_durable: bool) -> undo::Result<u64> {
+    fn append(&self, entry: &[u8], durability: undo::Durability) -> undo::Result<u64> {
         Ok(self.heap.update(|tx, state| {
-            if is_durable && self.is_resumable {
+            if durability == undo::Durability::Immediate && self.is_resumable {
                 tx.durable();
             }
             state.undo.push(tx, entry)?;
@@ -78,12 +78,12 @@ impl Host for JobHost {
         undo::Host::warn(&*self.shared, text);
     }
 
-    fn set_waiting(&mut self, is_waiting: bool) {
-        if is_waiting {
-            self.shared.watchdog.start_wait();
-        } else {
-            self.shared.watchdog.end_wait();
-        }
+    fn start_wait(&mut self) {
+        self.shared.watchdog.start_wait();
+    }
+
+    fn end_wait(&mut self) {
+        self.shared.watchdog.end_wait();
     }
 
     /// Returns whether the program's writes must wait, because too much output is unpublished or
@@ -94,13 +94,12 @@ impl Host for JobHost {
     }
 
     /// Queues `bytes` that the program has written to its standard output or standard error, and
-    /// makes sure that they reach the heap before the queue grows too long. The writer `is_alone`
-    /// if the job has no other thread.
-    fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
+    /// makes sure that they reach the heap before the queue grows too long.
+    fn write_output(&mut self, stream: usize, bytes: &[u8], writers: Writers) -> Result<()> {
         let shared = &self.shared;
         let mut output = lock(&shared.output);
         let queued_before = output.queued();
-        if !is_alone {
+        if writers == Writers::Several {
             // After a restore, the lines may then be repeated in another order.
             output.mark_concurrent(stream);
         }
@@ -129,7 +128,8 @@ impl Host for JobHost {
     }
 
     fn script(&mut self, path: &Path) -> Result<Option<std::fs::File>> {
-        self.bundle.script(&mut self.shared.heap.station(), path)
+        self.bundle
+            .take_script(&mut self.shared.heap.station(), path)
     }
 
     fn library(&mut self, path: &Path) -> Result<Library> {

@@ -1,4 +1,8 @@
 //! Changes to the page servers of any running cluster, including a manually started one.
+//!
+//! Each page server has a *shard store*, which holds *shards* (pieces of checkpoints) and has the
+//! server's address. A *voter* is a page server that also replicates the heap with Raft. A
+//! *draining* store refuses new shards, and its shards are copied to the other stores.
 
 use std::time::{Duration, Instant};
 

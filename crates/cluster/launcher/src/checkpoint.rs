@@ -1,4 +1,7 @@
 //! Requests a checkpoint from the running jobs before their processes are stopped.
+//!
+//! Requests are numbered, and each station that takes checkpoints reports a *timing* in the
+//! leader's status: the latest request that it has served, and how long its checkpoints take.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -72,8 +75,8 @@ pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
 }
 
 /// Requests a checkpoint of the running jobs with `send_request`, and waits until all of them have
-/// committed it, or until no work is left. Waits for `start_timeout`, and longer while a job that
-/// takes checkpoints is computing.
+/// committed it, or until no work is left. Times out after `start_timeout`, unless a job that takes
+/// checkpoints is computing. In that case, warns once and extends the timeout.
 ///
 /// Fails with `Restarted` if the program was restarted meanwhile, or since the `earlier` status.
 /// The checkpoint then lacks the work that the restart has discarded.

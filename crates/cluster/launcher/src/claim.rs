@@ -28,9 +28,19 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    pub(crate) fn new(is_attaching: bool) -> Self {
+    /// Returns the unacquired claim of the launcher that has started the job.
+    pub(crate) fn for_started_job() -> Self {
         Self {
-            is_attaching,
+            is_attaching: false,
+            generation: None,
+        }
+    }
+
+    /// Returns the unacquired claim of a launcher that attaches to a running job, and so must
+    /// challenge that job's current launcher.
+    pub(crate) fn for_attached_job() -> Self {
+        Self {
+            is_attaching: true,
             generation: None,
         }
     }

@@ -1,5 +1,8 @@
 //! The coordinator of a run: an observer station that sets up the program, polls its progress, and
 //! collects its result.
+//!
+//! It runs on a thread of `plurix run` (the *launcher*), and reports to the *run*, which is that
+//! command's event loop. A *session* lasts from joining the cluster until the connection is lost.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,6 +28,15 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
+
+/// Whether a session of the coordinator has resumed the program of an earlier command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SessionKind {
+    /// The command's first session, which has found the program in the heap.
+    Resuming,
+    /// A session that has set up a new program, or that replaces a lost session.
+    Ordinary,
+}
 
 pub(crate) enum CoordinatorEvent {
     /// The coordinator has joined the cluster, and this handle interrupts it.
@@ -95,23 +107,28 @@ impl Coordinator {
         let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
         // merely rejoins after a lost session.
-        let is_resuming = is_program_in_heap && !self.has_joined;
+        let kind = if is_program_in_heap && !self.has_joined {
+            SessionKind::Resuming
+        } else {
+            SessionKind::Ordinary
+        };
         self.has_joined = true;
 
         self.app.setup(&mut station)?;
         let on_stations = self.apply_resume_options(&mut station)?.unwrap_or_default();
-        if is_resuming {
+        if kind == SessionKind::Resuming {
             self.print(&format!(
                 "resuming the job{on_stations}; use a new --dir to start over"
             ));
         }
 
-        // This must follow the message, which may go to a file that the stations will roll back.
+        // Let the stations of a resumed job start only now, because the message above may go to a
+        // file that they will roll back.
         self.release_resumed_stations(&mut station)?;
         let commit = station.snapshot().0;
         self.send(CoordinatorEvent::SetUp(commit));
 
-        self.await_program(&mut station, is_resuming)?;
+        self.await_program(&mut station, kind)?;
         // Give the run the cluster's status as of the end of the work.
         (self.inputs)(Input::status_of(&self.cluster));
         station.latest()?;
@@ -129,9 +146,8 @@ impl Coordinator {
     }
 
     /// Polls the program's progress, and reports each change to the run, until the program has
-    /// finished. Fails with `Interrupted` if the run stops first. `is_resuming` is set if an
-    /// earlier command has started the program.
-    fn await_program(&mut self, station: &mut Station, is_resuming: bool) -> Result<(), AppError> {
+    /// finished. Fails with `Interrupted` if the run stops first.
+    fn await_program(&mut self, station: &mut Station, kind: SessionKind) -> Result<(), AppError> {
         let start = Instant::now();
         let mut changed_at = start;
         let mut reported = None;
@@ -157,7 +173,7 @@ impl Coordinator {
                 self.send(CoordinatorEvent::Progress(progress, commit));
             }
             if progress.is_finished() {
-                if is_resuming && is_first_poll {
+                if kind == SessionKind::Resuming && is_first_poll {
                     self.print("that run had already finished: this is its stored result");
                 }
                 return Ok(());

@@ -1,4 +1,8 @@
 //! The event loop of a run: it starts the agents and the coordinator, and ends them gracefully.
+//!
+//! An *agent* runs the job's page servers and stations on one host. The *coordinator* is the thread
+//! of this process (the *launcher*) that sets up the program, prints its output and collects its
+//! result. The *view* shows messages and events to the user.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,6 +71,7 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     };
     let hosts = config.hosts.take().unwrap_or_default();
     let timeout = config.settings.failure_timeout;
+    // In a local run, this has no hosts yet. The local agent is added later as its only one.
     let mut remote = Connections::new(hosts, config.dir.as_deref(), timeout)?;
     forward_stop_signals(remote.inputs.clone())?;
     remote.connect()?;
@@ -173,12 +178,17 @@ impl Run<'_> {
         // If another launcher can attach to the job, a claim in the heap decides which one
         // coordinates.
         let is_attachable = local.is_none() && self.config.dir.is_some();
+        let claim = if self.remote.has_attached {
+            Claim::for_attached_job()
+        } else {
+            Claim::for_started_job()
+        };
         let coordinator = Coordinator {
             app,
             cluster: cluster.clone(),
             inputs: self.remote.inputs.clone(),
             has_joined: false,
-            claim: is_attachable.then(|| Claim::new(self.remote.has_attached)),
+            claim: is_attachable.then_some(claim),
             resumption: self.remote.job.as_ref().and_then(|it| it.resumption()),
             should_stop: Arc::clone(&self.program.should_stop),
         };
@@ -491,7 +501,8 @@ impl Run<'_> {
         self.program.should_stop.store(true, Ordering::Release);
         let is_working = self.final_checkpoint.program_stage == Stage::Work;
         let prints_final_output = self.final_checkpoint.is_saved();
-        // A job without `--dir` never rolls its changed files back, so their backups are deleted.
+        // An unmodified executable's files are backed up before it changes them. Without `--dir`,
+        // they will never be rolled back, so the coordinator needs time to delete those backups.
         let deletes_backups = is_working && self.config.is_unmodified && self.config.dir.is_none();
         if prints_final_output || deletes_backups {
             self.await_coordinator(LONG_COORDINATOR_GRACE);

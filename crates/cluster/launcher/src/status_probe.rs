@@ -57,6 +57,7 @@ fn poll(
     let mut changed_at = Instant::now();
     let mut pause = Duration::ZERO;
     loop {
+        // The longer the period has been unchanged, the rarer the requests become.
         let delay = stretched_period(period, changed_at.elapsed());
         // The previous iteration has already slept for `pause`.
         match periods.recv_timeout(delay.saturating_sub(pause)) {

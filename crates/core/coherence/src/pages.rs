@@ -1,4 +1,7 @@
 //! Sets of pages and their contents.
+//!
+//! A *block* is 64 consecutive pages, and a `u64` *mask* has one bit for each of them, with the
+//! lowest page in the lowest bit.
 
 use std::ops::Range;
 

@@ -43,7 +43,7 @@ pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
 pub use memory::{Digests, Loader, PAGE_BYTES, PageIndex, PageSource, Snapshot, Tracker};
 pub use plurix_undo::{
-    Diverged, Files, History, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,
+    Diverged, Files, History, LineOrder, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,
 };
 pub use probe::{Probe, probe_host};
 pub use procfs::{path_of, processes};
@@ -51,4 +51,4 @@ pub use sys::descriptors::duplicate as duplicate_descriptor;
 pub use sys::namespaces::{Namespaces, enter_namespaces};
 pub use sys::stop_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
-pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, ProcessTree};
+pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, ProcessTree, Writers};

@@ -1,4 +1,7 @@
-//! The part that files have in a checkpoint.
+//! Captures the state of a job's files at a checkpoint.
+//!
+//! `Files` is the live state, and `Snapshot` the part that a checkpoint stores. An *epoch* is the
+//! time between two checkpoints. The *recorder* logs how to undo the job's changes in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -79,7 +82,7 @@ impl Files {
     pub(crate) fn new(recorder: Recorder) -> Self {
         let root = recorder.root.clone();
         Self {
-            inventory: SharedInventory::new(root.clone(), recorder.host.is_resumable()),
+            inventory: SharedInventory::new(root.clone(), &*recorder.host),
             recorder: Arc::new(recorder),
             numbers: InodeNumbers::default(),
             has_protected_mapping: false,

@@ -12,8 +12,9 @@ pub enum Error {
     /// This host cannot restore the files, but another host may. The text names the remedy.
     #[error("{0}")]
     Incompatible(String),
-    /// Another thread is writing the file. The operation has had no effect, and can be repeated.
-    #[error("a thread of the program is writing a file")]
+    /// A thread of the program or another process is using a file, or has just changed it or its
+    /// name. The operation can be repeated.
+    #[error("another thread or process is using or changing a file; try again")]
     Busy,
     /// Changes to files or their records may not have reached the disk. The job must roll back.
     #[error("{0}")]

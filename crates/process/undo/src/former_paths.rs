@@ -26,13 +26,19 @@ impl Files {
             || !self.recorder.state().lost_staged_files.is_empty()
     }
 
-    /// Returns whether `path` leads through a directory that the program has yet to create again,
-    /// so that its lookup must fail. A call that `creates_directory` may name such a directory.
-    pub fn is_absent(&self, path: &Path, creates_directory: bool) -> bool {
-        let is_created = |rest: &Path| creates_directory && rest.as_os_str().is_empty();
+    /// Returns whether `path` is or leads through a directory that a rollback could not delete, and
+    /// that the program has yet to create again. Its lookup must then fail.
+    pub fn is_absent(&self, path: &Path) -> bool {
+        self.recorder.has_retained_directories()
+            && resolution_steps(path).any(|(entry, _)| self.recorder.is_retained(&entry))
+    }
+
+    /// Like [`is_absent`](Self::is_absent), but ignores the last component, which `mkdir` creates.
+    pub fn is_parent_absent(&self, path: &Path) -> bool {
+        let is_last = |rest: &Path| rest.as_os_str().is_empty();
         self.recorder.has_retained_directories()
             && resolution_steps(path)
-                .any(|(entry, rest)| !is_created(&rest) && self.recorder.is_retained(&entry))
+                .any(|(entry, rest)| !is_last(&rest) && self.recorder.is_retained(&entry))
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.
@@ -63,7 +69,7 @@ impl Files {
             if !uses_new_path && let Err(error) = link(&*self.recorder.host, old, &root) {
                 return Err(Error::Incompatible(format!(
                     "cannot link {}, the job's old path, to the new one: {error}; the program uses \
-                 that path, so free it or move the job back",
+                     that path, so free it or move the job back",
                     old.display()
                 )));
             }

@@ -5,11 +5,19 @@ use std::time::Duration;
 
 use crate::Result;
 
+/// When an entry of the undo log must become durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// At any later time.
+    Deferred,
+    /// Before the append returns. The whole log must then survive a power failure of all hosts.
+    Immediate,
+}
+
 /// Stores the undo log, and connects it to the job. Several threads use it concurrently.
 pub trait Host: Send + Sync + std::fmt::Debug {
-    /// Appends an entry to the log, and returns the position of the next one. If `is_durable` is
-    /// set, waits until the whole log would survive a power failure of all hosts.
-    fn append(&self, entry: &[u8], is_durable: bool) -> Result<u64>;
+    /// Appends an entry to the log, and returns the position of the next one.
+    fn append(&self, entry: &[u8], durability: Durability) -> Result<u64>;
 
     /// Returns the last entry of the log whose position is less than `end`, with that position.
     fn entry_before(&self, end: u64) -> Result<Option<(u64, Vec<u8>)>>;

@@ -74,20 +74,20 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use checkpoint_files::{Files, Snapshot};
 pub use error::{Error, Result};
-pub use host::Host;
+pub use host::{Durability, Host};
 pub use inventory::{
     History, InodeNumbers, Inventory, SharedInventory, Transaction, is_on_file_server,
 };
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
 pub use log::grant_table::{GrantTable, slot};
-pub use mapped_files::Survey;
+pub use mapped_files::{Epoch, Survey};
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
 pub use output_files::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use procfs::strip_deleted;
 pub use range_set::RangeSet;
-pub use recorder::Recorder;
-pub use repeated_output::{Diverged, Replay};
+pub use recorder::{Reclaim, Recorder};
+pub use repeated_output::{Diverged, LineOrder, Replay};
 pub use rollback::Checkpoint;
 pub use shared_paths::{OnConflict, Policy};
 pub use stat::Stat;

@@ -23,6 +23,15 @@ use crate::access::open_as_owner;
 use crate::backup::BeforeImage;
 use crate::{FileId, Files, Location, RangeSet, Root, nfs, procfs, sys};
 
+/// The epoch of the undo log in which a survey of the mapped files begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Epoch {
+    /// The program has run since the epoch started.
+    Current,
+    /// A checkpoint has started the epoch in this pause.
+    New,
+}
+
 /// The bytes of large mapped files that equal their backups. The caller must
 /// [`exclude`](Self::exclude) the pages that the program has modified since the survey began.
 #[derive(Debug)]
@@ -140,16 +149,15 @@ impl Files {
     /// backups while the program runs, so that the next checkpoint need not compare them in its
     /// pause.
     ///
-    /// Call this while the program is paused, with the files that it has mapped for writing. Set
-    /// `is_new_epoch` if it has not run since [`checkpoint`](Self::checkpoint).
+    /// Call this while the program is paused, with the files that it has mapped for writing.
     pub fn begin_survey<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,
-        is_new_epoch: bool,
+        epoch: Epoch,
     ) -> Survey {
         // Discard the previous survey and its inotify events. Directly after a checkpoint, that
         // survey has ended already, and the events since then must count for this one.
-        if !is_new_epoch {
+        if epoch == Epoch::Current {
             self.end_survey(None);
         }
         let mut names = BTreeMap::new();
@@ -172,7 +180,7 @@ impl Files {
             };
             // Directly after a checkpoint, the whole file equals its backup. Instead of comparing
             // it, rely on the caller's page tracking, and on inotify for other processes' writes.
-            if is_watched && is_new_epoch {
+            if is_watched && epoch == Epoch::New {
                 surveyed.unchanged = surveyed.backed_up_ranges();
                 self.surveys.tracked.insert(id);
                 state.inventory_changes.on_tracked(id);

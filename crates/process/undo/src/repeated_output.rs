@@ -25,6 +25,15 @@ pub struct Replay {
     has_differed: bool,
 }
 
+/// Whether a program prints its lines in the same order in each execution.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LineOrder {
+    /// The job has had only one thread.
+    Reproducible,
+    /// Several threads or processes may print.
+    Varying,
+}
+
 /// The new output differs from the earlier output, and is not text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("after a rollback, the program wrote different binary data than before the failure")]
@@ -32,12 +41,13 @@ pub struct Diverged;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Lines {
-    /// The number of earlier lines with each [`key`] that the program has not repeated yet.
+    /// The number of earlier lines with each `key` that the program has not repeated yet.
     remaining: BTreeMap<Vec<u8>, usize>,
     /// The start of a line with which the earlier output ends.
     unfinished: Vec<u8>,
     /// The start of the line that the program is writing.
     current: Vec<u8>,
+    /// Whether the order of the lines is [`LineOrder::Reproducible`].
     is_ordered: bool,
     /// Number of new lines after which `remaining` is cleared.
     expiry: usize,
@@ -45,35 +55,6 @@ struct Lines {
 
 fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
-}
-
-/// Returns the key by which a line is recognized when the program prints it again after a rollback:
-/// the line without spaces, and with a placeholder for numbers that may differ, such as timings.
-///
-/// `is_ordered` means that the job has only one thread. The order of the lines then identifies
-/// them, so every number is replaced. Otherwise, integers identify a line, and only fractions are
-/// replaced.
-fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
-    const ANY_NUMBER: &[u8] = b"0.0";
-    // A token is a run of digits and points, or any other byte.
-    let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
-    let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
-    let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
-    if !is_ordered && !tokens().any(is_integer) {
-        // Without an integer, only the fractional numbers can identify the line, so retain them.
-        return line.to_vec();
-    }
-
-    let mut key = Vec::new();
-    for token in tokens() {
-        // Padding and signs vary with the numbers.
-        if token == b" " || (is_ordered && token == b"-") {
-            continue;
-        }
-        let may_vary = is_number(token) && (is_ordered || is_fraction(token));
-        key.extend_from_slice(if may_vary { ANY_NUMBER } else { token });
-    }
-    key
 }
 
 fn is_number(token: &[u8]) -> bool {
@@ -119,12 +100,12 @@ impl Replay {
     }
 
     /// Filters `bytes` that the program prints after a rollback: drops what it had already printed
-    /// before, and appends the rest to `output`. `is_ordered` means that the job has had only one
-    /// thread. Fails if binary data differs from the earlier output.
+    /// before, and appends the rest to `output`. Fails if binary data differs from the earlier
+    /// output.
     pub fn filter(
         &mut self,
         mut bytes: &[u8],
-        is_ordered: bool,
+        order: LineOrder,
         output: &mut Vec<u8>,
     ) -> Result<(), Diverged> {
         // As long as the program repeats the earlier output exactly, compare bytes.
@@ -139,7 +120,7 @@ impl Replay {
                     self.matched = 0;
                 }
             } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
-                self.switch_to_lines(is_ordered);
+                self.switch_to_lines(order);
             } else {
                 return Err(Diverged);
             }
@@ -169,7 +150,7 @@ impl Replay {
         self.has_differed |= !self.expected.is_empty();
         if let Some(mut lines) = self.lines.take()
             && !lines.current.is_empty()
-            && key(&lines.current, lines.is_ordered) != key(&lines.unfinished, lines.is_ordered)
+            && lines.key(&lines.current) != lines.key(&lines.unfinished)
         {
             lines.emit(output);
         }
@@ -183,8 +164,7 @@ impl Replay {
 
     /// Called when the program's text first differs from what it printed before the rollback. From
     /// the start of that line on, repetitions are recognized line by line instead of byte by byte.
-    /// `is_ordered` means that the job has only one thread.
-    fn switch_to_lines(&mut self, is_ordered: bool) {
+    fn switch_to_lines(&mut self, order: LineOrder) {
         let expected = std::mem::take(&mut self.expected);
         let matched = std::mem::take(&mut self.matched);
         let last_line_end = expected[..matched].iter().rposition(is_line_end);
@@ -192,7 +172,7 @@ impl Replay {
         let mut lines = Lines {
             // The differing line begins with the bytes that have already matched.
             current: expected[line_start..matched].to_vec(),
-            is_ordered,
+            is_ordered: order == LineOrder::Reproducible,
             expiry: EXPIRY_SLACK_LINES,
             ..Lines::default()
         };
@@ -203,6 +183,34 @@ impl Replay {
 }
 
 impl Lines {
+    /// Returns the key by which a line is recognized when the program prints it again: the line
+    /// without spaces, and with a placeholder for numbers that may differ, such as timings.
+    ///
+    /// If the lines have a reproducible order, that order identifies them, so every number is
+    /// replaced. Otherwise, integers identify a line, and only fractions are replaced.
+    fn key(&self, line: &[u8]) -> Vec<u8> {
+        const ANY_NUMBER: &[u8] = b"0.0";
+        // A token is a run of digits and points, or any other byte.
+        let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
+        let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
+        let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
+        if !self.is_ordered && !tokens().any(is_integer) {
+            // Without an integer, only the fractions can identify the line, so retain them.
+            return line.to_vec();
+        }
+
+        let mut key = Vec::new();
+        for token in tokens() {
+            // Padding and signs vary with the numbers.
+            if token == b" " || (self.is_ordered && token == b"-") {
+                continue;
+            }
+            let may_vary = is_number(token) && (self.is_ordered || is_fraction(token));
+            key.extend_from_slice(if may_vary { ANY_NUMBER } else { token });
+        }
+        key
+    }
+
     /// Adds `bytes`, which the program printed before the rollback, to the lines that are dropped
     /// if it prints them again. Complete lines are counted by their key, which ignores varying
     /// numbers. An incomplete last line stays in `unfinished`.
@@ -210,7 +218,8 @@ impl Lines {
         for part in bytes.split_inclusive(is_line_end) {
             self.unfinished.extend_from_slice(part);
             if part.last().is_some_and(is_line_end) {
-                let key = key(&std::mem::take(&mut self.unfinished), self.is_ordered);
+                let line = std::mem::take(&mut self.unfinished);
+                let key = self.key(&line);
                 *self.remaining.entry(key).or_default() += 1;
                 // Each earlier line allows one more unmatched new line before the matching is given
                 // up.
@@ -238,7 +247,7 @@ impl Lines {
             }
             return;
         }
-        let key = key(&self.current, self.is_ordered);
+        let key = self.key(&self.current);
         match self.remaining.remove(&key) {
             Some(count) => {
                 // The line is a repetition, and is dropped.
@@ -272,36 +281,42 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
+    use super::LineOrder::{Reproducible, Varying};
     use super::*;
 
     #[test]
     fn repeated_output_is_dropped_however_it_is_split() {
-        for (earlier, is_ordered, replayed, new) in [
-            ("a\0b", true, "a\0bcd", "cd"),
-            ("1\n2\n3", true, "1\n2\n34\n", "4\n"),
+        for (earlier, order, replayed, new) in [
+            ("a\0b", Reproducible, "a\0bcd", "cd"),
+            ("1\n2\n3", Reproducible, "1\n2\n34\n", "4\n"),
             (
                 "1: 9 ms\n2: 8 ms\n",
-                true,
+                Reproducible,
                 "1: 11 ms\n2: 7 ms\n3: 7 ms\n",
                 "3: 7 ms\n",
             ),
-            ("a 1\nend\n", true, "a 2\nnew\nend\nend\n", "new\nend\n"),
-            ("1\n3\n5\n", false, "1\n2\n3\n4\n5\n6", "2\n4\n6"),
+            (
+                "a 1\nend\n",
+                Reproducible,
+                "a 2\nnew\nend\nend\n",
+                "new\nend\n",
+            ),
+            ("1\n3\n5\n", Varying, "1\n2\n3\n4\n5\n6", "2\n4\n6"),
             (
                 "t1 0.5 s\nt3 0.5 s\n",
-                false,
+                Varying,
                 "t2 0.4 s\nt3 0.4 s\nt1 0.6 s\n",
                 "t2 0.4 s\n",
             ),
-            ("0.5\n0.7\n", false, "0.6\n0.7\n0.5\n", "0.6\n"),
-            ("t 1\nsum: ", true, "t 2\nsum: 42\n", "42\n"),
-            ("(a,b", true, "(b,a);", "\n(b,a);"),
+            ("0.5\n0.7\n", Varying, "0.6\n0.7\n0.5\n", "0.6\n"),
+            ("t 1\nsum: ", Reproducible, "t 2\nsum: 42\n", "42\n"),
+            ("(a,b", Reproducible, "(b,a);", "\n(b,a);"),
         ] {
             for size in [1, 3, 100] {
                 let (mut replay, mut output) = (Replay::default(), Vec::new());
                 replay.expect(earlier.as_bytes());
                 for part in replayed.as_bytes().chunks(size) {
-                    replay.filter(part, is_ordered, &mut output).unwrap();
+                    replay.filter(part, order, &mut output).unwrap();
                 }
                 replay.finish(&mut output).unwrap();
                 assert_eq!(String::from_utf8(output).unwrap(), new, "{replayed:?}");
@@ -314,8 +329,14 @@ mod tests {
     fn different_or_missing_binary_data_is_an_error() {
         let mut replay = Replay::default();
         replay.expect(b"\x01\x02\x03");
-        assert_eq!(replay.filter(b"\x01", true, &mut Vec::new()), Ok(()));
-        assert_eq!(replay.filter(b"\x04", true, &mut Vec::new()), Err(Diverged));
+        assert_eq!(
+            replay.filter(b"\x01", Reproducible, &mut Vec::new()),
+            Ok(())
+        );
+        assert_eq!(
+            replay.filter(b"\x04", Reproducible, &mut Vec::new()),
+            Err(Diverged)
+        );
         assert_eq!(replay.finish(&mut Vec::new()), Err(Diverged));
     }
 }

@@ -1,4 +1,8 @@
 //! Fetches the files of a bundle from the heap, as in-memory files that the program runs from.
+//!
+//! A *bundle* has a job's executable, script, dynamic loader and libraries from the submitting
+//! host. Its *manifest* has the byte range of each. A library is *unloaded* until the program's
+//! dynamic loader has asked for it.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -13,7 +17,7 @@ use plurix::{Ptr, Station};
 use plurix_checkpointer::{Error, Library, Result, path_of};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{DynamicLoader, FORMAT, LOADER_CACHE, Manifest, StoredLibrary};
+use super::{FORMAT, LOADER_CACHE, Manifest, StoredLibrary};
 use crate::{CompanionError, host_error};
 
 /// The name of the in-memory copy of the dynamic loader.
@@ -73,7 +77,11 @@ impl Bundle {
     /// Returns an in-memory copy of the job's script if `path` names it, so that the interpreter
     /// runs the version that was submitted. Only the first such call returns the copy. After
     /// `None`, the program opens the host's file.
-    pub(crate) fn script(&mut self, station: &mut Station, path: &Path) -> Result<Option<File>> {
+    pub(crate) fn take_script(
+        &mut self,
+        station: &mut Station,
+        path: &Path,
+    ) -> Result<Option<File>> {
         if let Some(script) = &mut self.manifest.script
             // The last word of the interpreter's command line is the path of the script.
             && script.command.last().is_some_and(|name| name == path)
@@ -94,25 +102,14 @@ impl Bundle {
     ///
     /// Also copies the dynamic loader of the submitting host, and patches the executable to use
     /// that copy, so that the loader matches the bundled libraries.
-    pub(crate) fn executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
+    pub(crate) fn fetch_executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
         self.executable_name = path.file_name().unwrap_or_default().to_owned();
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
-        if let Some(DynamicLoader {
-            contents,
-            path_range,
-        }) = self.manifest.loader.clone()
-        {
-            let loader = self.fetch(station, Path::new(LOADER_NAME), contents)?;
-            // Overwrite the loader's path in the executable with the copy's `/proc` path, padded
-            // with NULs. If that does not fit, the original path remains, and must exist here.
-            let mut new_path = path_of(&loader).into_os_string().into_encoded_bytes();
-            if new_path.len() <= path_range.len() {
-                new_path.resize(path_range.len(), 0);
-                let written = executable.write_all_at(&new_path, path_range.start as u64);
-                written.map_err(host_error)?;
-            }
-            // The copy's path is valid only while its descriptor stays open.
-            self.loader = Some(loader);
+        if let Some(loader) = self.manifest.loader.clone() {
+            let loader_copy = self.fetch(station, Path::new(LOADER_NAME), loader.contents)?;
+            patch_loader_path(&executable, loader.path_range, &loader_copy)?;
+            // The patched path is valid only while the copy's descriptor stays open.
+            self.loader = Some(loader_copy);
         }
         Ok(executable)
     }
@@ -120,7 +117,7 @@ impl Bundle {
     /// Returns the bundled library, dynamic loader or executable whose in-memory copy is called
     /// `name`, so that the profiler can read its symbols. Returns `None` if there is no such file,
     /// or if the heap cannot be read.
-    pub(crate) fn contents(&self, station: &mut Station, name: &OsStr) -> Option<Vec<u8>> {
+    pub(crate) fn read_file(&self, station: &mut Station, name: &OsStr) -> Option<Vec<u8>> {
         let manifest = &self.manifest;
         let has_name =
             |library: &&StoredLibrary| Path::new(&library.path).file_name() == Some(name);
@@ -146,8 +143,8 @@ impl Bundle {
         let libraries = &self.manifest.libraries;
         // Once all bundled libraries are loaded, the loader's cache is read only for `dlopen`. That
         // loads this host's libraries, and therefore needs this host's cache.
-        let is_host_cache = path == Path::new(LOADER_CACHE) && self.unloaded.is_empty();
-        if !is_host_cache
+        let needs_host_cache = path == Path::new(LOADER_CACHE) && self.unloaded.is_empty();
+        if !needs_host_cache
             && let Some(index) = libraries.iter().position(|library| library.path == path)
         {
             self.unloaded.remove(&index);
@@ -168,6 +165,19 @@ impl Bundle {
             Ok(Library::OnHost)
         }
     }
+}
+
+/// Overwrites the path of the dynamic loader, which `executable` has at `path_range`, with the
+/// `/proc` path of `loader`. If that does not fit, the original remains, and must exist here.
+fn patch_loader_path(executable: &File, path_range: Range<usize>, loader: &File) -> Result<()> {
+    let mut new_path = path_of(loader).into_os_string().into_encoded_bytes();
+    if new_path.len() > path_range.len() {
+        return Ok(());
+    }
+    // Pad the path with NULs.
+    new_path.resize(path_range.len(), 0);
+    let written = executable.write_all_at(&new_path, path_range.start as u64);
+    written.map_err(host_error)
 }
 
 fn truncated() -> Error {

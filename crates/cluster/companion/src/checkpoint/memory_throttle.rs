@@ -3,6 +3,9 @@
 //! The kernel copies each page of a snapshot that the program modifies, and the upload frees the
 //! copies again. The program is paused while too little memory is left. If the pause comes too
 //! late, the copies are discarded, which fails the checkpoint instead of the job.
+//!
+//! The memory *budget* has three sizes: `bytes` is the room for copies, `floor` is the memory that
+//! should remain available, and `reserve` is the lowest floor, below which an OOM kill is near.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
@@ -79,7 +82,7 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
 
         // Wait for some headroom, so that the program is not paused again immediately.
         let headroom = budget.bytes.min(budget.reserve) / 2;
-        while is_uploading_after(RESERVE_TIME, end) {
+        while sleep_while_uploading(RESERVE_TIME, end) {
             if available_memory() >= budget.floor + headroom {
                 break;
             }
@@ -93,7 +96,7 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
 /// `false` if `end` disconnects first, which means that the checkpoint's upload has ended.
 fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
     let mut delay = Duration::ZERO;
-    while is_uploading_after(delay, end) {
+    while sleep_while_uploading(delay, end) {
         let Some(margin) = available_memory().checked_sub(floor) else {
             return true;
         };
@@ -105,7 +108,7 @@ fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bo
     false
 }
 
-/// Sleeps for `time`. Returns `false` as soon as the upload has ended.
-fn is_uploading_after(time: Duration, end: &Receiver<()>) -> bool {
+/// Sleeps for `time`, and returns `true`. Returns `false` as soon as the upload has ended.
+fn sleep_while_uploading(time: Duration, end: &Receiver<()>) -> bool {
     end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
 }

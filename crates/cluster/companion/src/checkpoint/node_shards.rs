@@ -5,8 +5,12 @@
 //!                     ◄─ Progress …, Stored …, End ──┘
 //! ```
 //!
-//! Only page numbers and digests pass through the home. The leader commits the checkpoint once all
-//! shards are stored.
+//! The *home* is the station that has the program's process and takes the checkpoint. The *nodes*
+//! are the other stations that run its threads. A *shard* is one station's part of a checkpoint.
+//! The home sends *orders* to a node's uploader, which answers with *reports*.
+//!
+//! Only page numbers and *digests*, the hashes by which unchanged pages are recognized, pass
+//! through the home. The leading page server commits the checkpoint once all shards are stored.
 //!
 //! **Invariant**: an uploader completes its shard only after it has seen every assigned page.
 
@@ -16,17 +20,19 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use plurix::checkpoint::{CheckpointStore, CheckpointTicket};
+use plurix::checkpoint::{CheckpointStore, CheckpointTicket, Extent};
 use plurix::envelope::Format;
 use plurix_checkpointer::distributed::{Contents, UploadEvent, UploadRequest, Uploader};
 use plurix_checkpointer::{Digests, Error, PAGE_BYTES, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
-use super::Checkpointer;
+use super::Uploaded;
 use super::page_map::{Assignment, PageMap};
+use super::page_writer::PageWriter;
 use crate::error::CheckpointError;
 use crate::failure::spawn;
 use crate::host_error;
+use crate::tracer_thread::TracerThread;
 use crate::waker::Waker;
 
 const MESSAGE: Format = Format::new("shard upload message", 1);
@@ -81,23 +87,25 @@ pub(super) struct RemotePages {
     base: u64,
     /// The size of those pages that the home itself caches.
     home_bytes: u64,
+    /// Number of nodes, each of which uploads a shard.
+    node_count: usize,
 }
 
-impl Checkpointer {
-    /// Starts to checkpoint the `dirty` pages that the stations cache for a paused program with
-    /// distributed threads. Each station takes a snapshot of the pages that it owns, and uploads
-    /// them as its own *shard* of the checkpoint that `ticket` identifies.
+impl RemotePages {
+    /// Makes each station take a snapshot of the dirty, `cached` pages that it owns, while the
+    /// program is paused. The nodes start to upload theirs to the checkpoint that `ticket`
+    /// identifies. The home does so later, in `send_home_share`.
     ///
-    /// `pages_by_node` has the pages that each station owns. Index 0 is this station, the *home*,
-    /// which uploads its share later in `send_home_share`.
-    pub(super) fn begin_shards(
-        &mut self,
+    /// `pages_by_node` has the pages that each station owns, the home's first. It and `cached` have
+    /// addresses of the process. Adding `base` gives those in the checkpoint.
+    pub(super) fn snapshot(
         ticket: CheckpointTicket,
         pages_by_node: &[RangeSet],
-        dirty: &RangeSet,
-    ) -> Result<RemotePages> {
-        // `cached` has addresses of the process. Adding `base` gives those in the checkpoint.
-        let (cached, base) = self.tracker()?.remote(dirty);
+        cached: &RangeSet,
+        base: u64,
+        writer: &mut PageWriter,
+        tracer: &TracerThread,
+    ) -> Result<Self> {
         let mut shares = Vec::new();
         for (node, owned) in (0..).zip(pages_by_node) {
             let share = cached.intersection(owned);
@@ -105,7 +113,7 @@ impl Checkpointer {
             let orders = if is_home {
                 Vec::new()
             } else {
-                self.encode_orders(ticket, node, &share, base)?
+                delegate_shard(writer, ticket, node, &share, base)?
             };
             shares.push((share, orders));
         }
@@ -113,49 +121,25 @@ impl Checkpointer {
         let total_bytes: u64 = shares.iter().map(|(share, _)| share.len()).sum();
         assert_eq!(total_bytes, cached.len(), "each page has one owner");
         let home_bytes = shares.first().map_or(0, |(share, _)| share.len());
-        self.tracer
-            .call(move |tree, _| tree.begin_remote_snapshot(shares))?;
-        Ok(RemotePages {
-            pages: shift_all(&cached, base),
+        tracer.call(move |tree, _| tree.begin_remote_snapshot(shares))?;
+        Ok(Self {
+            pages: shift_all(cached, base),
             base,
             home_bytes,
+            node_count: pages_by_node.len().saturating_sub(1),
         })
     }
 
-    /// Returns the messages that make another station upload `pages` as part `index` of the
-    /// checkpoint that `ticket` identifies. Only this station assigns page numbers, so the messages
-    /// include them. `base` converts addresses of the process to those in the checkpoint.
-    fn encode_orders(
-        &mut self,
-        ticket: CheckpointTicket,
-        index: u16,
-        pages: &RangeSet,
-        base: u64,
-    ) -> Result<Vec<Vec<u8>>> {
-        let mut orders = Vec::new();
-        for part in shift_all(pages, base).chunks(ASSIGNMENT_BYTES) {
-            let assignment = self.map.delegate(part, self.store.capacity())?;
-            orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
-        }
-        let begin = Order::Begin {
-            ticket,
-            index,
-            base,
-        };
-        orders.push(MESSAGE.encode(&begin)?);
-        Ok(orders)
-    }
-
-    /// Uploads this station's share of the `remote` pages, which are those that a program with
-    /// distributed threads has in the stations' caches. They are read from the snapshot that
-    /// `begin_shards` has taken. Returns the number of sent bytes.
-    pub(super) fn send_home_share(&mut self, remote: &RemotePages) -> Result<u64, CheckpointError> {
+    /// Uploads the pages in the snapshot of the home's own cache. Returns the number of sent bytes.
+    pub(super) fn send_home_share(
+        &self,
+        writer: &mut PageWriter,
+        tracer: &TracerThread,
+    ) -> Uploaded {
         let mut sent_bytes = 0;
-        let mut remaining_bytes = remote.home_bytes;
+        let mut remaining_bytes = self.home_bytes;
         while remaining_bytes > 0 {
-            let parts = self
-                .tracer
-                .call(|tree, host| tree.read_remote_snapshot(host))?;
+            let parts = tracer.call(|tree, host| tree.read_remote_snapshot(host))?;
             // The snapshot has ended although pages are missing, so treat the program as gone.
             if parts.is_empty() {
                 return Err(Error::Gone.into());
@@ -163,32 +147,28 @@ impl Checkpointer {
             for part in parts {
                 remaining_bytes -= part.pages.bytes() as u64;
                 for (process_addresses, contents) in part.shared_runs() {
-                    let checkpoint_addresses = shift(process_addresses, remote.base);
-                    sent_bytes += self.send(&checkpoint_addresses.into(), contents)?;
+                    let checkpoint_addresses = shift(process_addresses, self.base);
+                    sent_bytes += writer.send(&checkpoint_addresses.into(), contents)?;
                 }
             }
         }
         Ok(sent_bytes)
     }
 
-    /// Waits until the other stations of a distributed program have uploaded their
-    /// `pending_shards`, which are their parts of the checkpoint. Records the digests that they
-    /// report, so that the next checkpoint can skip unchanged pages. Returns their total bytes.
-    pub(super) fn await_shards(
-        &mut self,
-        mut pending_shards: usize,
-    ) -> Result<u64, CheckpointError> {
+    /// Waits until all nodes have uploaded their shards, and returns the total bytes. Records the
+    /// digests that they report, so that the next checkpoint can skip unchanged pages.
+    pub(super) fn await_shards(&self, writer: &mut PageWriter, tracer: &TracerThread) -> Uploaded {
+        let mut pending_shards = self.node_count;
         let mut sent_bytes = 0;
         while pending_shards > 0 {
-            let (reports, can_report_more) = self
-                .tracer
-                .call(|tree, host| tree.read_upload_reports(host))?;
+            let (reports, can_report_more) =
+                tracer.call(|tree, host| tree.read_upload_reports(host))?;
             for report in reports {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
-                    Report::Progress(pages) => self.store.add_uploaded(pages),
+                    Report::Progress(pages) => writer.store.add_uploaded(pages),
                     Report::Stored(changed, digests) => {
                         sent_bytes += changed.len();
-                        self.map.merge_delegated(&changed, digests);
+                        writer.map.merge_delegated(&changed, digests);
                     }
                     Report::End { is_complete: true } => pending_shards -= 1,
                     Report::End { is_complete: false } => return Err(CheckpointError::NotStored),
@@ -205,10 +185,34 @@ impl Checkpointer {
             } else {
                 Duration::ZERO
             };
-            self.store.idle(pause, &[]).map_err(host_error)?;
+            writer.store.idle(pause, &[]).map_err(host_error)?;
         }
         Ok(sent_bytes)
     }
+}
+
+/// Assigns page numbers to a node's `pages`, because only the home can do that. Returns the encoded
+/// orders that make the node upload them as shard `index` of the checkpoint that `ticket`
+/// identifies. `base` converts addresses of the process to those in the checkpoint.
+fn delegate_shard(
+    writer: &mut PageWriter,
+    ticket: CheckpointTicket,
+    index: u16,
+    pages: &RangeSet,
+    base: u64,
+) -> Result<Vec<Vec<u8>>> {
+    let mut orders = Vec::new();
+    for part in shift_all(pages, base).chunks(ASSIGNMENT_BYTES) {
+        let assignment = writer.map.delegate(part, writer.store.capacity())?;
+        orders.push(MESSAGE.encode(&Order::Assign(assignment))?);
+    }
+    let begin = Order::Begin {
+        ticket,
+        index,
+        base,
+    };
+    orders.push(MESSAGE.encode(&begin)?);
+    Ok(orders)
 }
 
 /// A node's handle to the thread that uploads its shards. Each event and each request comes with
@@ -295,6 +299,38 @@ struct Shard {
     unreported_pages: u64,
 }
 
+impl Shard {
+    /// Adds the pages of `assignment` to those that the snapshot must deliver.
+    fn add_assignment(&mut self, assignment: Assignment) {
+        self.missing_bytes += assignment.pages.len();
+        let assigned_pages = self.map.accept(assignment);
+        self.assignments.push(assigned_pages);
+    }
+
+    /// Records that `contents` have arrived from the snapshot. Returns the pages among them that
+    /// differ from the previous checkpoint, as *extents*: ranges of page numbers with their bytes.
+    fn record_arrival(&mut self, contents: &Contents) -> Result<Vec<Extent>> {
+        // The home has assigned all page numbers in advance, so this map may allocate none.
+        const NO_CAPACITY: u32 = 0;
+
+        self.missing_bytes -= contents.pages.bytes() as u64;
+        let mut extents = Vec::new();
+        for (process_addresses, bytes) in contents.shared_runs() {
+            let pages = RangeSet::from(shift(process_addresses, self.base));
+            extents.extend(self.map.changed_extents(&pages, bytes, NO_CAPACITY)?);
+        }
+
+        // The home gets the count of these pages as progress, and their addresses at the end.
+        for (numbers, _) in &extents {
+            self.unreported_pages += numbers.len() as u64;
+            for (_, addresses) in self.map.addresses_of(numbers.clone()) {
+                self.changed.extend(addresses);
+            }
+        }
+        Ok(extents)
+    }
+}
+
 impl UploadThread {
     /// The body of the upload thread. Serves the connections to the page servers until `waker`
     /// announces `events`, and then handles those. Returns only with an error.
@@ -359,11 +395,7 @@ impl UploadThread {
     /// pages for `shard`, this station's part of the checkpoint, and then starts their upload.
     fn execute_order(&mut self, shard: &mut Shard, order: Order) {
         match order {
-            Order::Assign(assignment) => {
-                shard.missing_bytes += assignment.pages.len();
-                let assigned_pages = shard.map.accept(assignment);
-                shard.assignments.push(assigned_pages);
-            }
+            Order::Assign(assignment) => shard.add_assignment(assignment),
             Order::Begin {
                 ticket,
                 index,
@@ -383,25 +415,7 @@ impl UploadThread {
     /// in `shard`, which is this station's part of the new one. Returns `false` if the checkpoint
     /// has been abandoned.
     fn send_changed(&mut self, shard: &mut Shard, contents: &Contents) -> Result<bool> {
-        // The station that takes the checkpoint has assigned all page numbers in advance.
-        const NO_NEW_PAGE_NUMBERS: u32 = 0;
-
-        shard.missing_bytes -= contents.pages.bytes() as u64;
-        // An extent is a range of page numbers with their bytes.
-        let mut extents = Vec::new();
-        for (process_addresses, bytes) in contents.shared_runs() {
-            let pages = RangeSet::from(shift(process_addresses, shard.base));
-            let map = &mut shard.map;
-            extents.extend(map.changed_extents(&pages, bytes, NO_NEW_PAGE_NUMBERS)?);
-        }
-
-        // Remember the addresses of the changed pages for the final report.
-        for (numbers, _) in &extents {
-            shard.unreported_pages += numbers.len() as u64;
-            for (_, addresses) in shard.map.addresses_of(numbers.clone()) {
-                shard.changed.extend(addresses);
-            }
-        }
+        let extents = shard.record_arrival(contents)?;
         // Report the progress in batches, to limit the number of messages.
         if shard.unreported_pages * PAGE_BYTES >= PROGRESS_BYTES {
             let page_count = std::mem::take(&mut shard.unreported_pages);

@@ -1,4 +1,5 @@
-//! Warns the user about *obstacles*: state of the program, or a failure, that prevents checkpoints.
+//! Warns the user if checkpoints are impossible: because of an *obstacle*, which is state of the
+//! program that cannot be restored, or because the attempts keep failing.
 //!
 //! The program is also examined between checkpoints, because the next one may be due only in an
 //! hour.
@@ -85,6 +86,7 @@ impl ObstacleWarnings {
             }
             self.next_check = Instant::now() + CHECK_PERIOD;
         } else {
+            // Only `Unsupported` denotes an obstacle, so other errors of the check are ignored.
             self.obstacle_since = None;
             // Check an expensive program less often, so that checks take a tiny share of the time.
             self.next_check = Instant::now() + CHECK_PERIOD.max(cpu_cost * COST_FACTOR);

@@ -1,10 +1,13 @@
 //! Maps the addresses of a process to the page numbers of its checkpoints.
 //!
 //! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
-//! first used. The first chunks hold the table itself.
+//! first used. The first chunks hold the map itself, as a *table*.
 //!
-//! While the chunks are *pinned* for a [fallback](super::restore_fallback), changed pages are
-//! stored in a second set of chunks, the *overlay*.
+//! The chunks form the *base* layer. While they are *pinned* for an older checkpoint, the
+//! [fallback](super::restore_fallback), changed pages are stored in a second layer of chunks, the
+//! *overlay*. A chunk's *key* identifies its addresses and its layer.
+//!
+//! A *digest* is the hash of a page's contents, by which unchanged pages are recognized.
 //!
 //! **Invariant**: if an address has a digest, its page number has those contents in the checkpoint
 //! that is being uploaded, or else in the latest one.
@@ -47,7 +50,7 @@ pub(crate) struct PageMap {
     free_chunks: Vec<u32>,
     /// The page numbers of freed chunks that the page servers still store.
     #[serde(skip)]
-    pub(crate) numbers_to_zero: Vec<Range<u32>>,
+    numbers_to_zero: Vec<Range<u32>>,
     #[serde(skip)]
     pub(crate) digests: Digests,
 }
@@ -106,6 +109,12 @@ fn chunk_start(key: u64) -> u64 {
     (key & !OVERLAY) * CHUNK_BYTES
 }
 
+/// Returns the page numbers of `addresses`, all of which `chunk` stores.
+fn numbers_in_chunk(chunk: u32, addresses: Range<u64>) -> Range<u32> {
+    let first = chunk * CHUNK_PAGES + (addresses.start % CHUNK_BYTES / PAGE_BYTES) as u32;
+    first..first + ((addresses.end - addresses.start) / PAGE_BYTES) as u32
+}
+
 fn is_in_overlay(key: u64) -> bool {
     key & OVERLAY != 0
 }
@@ -143,9 +152,7 @@ impl PageMap {
             for addresses in changed.iter() {
                 let offsets = addresses.start - part.start..addresses.end - part.start;
                 let contents = slice_contents(&part_bytes, offsets);
-                if let Some(numbers) = self.assign_numbers(addresses, capacity)? {
-                    extents.push((numbers, contents));
-                }
+                extents.push((self.assign_numbers(addresses, capacity)?, contents));
             }
         }
         Ok(extents)
@@ -184,13 +191,8 @@ impl PageMap {
     /// Returns the page numbers under which a checkpoint stores new contents of `addresses`, which
     /// lie within one chunk of page numbers. Allocates the chunk below `capacity` if it is new.
     ///
-    /// While an older checkpoint is retained, its chunks must not change, so the new contents go to
-    /// a second layer of chunks, the *overlay*.
-    fn assign_numbers(
-        &mut self,
-        addresses: Range<u64>,
-        capacity: u32,
-    ) -> Result<Option<Range<u32>>> {
+    /// While the base layer is pinned, this adds `addresses` to the overlay instead.
+    fn assign_numbers(&mut self, addresses: Range<u64>, capacity: u32) -> Result<Range<u32>> {
         // The stored form of this map never moves, because a restore must find it without a map.
         let is_map_itself = (MAP_ADDRESS..STATE_ADDRESS).contains(&addresses.start);
         let layer = match &mut self.overlay {
@@ -200,8 +202,8 @@ impl PageMap {
             }
             _ => BASE,
         };
-        self.find_or_allocate_chunk(chunk_key(addresses.start, layer), capacity)?;
-        Ok(self.numbers_of(addresses, layer))
+        let chunk = self.find_or_allocate_chunk(chunk_key(addresses.start, layer), capacity)?;
+        Ok(numbers_in_chunk(chunk, addresses))
     }
 
     /// Returns the index of the *chunk*, a block of `CHUNK_PAGES` page numbers in a checkpoint,
@@ -234,7 +236,7 @@ impl PageMap {
     /// page numbers, which are assigned below `capacity` if necessary, and their previous digests.
     /// The digests leave this map until [`merge_delegated`](Self::merge_delegated) returns them.
     pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
-        // While an older checkpoint is retained, new contents go to a separate layer of chunks.
+        // While the base layer is pinned, new contents go to the overlay.
         let layer = if self.overlay.is_some() {
             OVERLAY
         } else {
@@ -276,18 +278,10 @@ impl PageMap {
         self.digests.merge(digests);
     }
 
-    /// Returns the page numbers of addresses within one chunk. `layer` is [`BASE`] or [`OVERLAY`].
-    fn numbers_of(&self, part: Range<u64>, layer: u64) -> Option<Range<u32>> {
-        let chunk = self.chunks_by_key.get(&chunk_key(part.start, layer))?;
-        let first = chunk * CHUNK_PAGES + (part.start % CHUNK_BYTES / PAGE_BYTES) as u32;
-        Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
-    }
-
     /// Translates the addresses in `range` to the page numbers under which the checkpoint stores
     /// them, in no particular order. Returns `None` if some address has no page number.
     pub(super) fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
-        // Pages that have changed while an older checkpoint is retained are in a second layer, the
-        // overlay.
+        // Pages that have changed since the base layer was pinned are in the overlay.
         let in_overlay = match &self.overlay {
             Some(overlay) => overlay.within(range.clone()).collect(),
             None => RangeSet::default(),
@@ -296,7 +290,8 @@ impl PageMap {
         let mut numbers = Vec::new();
         for (pages, layer) in [(in_base, BASE), (in_overlay, OVERLAY)] {
             for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
-                numbers.push(self.numbers_of(part, layer)?);
+                let chunk = self.chunks_by_key.get(&chunk_key(part.start, layer))?;
+                numbers.push(numbers_in_chunk(*chunk, part));
             }
         }
         Some(numbers)
@@ -328,15 +323,17 @@ impl PageMap {
     }
 
     /// Returns whether page `number` belongs to the fallback, and therefore cannot be rewritten.
-    pub(crate) fn is_pinned(&self, number: u32) -> bool {
+    fn is_pinned(&self, number: u32) -> bool {
         self.overlay.is_some() && self.key_of(number).is_some_and(|key| !is_in_overlay(key))
     }
 
     /// Pins the current pages. Returns `false` instead if older ones are pinned.
     pub(crate) fn pin(&mut self) -> bool {
-        let is_new = self.overlay.is_none();
-        self.overlay.get_or_insert_default();
-        is_new
+        if self.overlay.is_some() {
+            return false;
+        }
+        self.overlay = Some(RangeSet::default());
+        true
     }
 
     /// Returns whether the overlay cannot grow, given that page numbers end at `capacity`.
@@ -345,9 +342,8 @@ impl PageMap {
             || self.overlay.iter().flat_map(RangeSet::iter).count() > OVERLAY_RANGES_MAX
     }
 
-    /// Reverts the map to the older checkpoint that it has retained, by freeing the *overlay*: the
-    /// chunks of page numbers that hold all later changes. Returns the addresses that thereby have
-    /// their older contents again.
+    /// Reverts the map to the pinned checkpoint and unpins it, by freeing the overlay, which holds
+    /// all later changes. Returns the addresses that thereby have their older contents again.
     pub(crate) fn revert(&mut self) -> RangeSet {
         // `OVERLAY` is the highest bit of a key, so the overlay's chunks sort last.
         let overlay_chunks = self.chunks_by_key.split_off(&OVERLAY);
@@ -365,19 +361,57 @@ impl PageMap {
         reverted
     }
 
-    /// Frees the chunks of page numbers that hold none of the addresses that the program still
-    /// uses, `used_pages`. Also forgets the digests of all other addresses.
+    /// Yields, for each range of freed page numbers, the extents that overwrite it with zeros.
+    /// Omits the numbers that have been assigned to addresses again.
+    pub(super) fn pending_zero_extents(&self) -> impl Iterator<Item = Vec<Extent>> {
+        self.numbers_to_zero.iter().map(|freed| {
+            let parts = self.addresses_of(freed.clone());
+            let unassigned = parts.filter(|(_, addresses)| addresses.is_none());
+            let zeros = unassigned.map(|(numbers, _)| (numbers, Bytes::new()));
+            zeros.collect::<Vec<Extent>>()
+        })
+    }
+
+    /// Records that a committed checkpoint has zeroed the freed page numbers.
+    pub(super) fn clear_pending_zeros(&mut self) {
+        self.numbers_to_zero.clear();
+    }
+
+    /// Plans to store the `requested` page numbers again, so that the page servers can delete the
+    /// old files that hold them. Returns the addresses that use these numbers, which the caller
+    /// must include in the next checkpoint. Unused numbers are queued to be zeroed.
+    pub(super) fn plan_rewrite(&mut self, mut requested: Vec<Range<u32>>) -> RangeSet {
+        requested.sort_by_key(|range| range.start);
+        let mut parts = Vec::new();
+        for numbers in requested {
+            parts.extend(self.addresses_of(numbers));
+        }
+
+        let mut in_use = Vec::new();
+        for (numbers, addresses) in parts {
+            match addresses {
+                // Pinned pages must keep the contents of the older checkpoint, so skip them.
+                Some(_) if self.is_pinned(numbers.start) => {}
+                Some(addresses) => in_use.push(addresses),
+                None => self.numbers_to_zero.push(numbers),
+            }
+        }
+        // A `RangeSet` is built fastest from ascending ranges.
+        in_use.sort_by_key(|range| range.start);
+        in_use.into_iter().collect()
+    }
+
+    /// Frees the chunks that hold none of `used_pages`, the addresses that the program still uses,
+    /// unless they are pinned or hold metadata. Also forgets the digests of all other addresses.
     pub(crate) fn free_unused_chunks(&mut self, used_pages: &RangeSet) {
         self.digests.retain(used_pages);
-        // While there is an overlay for new contents, all other chunks hold an older checkpoint.
-        let has_overlay = self.overlay.is_some();
+        let is_base_pinned = self.overlay.is_some();
         self.chunks_by_key.retain(|&key, &mut chunk| {
             let start = chunk_start(key);
-            let holds_older_checkpoint = has_overlay && !is_in_overlay(key);
+            let is_pinned = is_base_pinned && !is_in_overlay(key);
             let holds_metadata = start >= MAP_ADDRESS;
-            let is_needed = holds_older_checkpoint
-                || holds_metadata
-                || used_pages.overlaps(start..start + CHUNK_BYTES);
+            let is_needed =
+                is_pinned || holds_metadata || used_pages.overlaps(start..start + CHUNK_BYTES);
             if !is_needed {
                 self.keys[chunk as usize] = None;
                 self.free_chunks.push(chunk);

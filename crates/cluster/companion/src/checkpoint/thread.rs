@@ -1,4 +1,10 @@
 //! The checkpoint thread, which decides when to take a checkpoint, and handles the outcome.
+//!
+//! - The job's *journals* are its undo log, input and output. Only a checkpoint frees them.
+//! - An *obstacle* is state of the program that prevents checkpoints.
+//! - An *output commit* is an early checkpoint after the program has changed files under a lock.
+//!   Other processes may rely on those changes, so a rollback should not undo them.
+//! - A *final* checkpoint precedes a stop of the job, and leaves the program paused.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,6 +17,7 @@ use plurix_jobs::unmodified::{UnmodifiedState, tag};
 use tracing::debug;
 
 use super::obstacle_warnings::{ObstacleWarnings, WARN_AFTER};
+use super::page_writer::PageWriter;
 use super::{Checkpointer, Source};
 use crate::error::CheckpointError::{self, Process};
 use crate::process_stats::{self, JobMemory};
@@ -95,7 +102,7 @@ impl CheckpointThread {
 
     /// Loads the remaining pages of a restored program, which is already running.
     pub(crate) fn load_pages(&mut self, loader: &mut Loader) -> Result<()> {
-        let Checkpointer { store, map, .. } = &mut self.checkpointer;
+        let PageWriter { store, map, .. } = &mut self.checkpointer.writer;
         let start = Instant::now();
         loader.run(&mut Source { store, map })?;
         debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "all pages are loaded");
@@ -127,6 +134,7 @@ impl CheckpointThread {
                 self.free_disk_space(resident_pages)?;
             } else if let Some(due) = self.decide_checkpoint(&job, resident_pages, now) {
                 self.take_checkpoint(&due, resident_pages, now)?;
+                // Check again soon, because a failed attempt may have to be repeated.
                 self.poll_period = POLL_PERIOD;
             }
         }
@@ -134,7 +142,7 @@ impl CheckpointThread {
 
     /// Waits for `duration`, and meanwhile maintains the connections to the shard stores.
     fn idle(&mut self, duration: Duration) -> Result<()> {
-        let store = &mut self.checkpointer.store;
+        let store = &mut self.checkpointer.writer.store;
         store.idle(duration, &[]).map_err(host_error)
     }
 
@@ -146,7 +154,7 @@ impl CheckpointThread {
             self.obstacles.poll(&self.checkpointer.tracer, heap)?;
         }
         heap.transaction(|tx, job| {
-            self.checkpointer.store.poll_requests(tx)?;
+            self.checkpointer.writer.store.poll_requests(tx)?;
             Ok(*job)
         })
     }
@@ -177,7 +185,7 @@ impl CheckpointThread {
 
         let obstacle = self.obstacles.reported.clone();
         let conflicts = self.checkpointer.recorder.find_conflicts();
-        self.checkpointer.store.report(|status| {
+        self.checkpointer.writer.store.report(|status| {
             status.obstacle = obstacle;
             status.conflicts = conflicts;
             status.processes = processes;
@@ -186,7 +194,8 @@ impl CheckpointThread {
     }
 
     /// Decides whether to take a checkpoint now: according to the schedule, to retry a failed
-    /// attempt, or early for one of three urgent reasons. Also adapts the time of the next poll.
+    /// attempt, or early for one of three urgent reasons. Also adds the time spent on backups of
+    /// files to the schedule's cost of checkpoints, and adapts the time of the next poll.
     fn decide_checkpoint(
         &mut self,
         job: &UnmodifiedState,
@@ -200,8 +209,6 @@ impl CheckpointThread {
         let journal_bytes_max =
             self.journal_bytes_at_last_attempt + journal_growth_max(job, resident_pages);
         let are_journals_long = journal_bytes > journal_bytes_max;
-        // Other processes may build on the program's changes to files, so a rollback must not undo
-        // them.
         let is_output_commit = self.needs_output_commit(now);
         // With `--hold-output`, only a checkpoint releases the output.
         let has_much_held_output = || self.checkpointer.shared.has_much_held_output();
@@ -219,7 +226,7 @@ impl CheckpointThread {
     /// Adds the time recently spent on backing up files to the cost of checkpoints in the schedule.
     fn charge_backup_time(&mut self) {
         let backup_time = std::mem::take(&mut *lock(&self.checkpointer.shared.saving_time));
-        self.checkpointer.store.add_cost(backup_time);
+        self.checkpointer.writer.store.add_cost(backup_time);
     }
 
     /// Returns the total length of the undo log, the fetched input and the output of `job`.
@@ -256,13 +263,14 @@ impl CheckpointThread {
 
     /// Returns whether the schedule or a request from the user calls for a checkpoint now.
     fn is_scheduled(&mut self, resident_pages: u64) -> bool {
-        let expected_pages = self.checkpointer.expected_pages(resident_pages);
+        let expected_pages = self.checkpointer.last_upload.expected_pages(resident_pages);
         let is_overdue = self.obstacles.is_checkpoint_overdue();
-        self.checkpointer.store.is_due(expected_pages, is_overdue)
+        let store = &mut self.checkpointer.writer.store;
+        store.is_due(expected_pages, is_overdue)
     }
 
-    /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program. Only
-    /// fatal errors are returned; after others, the thread tries again later.
+    /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program. An
+    /// attempt that fails for a reason that is not fatal is repeated later.
     fn take_checkpoint(&mut self, due: &Due, resident_pages: u64, start: Instant) -> Result<()> {
         self.journal_bytes_at_last_attempt = due.journal_bytes;
         // The older checkpoint that is retained after a restore may no longer be worth its space.
@@ -271,9 +279,11 @@ impl CheckpointThread {
         // If a command wants to stop the job, this checkpoint is final, and the program stays
         // paused after it.
         let is_final = self.latest_stop_request()? > self.handled_stop_request;
-        self.checkpointer.is_final = is_final;
-        let outcome = self.checkpointer.checkpoint(resident_pages);
-        self.checkpointer.is_final = false;
+        let outcome = if is_final {
+            self.checkpointer.final_checkpoint(resident_pages)
+        } else {
+            self.checkpointer.checkpoint(resident_pages)
+        };
 
         if is_final && outcome.is_ok() {
             self.await_stop()?;
@@ -281,7 +291,7 @@ impl CheckpointThread {
             self.handled_stop_request = self.latest_stop_request()?;
         }
         if due.is_output_commit {
-            // Early checkpoints that make changes to shared files permanent have a time budget.
+            // Output commits may take only a share of the time.
             self.charge_output_commit(start);
         }
         self.resume_after_attempt(outcome)
@@ -298,9 +308,9 @@ impl CheckpointThread {
         match outcome {
             Ok(()) => {
                 // Withdraw any warning that checkpoints are paused.
-                let Checkpointer { shared, store, .. } = &mut self.checkpointer;
+                let Checkpointer { shared, writer, .. } = &mut self.checkpointer;
                 self.obstacles.on_checkpoint(&shared.heap)?;
-                store.report(|status| status.obstacle = None);
+                writer.store.report(|status| status.obstacle = None);
                 Ok(())
             }
             // The program has ended, which the tracer thread handles.
@@ -322,7 +332,7 @@ impl CheckpointThread {
         let start = Instant::now();
         while start.elapsed() < FINAL_PAUSE {
             // Show in the cluster's status that no upload is in progress or prevented.
-            self.checkpointer.store.report(|status| {
+            self.checkpointer.writer.store.report(|status| {
                 status.transfer = None;
                 status.obstacle = None;
             });
@@ -338,31 +348,44 @@ impl CheckpointThread {
     fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
         // Drop the older checkpoint that is retained after a restore, to free its backups too.
         self.checkpointer.drop_fallback();
-        let start = Instant::now();
-        let mut has_checkpoint = false;
-        let mut failure = None;
-        while self.is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
-            match self.checkpointer.checkpoint(resident_pages) {
-                Ok(()) => has_checkpoint = true,
-                Err(Process(error)) if error.is_fatal() => return Err(error),
-                Err(error) => {
-                    failure = Some(error);
-                    self.checkpointer.resume_program()?;
-                    self.idle(POLL_PERIOD)?;
-                }
-            }
-        }
+        let outcome = self.checkpoint_with_retries(resident_pages)?;
+        let has_checkpoint = matches!(outcome, Some(Ok(())));
 
         let latest_positions = self.checkpointer.journal_positions;
         self.checkpointer
             .free_rollback_data_before(latest_positions)?;
         // Unblock the program. Without a checkpoint, this may delete even the needed backups.
-        self.checkpointer.recorder.end_reclaim(has_checkpoint)?;
-        if !has_checkpoint && let Some(error) = failure {
+        let reclaim = if has_checkpoint {
+            plurix_undo::Reclaim::Checkpointed
+        } else {
+            plurix_undo::Reclaim::CheckpointImpossible
+        };
+        self.checkpointer.recorder.end_reclaim(reclaim)?;
+        if let Some(Err(error)) = outcome {
             // Record the failure, so that the main loop retries the checkpoint.
             self.on_failed_attempt(&error)?;
         }
         Ok(())
+    }
+
+    /// Attempts checkpoints until one succeeds, for up to `WARN_AFTER`. Returns the outcome of the
+    /// last attempt, or `None` if the job takes no checkpoints. Fatal errors end the attempts.
+    fn checkpoint_with_retries(
+        &mut self,
+        resident_pages: u64,
+    ) -> Result<Option<Result<(), CheckpointError>>> {
+        let start = Instant::now();
+        let mut last_outcome = None;
+        while self.is_enabled && start.elapsed() < WARN_AFTER {
+            match self.checkpointer.checkpoint(resident_pages) {
+                Ok(()) => return Ok(Some(Ok(()))),
+                Err(Process(error)) if error.is_fatal() => return Err(error),
+                Err(error) => last_outcome = Some(Err(error)),
+            }
+            self.checkpointer.resume_program()?;
+            self.idle(POLL_PERIOD)?;
+        }
+        Ok(last_outcome)
     }
 
     /// Records that `cause` has prevented a checkpoint, and waits before the next attempt.

@@ -1,4 +1,7 @@
 //! Offers the files on the client's standard output and standard error to its job.
+//!
+//! A job can write such a file directly, instead of passing the stream through the heap. A later
+//! command *continues* the stream if it is redirected to a file that takes the earlier one's place.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -194,7 +197,8 @@ fn print_again(
         };
     };
 
-    // Avoid printing the output twice. A file too large to search is assumed to have it.
+    // The job's own file may still have the output, which must not appear twice. A file too large
+    // to search is assumed to have it.
     let is_too_large_to_search = file_size > 2 * OUTPUT_BYTES_MAX;
     let contains_output = || {
         fs::read(path_of(&stream))

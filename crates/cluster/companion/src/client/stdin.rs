@@ -1,4 +1,9 @@
 //! Passes the client's standard input to its job, and verifies it when the job is resumed.
+//!
+//! A regular file is opened by the job, or is copied when the job is submitted. A pipe, a socket or
+//! a terminal is a *stream*, which the client uploads in *entries* of the job's input *journal* in
+//! the heap. The input is *complete* once the client has recorded its end there. A command that
+//! resumes the job must supply a piped stream again from its start.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read as _, Seek as _};
@@ -72,63 +77,88 @@ impl Input {
     /// stream that this process forwards, as a file that the job opens by name, or as a copy that
     /// is stored with the job.
     ///
-    /// Also returns the contents to store, which are empty if there is no copy. A small file is
-    /// copied even if the job opens it, in case it is replaced.
+    /// Also returns the contents to store, which are empty if there is no copy.
     pub fn open(hosts: JobHosts) -> io::Result<(Self, Vec<u8>)> {
-        let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let metadata = file.metadata()?;
         let absolute_path = fs::read_link("/proc/self/fd/0")?;
-        // Pipes and terminals have no offset.
-        let offset = file.stream_position().unwrap_or(0);
-        let has_name = metadata.is_file() && names_file(&absolute_path, &metadata);
-        // The job has its own `/proc`, in which the same path would name another file.
-        let can_open = has_name && !absolute_path.starts_with("/proc");
-
-        // A file that the job cannot open is copied regardless of its size.
-        let is_too_large_to_copy = can_open && metadata.len() > STORED_BYTES_MAX;
-        let has_copy = metadata.is_file() && !is_too_large_to_copy;
-        let copy = if has_copy {
-            // Read beyond the reported size, because files in `/proc` report zero.
-            read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
-        } else {
-            Vec::new()
-        };
-
         let path = relative_to_working_directory(&absolute_path)?;
+        if metadata.is_file() {
+            return Self::from_regular_file(file, metadata, &absolute_path, path, hosts);
+        }
+
         let is_null_device =
             metadata.file_type().is_char_device() && absolute_path == Path::new("/dev/null");
+        let input = if file.is_terminal() {
+            Self::new(InputKind::Terminal, Some(file))
+        } else if is_null_device {
+            Self::new(InputKind::Empty, None)
+        } else {
+            Self::new(InputKind::Stream, Some(file))
+        };
+        Ok((input, Vec::new()))
+    }
+
+    /// Decides whether a job on these `hosts` opens the regular `file` on standard input by its
+    /// `path`, or reads a copy. `path` is `absolute_path`, made relative to the working directory
+    /// if possible.
+    ///
+    /// Also returns the copy. Even a file that the job opens is copied, in case it is replaced. The
+    /// copy is omitted, and empty, only for a large file that the job can open.
+    fn from_regular_file(
+        mut file: File,
+        metadata: fs::Metadata,
+        absolute_path: &Path,
+        path: PathBuf,
+        hosts: JobHosts,
+    ) -> io::Result<(Self, Vec<u8>)> {
+        let offset = file.stream_position().unwrap_or(0);
+        let has_name = names_file(absolute_path, &metadata);
+        // The job has its own `/proc`, in which the same path would name another file.
+        let can_open = has_name && !absolute_path.starts_with("/proc");
+        let must_open = can_open && metadata.len() > STORED_BYTES_MAX;
+
+        let copy = if must_open {
+            Vec::new()
+        } else {
+            // Read beyond the reported size, because files in `/proc` report zero.
+            read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
+        };
+
         let is_visible_to_job =
             || hosts == JobHosts::Local || plurix_undo::is_on_file_server(&path);
-        let kind = if file.is_terminal() {
-            InputKind::Terminal
-        } else if is_null_device {
-            InputKind::Empty
-        } else if !metadata.is_file() {
-            InputKind::Stream
-        } else if can_open && (is_too_large_to_copy || is_visible_to_job()) {
+        let kind = if must_open || (can_open && is_visible_to_job()) {
             InputKind::File(InputFile {
                 path: path.clone().into(),
                 flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
                 offset,
                 inode: metadata.ino(),
                 version: file_version(&metadata),
-                has_copy,
+                has_copy: !must_open,
             })
         } else {
             InputKind::Stored
         };
 
-        let input = Self {
-            stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
-            path_and_offset: has_name.then_some((path, offset)),
-            copied_file: (kind == InputKind::Stored).then_some(metadata),
+        let mut input = Self::new(kind, None);
+        input.path_and_offset = has_name.then_some((path, offset));
+        input.copied_file = (input.kind == InputKind::Stored).then_some(metadata);
+        Ok((input, copy))
+    }
+
+    /// Creates an input of which nothing has been read yet. `stream` is the descriptor from which
+    /// this process forwards the input, if it does.
+    fn new(kind: InputKind, stream: Option<File>) -> Self {
+        Self {
             kind,
+            stream,
             ended_at: None,
+            path_and_offset: None,
+            copied_file: None,
             uploaded_bytes: 0,
             crc: crc32fast::Hasher::new(),
             unsent: Vec::new(),
-        };
-        Ok((input, copy))
+        }
     }
 
     /// Returns the path of the file on standard input, if it has one, and the offset to start at.
@@ -193,10 +223,9 @@ impl Input {
     pub fn on_create(&self, tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |_, state| {
             state.is_input_piped = match self.kind {
-                // A pipe that is not certainly from a shell pipeline may just be inherited, as
-                // under `ssh`.
-                InputKind::Stream if is_in_pipeline() != Some(true) => INHERITED_PIPE,
-                InputKind::Stream => IN_PIPELINE,
+                InputKind::Stream if is_in_pipeline() == Some(true) => IN_PIPELINE,
+                // Any other stream may just be inherited, as under `ssh`.
+                InputKind::Stream => INHERITED_PIPE,
                 _ => NOT_PIPED,
             };
             state.is_input_complete = (!self.is_open()).into();
@@ -227,8 +256,9 @@ impl Input {
         if has_data {
             return Err(input_mismatch());
         }
-        // The stream is closed now, so this second call ends in `resume_without_pipe`.
-        self.resume(station, number)
+        // The job may have changed during the wait, so read its state again.
+        let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
+        self.resume_without_pipe(station, number, &job)
     }
 
     /// Continues the input of `job` for a command whose standard input is not an open pipe. Marks
@@ -247,6 +277,7 @@ impl Input {
         let has_unverified_input = job.input.end > 0 && job.input.end != self.uploaded_bytes;
         // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
         let has_unfinished_pipeline = job.is_input_piped == IN_PIPELINE && !is_complete;
+        // If the kind is `Stream`, this command has had a pipe, which it has closed already.
         let lacks_pipeline = has_unfinished_pipeline && self.kind != InputKind::Stream;
         if was_piped && (has_unverified_input || lacks_pipeline) {
             return Err(ClientError::MissingPipe);
@@ -271,21 +302,7 @@ impl Input {
         station: &mut Station,
         job: &UnmodifiedState,
     ) -> Result<(), ClientError> {
-        // The job already has these bytes, so they count as uploaded without being sent.
-        let end = job.input.end;
-        while self.uploaded_bytes < end {
-            if self.unsent.is_empty() {
-                self.read_entry_again(station, job.input)?;
-            }
-            let count = self.unsent.len().min((end - self.uploaded_bytes) as usize);
-            if count == 0 {
-                // The stream is shorter than the job's input.
-                self.ended_at = Some(Instant::now());
-                return Err(input_mismatch());
-            }
-            self.crc.update(self.unsent.drain(..count).as_slice());
-            self.uploaded_bytes += count as u64;
-        }
+        self.consume_uploaded_part(station, job.input)?;
 
         // If the job's input is complete, close the stream, and note whether it had more. That is
         // reported last, because a wrong checksum is the more useful error.
@@ -299,33 +316,47 @@ impl Input {
             return Err(input_mismatch());
         }
         if is_longer {
-            return Err(ClientError::LongerInput(end));
+            return Err(ClientError::LongerInput(job.input.end));
         }
         Ok(())
     }
 
-    /// Reads the part of standard input that corresponds to the next entry of a resumed job's input
-    /// `journal` into `unsent`, for the caller to verify. Entries are not always synced, so this
-    /// also repairs the entry with those bytes if a power failure has damaged it.
-    fn read_entry_again(
+    /// Consumes as many bytes of this process's standard input as a resumed job's input `journal`
+    /// has received, and adds them to the checksum. They then count as uploaded, without being
+    /// sent. Fails if standard input is shorter.
+    fn consume_uploaded_part(
+        &mut self,
+        station: &mut Station,
+        journal: Journal,
+    ) -> Result<(), ClientError> {
+        while self.uploaded_bytes < journal.end {
+            if self.unsent.is_empty() {
+                self.read_stdin_and_repair_entry(station, journal)?;
+            }
+            let has_ended = self.unsent.is_empty();
+            if has_ended {
+                self.ended_at = Some(Instant::now());
+                return Err(input_mismatch());
+            }
+            let remaining_bytes = (journal.end - self.uploaded_bytes) as usize;
+            let count = self.unsent.len().min(remaining_bytes);
+            self.crc.update(self.unsent.drain(..count).as_slice());
+            self.uploaded_bytes += count as u64;
+        }
+        Ok(())
+    }
+
+    /// Reads as much of this process's standard input into `unsent` as the next entry of a resumed
+    /// job's input `journal` has. Entries are not always synced, so this also repairs that entry
+    /// with those bytes if a power failure has damaged it.
+    fn read_stdin_and_repair_entry(
         &mut self,
         station: &mut Station,
         journal: Journal,
     ) -> Result<(), ClientError> {
         let position = self.uploaded_bytes;
         let entry_length = station.transaction(|tx| journal.length_at(tx, position))?;
-        let length = entry_length.unwrap_or_else(|| {
-            // No entry starts here, usually because old ones have been trimmed. Stop at the first
-            // remaining entry, so that later reads line up with the entries.
-            let is_trimmed = position < journal.start;
-            let boundary = if is_trimmed {
-                journal.start
-            } else {
-                journal.end
-            };
-            (boundary - position).min(ENTRY_BYTES as u64)
-        });
-
+        let length = entry_length.unwrap_or_else(|| length_without_entry(journal, position));
         if let Some(stream) = &mut self.stream {
             stream.take(length).read_to_end(&mut self.unsent)?;
         }
@@ -333,8 +364,10 @@ impl Input {
         Ok(())
     }
 
-    /// Uploads the standard input that arrives within `timeout` to job `number`. Call this
-    /// repeatedly. The end of the input is only noted; [`Self::close_after`] passes it on.
+    /// Uploads the available standard input to job `number`, after waiting up to `timeout` for it.
+    /// Call this repeatedly.
+    ///
+    /// The end of the input is only noted; [`Self::close_after`] passes it on.
     pub fn forward(
         &mut self,
         station: &mut Station,
@@ -346,7 +379,7 @@ impl Input {
             && let Some(stream) = &self.stream
         {
             let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-            // Compare what has been uploaded with what the job has fetched for its program.
+            // Limit the input that is in the heap, but that the job has not fetched yet.
             let is_far_ahead = job.input.end >= job.input_fetched + WINDOW_BYTES;
             if read_ahead == ReadAhead::Limited && is_far_ahead {
                 break;
@@ -408,6 +441,19 @@ impl Input {
         self.crc = total_crc;
         Ok(())
     }
+}
+
+/// Returns how many bytes of standard input to read at a `position` at which no entry of `journal`
+/// starts, usually because the old entries have been trimmed. The read ends at the first remaining
+/// entry at the latest, so that later reads line up with the entries.
+fn length_without_entry(journal: Journal, position: u64) -> u64 {
+    let is_trimmed = position < journal.start;
+    let boundary = if is_trimmed {
+        journal.start
+    } else {
+        journal.end
+    };
+    (boundary - position).min(ENTRY_BYTES as u64)
 }
 
 /// Returns `path` relative to the working directory if it lies below that, and otherwise unchanged.

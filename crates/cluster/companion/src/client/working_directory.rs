@@ -55,8 +55,8 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     };
     let state = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
     let job = plurix_jobs::poll(station, number).map_err(host_error)?;
-    // The history identifies the job, and the end of its undo log.
-    let root = root.with_history(history(&job, &state));
+    let job_id_and_log_end = history(&job, &state);
+    let root = root.with_history(job_id_and_log_end);
 
     // The undo log names the backups. `Files::clean_up` reads it backwards through this closure.
     let mut undo_record_before = |end| {

@@ -48,7 +48,7 @@ pub(super) fn prepare(
         program.path = script.interpreter.clone().into();
         program.arguments.splice(..1, script.command.clone());
     }
-    let executable = bundle.executable(&mut shared.heap.station(), &program.path)?;
+    let executable = bundle.fetch_executable(&mut shared.heap.station(), &program.path)?;
 
     let manifest = &bundle.manifest;
     let stdin = input_stream(shared, &manifest.input, program.input, saved)?;

@@ -68,6 +68,7 @@ fn run(stage: &mut Stage) -> Result<()> {
     // and unmapped for each batch.
     plurix::retain_freed_memory();
     if slot > 0 {
+        // A node never ends successfully.
         let Err(error) = node_connections::run_node(station, &namespaces, number, slot);
         return Err(error);
     }
@@ -90,6 +91,7 @@ fn raise_descriptor_limit() -> Result<()> {
 /// job has ended.
 fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Option<Station>> {
     let mut options = Options::default();
+    // An observer uses the heap, but gets none of the cluster's tasks.
     options.observer = true;
     options.cache_bytes = CACHE_BYTES;
     // Sleep instead of spinning. The program occupies the cores, and the scheduler prefers a thread
@@ -166,7 +168,7 @@ fn run_program(
     // `home` is `None` if the program's threads all stay on this station.
     let home = startup.create_home(&program)?;
     let new_links = match &home {
-        Some(home) => node_connections::connect(&shared, &tracer, home.offer(), slots)?,
+        Some(home) => node_connections::start_connecting(&shared, &tracer, home.offer(), slots)?,
         // A disconnected channel, which never yields a link.
         None => channel().1,
     };
@@ -189,13 +191,14 @@ fn run_program(
         // The restored program does not fit into this host, so the nodes must load its other pages.
         links = wait_for_nodes()?;
     }
+    // Let the process tree use the nodes. Those that connect later are attached by the tracer loop.
     if let Some(home) = home {
         tree.set_home(home);
     }
     for link in links {
         tree.attach(link);
     }
-    startup.load_on_nodes(&mut tree)?;
+    startup.load_excess_pages_on_nodes(&mut tree)?;
 
     on_started();
     startup.record_start()?;

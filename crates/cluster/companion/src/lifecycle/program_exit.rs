@@ -1,4 +1,7 @@
 //! Ends the job after the program has exited, or suspends it if Plurix may have caused a failure.
+//!
+//! A *suspended* job keeps its checkpoint, and can be resumed. A *crash* is an end by a signal. An
+//! *execution* is one start or restore of the program.
 
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
@@ -167,7 +170,7 @@ fn find_suspected_cause(
     restored_at: Option<Instant>,
 ) -> Result<Option<&'static str>> {
     let has_failed = !matches!(exit, Exit::Code(0) | Exit::Killed(_));
-    if has_failed && (tree.files().recorder.was_short_of_space() || is_disk_full(heap)?) {
+    if has_failed && (tree.files().recorder.was_short_of_space() || may_have_filled_disk(heap)?) {
         return Ok(Some("while its disk was short of space"));
     }
     if restored_at.is_some_and(|time| is_restore_suspect(exit, time)) {
@@ -188,14 +191,14 @@ fn is_restore_suspect(exit: Exit, restored_at: Instant) -> bool {
 /// Returns whether the job's `--dir` may have taken disk space that the program needed, because the
 /// disk or the quota of its working directory is nearly exhausted. Only a resumable job has a
 /// `--dir`.
-fn is_disk_full(heap: &JobHeap) -> Result<bool> {
-    let (dir, job) = heap.transaction(|tx, job| Ok((job.directory(tx)?, *job)))?;
-    let is_nearly_full = rustix::fs::statvfs(&dir).is_ok_and(|disk| {
+fn may_have_filled_disk(heap: &JobHeap) -> Result<bool> {
+    let (working_dir, job) = heap.transaction(|tx, job| Ok((job.directory(tx)?, *job)))?;
+    let is_nearly_full = rustix::fs::statvfs(&working_dir).is_ok_and(|disk| {
         // Virtual file systems report no blocks at all.
         disk.f_blocks > 0 && disk.f_bavail < FREE_BYTES_MIN / disk.f_frsize.max(1)
     });
     // `statvfs` does not show a quota, so try to write a file with a name unique to this job.
-    let probe = dir.join(format!(".plurix-space-{:x}", job.team));
+    let probe = working_dir.join(format!(".plurix-space-{:x}", job.team));
     let is_resumable = job.is_resumable != 0;
     Ok(is_resumable && (is_nearly_full || lacks_space_for_probe(&probe)))
 }

@@ -1,4 +1,8 @@
 //! The stages from a job in the heap to a running program.
+//!
+//! The *bundle* has the job's executable, its libraries and its settings. The *root* is the job's
+//! working directory, from which the undo log finds the program's files. A `Launch` collects what
+//! the program's first process starts with.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -66,9 +70,7 @@ impl Startup {
             Some(checkpoint) => checkpoint.state.output.clone(),
             None => Output::default(),
         };
-        // The program will repeat what it has printed since the checkpoint, so prepare to drop
-        // that.
-        let mut output = output.resume(&heap)?;
+        let mut output = output.skip_published(&heap)?;
         if options.holds_output && job.checkpoint_policy.is_some() {
             output.hold();
         }
@@ -184,11 +186,10 @@ impl Startup {
     /// Returns the state with which further changes are recorded.
     fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
         let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
-        // `root` is the working directory, with the output files, and the job's identity and the
-        // end of its undo log (its history).
+        let job_id_and_log_end = client::history(&self.job, &self.state);
         let root = open_root(&mut self.host)?
             .with_outputs(outputs)?
-            .with_history(client::history(&self.job, &self.state));
+            .with_history(job_id_and_log_end);
 
         // The rollback gets the checkpoint's image, and a source from which to read its pages.
         let mut source;
@@ -215,8 +216,8 @@ impl Startup {
         Ok(files)
     }
 
-    /// Completes the restore of a program that is larger than this host.
-    pub(super) fn load_on_nodes(&mut self, tree: &mut ProcessTree) -> Result<()> {
+    /// Completes the restore of a program that is larger than this host. Otherwise does nothing.
+    pub(super) fn load_excess_pages_on_nodes(&mut self, tree: &mut ProcessTree) -> Result<()> {
         let Some(Checkpoint { map, .. }) = &mut self.latest else {
             return Ok(());
         };

@@ -65,13 +65,14 @@ impl Cost {
     fn row(&self, name: &str) -> String {
         // First accesses and requests for write permission are of neither kind.
         let classified = self.true_sharing + self.false_sharing;
-        let is_below_a_tenth = 10 * classified < self.faults;
-        let is_two_thirds = |count: u64| 3 * count >= 2 * classified;
-        let sharing = if is_below_a_tenth {
+        let are_few_classified = 10 * classified < self.faults;
+        // A kind dominates if it has at least two thirds of the classified faults.
+        let dominates = |count: u64| 3 * count >= 2 * classified;
+        let sharing = if are_few_classified {
             "-"
-        } else if is_two_thirds(self.true_sharing) {
+        } else if dominates(self.true_sharing) {
             "true"
-        } else if is_two_thirds(self.false_sharing) {
+        } else if dominates(self.false_sharing) {
             "false"
         } else {
             "mixed"
@@ -86,7 +87,7 @@ impl Cost {
 pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Result<()> {
     // The program has mapped bundled files from in-memory copies, so fetch those from the bundle.
     let read = |path: &Path| match path.to_str()?.strip_prefix("/memfd:") {
-        Some(name) => bundle.contents(&mut heap.station(), name.as_ref()),
+        Some(name) => bundle.read_file(&mut heap.station(), name.as_ref()),
         None => std::fs::read(path).ok(),
     };
     // A module is an executable or a library, with the address at which it is mapped.
@@ -99,7 +100,9 @@ pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Resul
     let modules = files
         .iter()
         .filter_map(|(name, start, contents)| Module::parse(name, *start, contents));
-    heap.notify(tag::WARNING, &report(profile, &Symbols(modules.collect())))
+    let text = report(profile, &Symbols(modules.collect()));
+    // The client prints messages with this tag to standard error.
+    heap.notify(tag::WARNING, &text)
 }
 
 /// Formats the `--profile` report of a program with distributed threads: how each station has spent
@@ -135,7 +138,8 @@ fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
         .pages
         .iter()
         .filter(|page| symbols.is_synchronization(page.instruction));
-    // Split the total time in page faults into two columns, neither of which may be negative.
+    // Split the total time in page faults into two columns. The waits for single pages are measured
+    // separately, so limit their sum to that total.
     let sync_fault_time = usage
         .faulting
         .min(sync_faults.map(|page| page.waiting).sum());

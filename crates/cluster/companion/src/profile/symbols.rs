@@ -140,8 +140,8 @@ impl<'a> Module<'a> {
     fn is_allocator(&self, instruction: u64) -> bool {
         let symbol = self.symbol(instruction).unwrap_or_default();
         let is_c_allocator = ALLOCATORS.split(' ').any(|it| symbol.contains(it));
-        has_prefix(self.name, RUNTIME_LIBRARIES)
-            || has_prefix(symbol, CPP_LIBRARY)
+        has_any_prefix(self.name, RUNTIME_LIBRARIES)
+            || has_any_prefix(symbol, CPP_LIBRARY)
             || is_c_allocator
     }
 
@@ -188,8 +188,8 @@ impl<'a> Symbols<'a> {
     pub(super) fn is_synchronization(&self, instruction: u64) -> bool {
         self.module(instruction).is_some_and(|module| {
             let symbol = module.symbol(instruction).unwrap_or_default();
-            has_prefix(module.name, "libgomp libomp libiomp")
-                || has_prefix(symbol.trim_start_matches('_'), SYNCHRONIZATION)
+            has_any_prefix(module.name, "libgomp libomp libiomp")
+                || has_any_prefix(symbol.trim_start_matches('_'), SYNCHRONIZATION)
         })
     }
 
@@ -217,7 +217,7 @@ impl<'a> Symbols<'a> {
 }
 
 /// Returns whether `name` starts with one of the blank-separated `prefixes`.
-fn has_prefix(name: &str, prefixes: &str) -> bool {
+fn has_any_prefix(name: &str, prefixes: &str) -> bool {
     prefixes.split(' ').any(|it| name.starts_with(it))
 }
 
@@ -228,7 +228,7 @@ fn demangle(symbol: &str) -> String {
     let name = match fortran.and_then(|rest| rest.split_once("_MOD_")) {
         Some((module, name)) => format!("{module}::{name}").into(),
         // Demangle only C++ and Rust prefixes. A C name such as `i` would be read as a type.
-        None if has_prefix(symbol, "_Z _R") => addr2line::demangle_auto(symbol.into(), None),
+        None if has_any_prefix(symbol, "_Z _R") => addr2line::demangle_auto(symbol.into(), None),
         None => symbol.into(),
     };
     match name.char_indices().nth(NAME_CHARS_MAX) {

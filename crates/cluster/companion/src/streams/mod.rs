@@ -32,31 +32,22 @@ const SPOOLED_BACKLOG_BYTES: u64 = 48 << 20;
 
 /// The body of the stream thread. Moves the program's output to the heap, and input and signals
 /// from the heap to the program. Returns only with an error.
-///
-/// If the job is *attached*, `plurix run` prints its output, and the program's writes wait while
-/// that falls behind. Otherwise the output accumulates, and the job fails if there is too much.
 pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions) -> Result<()> {
-    let is_attached = options.is_attached;
     let heap = &shared.heap;
     let mut traffic = ClientTraffic::new();
     loop {
+        // Reset first, so that a wake-up during this iteration ends the wait that follows it.
         shared.stream_waker.reset();
         let had_output = !lock(&shared.output).is_published();
         shared.publish_output()?;
-        // This is the program's input pipe, if more input waits for room in it.
+        // Feed the program's input pipe. `feed` returns the pipe if more input waits for room.
         let full_pipe = match lock(&shared.input).as_mut() {
             Some(feeder) => feeder.feed(heap)?,
             None => None,
         };
 
         let job = heap.state()?;
-        let unprinted_bytes = job.output.end - job.output_printed;
-        // The tracer thread makes the program's writes wait while this flag is set.
-        let is_backlogged = is_attached && unprinted_bytes >= backlog_limit(&job);
-        shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
-        if !is_attached && unprinted_bytes > RETAINED_BYTES {
-            return Err(host_error(CompanionError::TooMuchOutput));
-        }
+        let is_backlogged = limit_unprinted_output(shared, &job, options)?;
         let has_pending_signals = job.signals != [0, 0];
         if has_pending_signals {
             deliver_signals(heap, tracer)?;
@@ -76,6 +67,25 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
         shared.are_streams_idle.store(is_idle, Ordering::Relaxed);
         wait(shared, full_pipe.as_ref(), period);
     }
+}
+
+/// Keeps the output of `job` that no client has printed from growing without limit. Returns whether
+/// the program's writes must now wait, and passes that on to the tracer thread through `shared`.
+///
+/// If the job is *attached*, `plurix run` prints its output, and the writes wait while that falls
+/// behind. Otherwise the output accumulates, and this fails if there is too much.
+fn limit_unprinted_output(
+    shared: &Shared,
+    job: &UnmodifiedState,
+    options: BundleOptions,
+) -> Result<bool> {
+    let unprinted_bytes = job.output.end - job.output_printed;
+    let is_backlogged = options.is_attached && unprinted_bytes >= backlog_limit(job);
+    shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
+    if !options.is_attached && unprinted_bytes > RETAINED_BYTES {
+        return Err(host_error(CompanionError::TooMuchOutput));
+    }
+    Ok(is_backlogged)
 }
 
 /// Returns the number of unprinted bytes at which the program's writes start to wait.

@@ -2,13 +2,18 @@
 //!
 //! A checkpoint records how many bytes of each stream the program has written, and contains those
 //! that are not published yet. After a rollback, the published bytes beyond that point are passed
-//! to a [`Replay`] filter.
+//! to a [`Replay`] filter, which drops them when the program prints them again.
+//!
+//! Output waits in a queue, until it is *published*: appended to the job's output *journal* in the
+//! heap. Both consist of *entries*, each of which is a *tag* byte followed by text. The tag is the
+//! index of a stream, or a higher value for a *message* from Plurix. With `--hold-output`, output
+//! is *held* in the queue until a checkpoint contains it.
 
 use std::collections::VecDeque;
 use std::mem::take;
 
 use bytes::{Bytes, BytesMut};
-use plurix_checkpointer::{Diverged, Replay, Result};
+use plurix_checkpointer::{Diverged, LineOrder, Replay, Result};
 use plurix_jobs::unmodified::{Staged, UnmodifiedState, tag};
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +64,7 @@ impl Output {
     /// Reconciles the output state of a checkpoint, or of a new program, with the heap, which may
     /// have output that was published later. Those bytes are dropped from the queue, or are
     /// filtered out when the program prints them again, so that the user sees everything once.
-    pub(crate) fn resume(mut self, heap: &JobHeap) -> Result<Self> {
+    pub(crate) fn skip_published(mut self, heap: &JobHeap) -> Result<Self> {
         let job = heap.state()?;
         self.drop_published(job.output_bytes);
         self.prepare_replay_filters(heap, &job)?;
@@ -67,7 +72,7 @@ impl Output {
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let bytes_in_heap = job.output_bytes[index];
             stream.published_bytes = bytes_in_heap;
-            // The accepted bytes are the published ones plus those in the queue.
+            // The accepted bytes include the published ones, which may be ahead of the checkpoint.
             stream.accepted_bytes = stream.accepted_bytes.max(bytes_in_heap);
             // Once several threads may have written, the order of the lines stays unreliable.
             stream.is_concurrent |= job.is_concurrent[index] != 0;
@@ -84,7 +89,7 @@ impl Output {
 
     /// Removes from a restored queue what was published after its checkpoint, so that it does not
     /// appear twice. The heap has `bytes_in_heap` of each stream. Queued messages from Plurix are
-    /// removed as well. A queue entry is a tag, which selects the stream, followed by text.
+    /// removed as well.
     fn drop_published(&mut self, bytes_in_heap: [u64; 2]) {
         self.queue_growing_entry();
         for entry in &mut self.queue {
@@ -184,8 +189,8 @@ impl Output {
     /// filter drops what the program had already printed before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
         let stream = &mut self.streams[index];
-        // The filter compares whole lines. If a full stdio buffer has split the last line, keep
-        // that line for the next write, and emit the one that the previous write has kept.
+        // The filter compares whole lines. If a full stdio buffer has split the last line, keep its
+        // start for the next write. The start that the previous write has kept precedes `lines`.
         let (lines, partial) = split_partial_line(bytes);
         let earlier_partial = std::mem::replace(&mut stream.partial_line, partial.to_vec());
 
@@ -195,9 +200,9 @@ impl Output {
             self.push(index, lines);
             return Ok(());
         }
-        self.push_filtered(index, |replay, is_ordered, output| {
-            replay.filter(&earlier_partial, is_ordered, output)?;
-            replay.filter(lines, is_ordered, output)
+        self.push_filtered(index, |replay, order, output| {
+            replay.filter(&earlier_partial, order, output)?;
+            replay.filter(lines, order, output)
         })
     }
 
@@ -208,8 +213,8 @@ impl Output {
         self.publish_limits = None;
         for index in [STDOUT, STDERR] {
             let rest = take(&mut self.streams[index].partial_line);
-            self.push_filtered(index, |replay, is_ordered, output| {
-                replay.filter(&rest, is_ordered, output)?;
+            self.push_filtered(index, |replay, order, output| {
+                replay.filter(&rest, order, output)?;
                 replay.finish(output)
             })?;
         }
@@ -224,11 +229,16 @@ impl Output {
     fn push_filtered(
         &mut self,
         index: usize,
-        apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), Diverged>,
+        apply: impl FnOnce(&mut Replay, LineOrder, &mut Vec<u8>) -> Result<(), Diverged>,
     ) -> Result<()> {
         let stream = &mut self.streams[index];
         let mut new = Vec::new();
-        apply(&mut stream.replay, !stream.is_concurrent, &mut new).map_err(host_error)?;
+        let order = if stream.is_concurrent {
+            LineOrder::Varying
+        } else {
+            LineOrder::Reproducible
+        };
+        apply(&mut stream.replay, order, &mut new).map_err(host_error)?;
         // Warn only for standard output. Standard error usually has timings, which always differ.
         if stream.replay.take_difference() && index == STDOUT {
             let text = format!(
@@ -288,9 +298,9 @@ impl Output {
         last.is_some_and(|entry| entry.len() >= ENTRY_BYTES / 2)
     }
 
-    /// Returns the next entries to publish, up to about `bytes_max`, and leaves them in the queue.
-    /// An entry is a tag byte, which selects the stream, followed by text. Output that is held back
-    /// for a checkpoint is left out, so the last entry may be partial.
+    /// Returns the next entries to publish, and leaves them in the queue. The batch ends after the
+    /// entry with which it exceeds `bytes_max`, or where output starts that is held back for a
+    /// checkpoint, which may be within an entry.
     fn next_batch(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let mut publishable_bytes = self.publishable_bytes();
         // Include the entry that is still growing, so that small writes appear promptly. During
@@ -323,7 +333,7 @@ impl Output {
     }
 
     /// Removes a `batch` that [`next_batch`](Self::next_batch) has returned from the queue, once it
-    /// is published. Each entry is a tag byte, which selects the stream, followed by text.
+    /// is published.
     fn remove_published(&mut self, batch: &[Bytes]) {
         for published in batch {
             let published_length = text_length(published);
@@ -381,10 +391,9 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     } else {
         ENTRY_BYTES
     };
-    let (batch, is_concurrent) = {
+    let (concurrency_flags, batch) = {
         let mut output = lock(output);
-        let is_concurrent = output.concurrency_flags();
-        (output.next_batch(bytes_max), is_concurrent)
+        (output.concurrency_flags(), output.next_batch(bytes_max))
     };
     if batch.is_empty() {
         return Ok(false);
@@ -395,48 +404,51 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     // The size of a commit is limited, so the batch may need several.
     let mut committed = 0;
     while committed < batch.len() {
-        committed += commit_entries(
-            heap,
-            &batch[committed..],
-            &staged[committed..],
-            is_concurrent,
-        )?;
+        let next = committed..committed + count_for_one_commit(&batch[committed..]);
+        committed = next.end;
+        commit_entries(heap, &batch[next.clone()], &staged[next], concurrency_flags)?;
     }
 
     let mut output = lock(output);
     output.remove_published(&batch);
-    // Ignore the entry that is still growing, so that small writes accumulate in it.
+    // The entry that is still growing does not count as more, so that small writes can accumulate.
     Ok(!output.queue.is_empty())
 }
 
-/// Appends as many output `entries` to the job's journal as fit into one commit, and returns their
-/// number. `staged` has the same entries in the form that the journal stores.
+/// Returns how many of the first `entries` to put into one commit: up to and including the one with
+/// which their size exceeds `ENTRY_BYTES`, or else all of them.
+fn count_for_one_commit(entries: &[Bytes]) -> usize {
+    let mut commit_bytes = 0;
+    for (index, entry) in entries.iter().enumerate() {
+        commit_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+        if commit_bytes > ENTRY_BYTES {
+            return index + 1;
+        }
+    }
+    entries.len()
+}
+
+/// Appends `entries` to the job's output journal in one commit, and adds their text to the job's
+/// byte count of each stream. `staged` has the same entries in the form that the journal stores.
 ///
-/// Also records for each stream whether it `is_concurrent`, so that a restored program's repeated
-/// lines are accepted in another order.
+/// Also stores the `concurrency_flags`, which are 1 for each stream whose lines a restored program
+/// may repeat in another order.
 fn commit_entries(
     heap: &JobHeap,
     entries: &[Bytes],
     staged: &[Staged<'_>],
-    is_concurrent: [u64; 2],
-) -> Result<usize> {
+    concurrency_flags: [u64; 2],
+) -> Result<()> {
     heap.update(|tx, job| {
-        job.is_concurrent = is_concurrent;
-        let mut count = 0;
-        let mut commit_bytes = 0;
+        job.is_concurrent = concurrency_flags;
         for (entry, staged_entry) in entries.iter().zip(staged) {
             job.output.push_staged(tx, staged_entry)?;
             // Messages from Plurix have no stream, and are not counted.
             if let Some(stream_bytes) = job.output_bytes.get_mut(tag_of(entry)) {
                 *stream_bytes += text_length(entry) as u64;
             }
-            count += 1;
-            commit_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
-            if commit_bytes > ENTRY_BYTES {
-                break;
-            }
         }
-        Ok(count)
+        Ok(())
     })
 }
 

@@ -1,7 +1,8 @@
 //! Feeds a stream from the heap to the program's standard input.
 //!
 //! The heap keeps the input from the previous checkpoint on, so a restored program reads the same
-//! bytes again.
+//! bytes again. It is stored as *entries* of the job's input *journal*. Large entries are in
+//! *spool* files, from which they can be spliced into the program's pipe.
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter};
@@ -131,8 +132,13 @@ impl Feeder {
         let position = self.position;
         let job = heap.state()?;
         // The entries that exist at the first call may predate a power failure, and be damaged.
+        // That call therefore records where they end.
         let suspect_end = *self.verify_checksums_before.get_or_insert(job.input.end);
-        let needs_checksum = position < suspect_end;
+        let trust = if position < suspect_end {
+            Trust::Suspect
+        } else {
+            Trust::Intact
+        };
 
         if position >= job.input.end {
             if job.is_input_complete != 0 {
@@ -142,13 +148,14 @@ impl Feeder {
         }
         if position >= job.input_fetched + WINDOW_BYTES / 4 {
             // The client uploads at most `WINDOW_BYTES` beyond `input_fetched`, so advance that.
+            // Doing so only once per quarter of the window saves commits.
             heap.update(|_, job| {
                 job.input_fetched = position;
                 Ok(())
             })?;
         }
 
-        let (source, range) = load_entry(heap, position, needs_checksum)?;
+        let (source, range) = load_entry(heap, position, trust)?;
         let is_bulk = range.end - range.start >= ENTRY_BYTES as u64 / 2;
         self.source = source;
         self.unwritten = range;
@@ -161,12 +168,22 @@ impl Feeder {
     }
 }
 
+/// Whether an entry of the input journal may be damaged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trust {
+    /// The entry may be damaged, so its checksum must be verified.
+    Suspect,
+    Intact,
+}
+
 /// Returns the entry of the job's input journal that contains `position`, and the range in it that
-/// the program has yet to get. An entry that `needs_checksum` is always read into memory, because
-/// only reading verifies it. Others are left in their files if possible, to be spliced from there.
-fn load_entry(heap: &JobHeap, position: u64, needs_checksum: bool) -> Result<(Source, Range<u64>)> {
+/// the program has yet to get. A suspect entry is always read into memory, because only reading
+/// verifies its checksum. Others are left in their files if possible, to be spliced from there.
+fn load_entry(heap: &JobHeap, position: u64, trust: Trust) -> Result<(Source, Range<u64>)> {
     let entry = heap.transaction(|tx, job| {
-        if !needs_checksum && let Some((file, range)) = job.input.locate(tx, position)? {
+        if trust == Trust::Intact
+            && let Some((file, range)) = job.input.locate(tx, position)?
+        {
             return Ok(Some((Source::File(file), range)));
         }
         // Read the last entry that starts at or before `position`.

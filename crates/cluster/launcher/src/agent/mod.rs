@@ -1,6 +1,10 @@
 //! The agent of one host: a thread that drives a [`Supervisor`]. It turns the output and exits of
 //! processes into events, and executes the supervisor's commands. It sleeps until the next event or
 //! deadline.
+//!
+//! A *member* is a station or a page server, and runs as a child process. The agent's *replies* go
+//! to the *launchers*, which are commands such as `plurix run`. The *layout* is the job's current
+//! list of hosts and page servers.
 
 mod membership;
 mod process;
@@ -25,7 +29,7 @@ use crate::checkpoint::{self, CheckpointError};
 use crate::clock::ActiveClock;
 use crate::cluster::Cluster;
 use crate::decisions::voter_replacement::{Action, next_action};
-use crate::decisions::{Command, Event, Supervisor, Task};
+use crate::decisions::{Command, Event, StartMode, Supervisor, Task, TaskOutcome};
 use crate::error::{Result, ensure};
 use crate::job::{HostState, Job, agent_number};
 use crate::member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
@@ -198,6 +202,7 @@ impl Driver {
                         .has_seen_stations
                         .store(true, Ordering::Relaxed);
                 }
+                // Convert the time of the request to the supervisor's clock.
                 let age = requested_at.elapsed();
                 return Some(Event::Status(now.saturating_sub(age), status));
             }
@@ -252,7 +257,7 @@ impl Driver {
 
         // A seeding page server runs only to forget the peers of an earlier run. It restarts as
         // soon as it is ready, so the launchers must not consider it ready yet.
-        if !self.supervisor.is_seeding() {
+        if self.supervisor.start_mode() != StartMode::Seeding {
             self.reply(Reply::Member(member, Report::Line(line)));
         }
         self.site
@@ -266,7 +271,8 @@ impl Driver {
     fn reap(&mut self, member: MemberId) -> Option<Event> {
         let mut process = self.processes.remove(&member)?;
         let cause = process.wait();
-        // A process normally reports a stop signal itself, but this one had no handler yet.
+        // A process normally survives a stop signal such as SIGTERM, and reports it. This one died
+        // before it had installed its handler, so report the signal on its behalf.
         if let ExitCause::StopSignal(_) = cause {
             self.reply(Reply::Alert(member, Alert::Signaled));
         }
@@ -291,8 +297,8 @@ impl Driver {
     /// the fatal exit code, so that it does not try again.
     fn start(&mut self, member: MemberId) {
         let job = self.supervisor.job();
-        let is_seeding = self.supervisor.is_seeding();
-        let command = self.site.command(job, member, is_seeding);
+        let mode = self.supervisor.start_mode();
+        let command = self.site.command(job, member, mode);
         match command.and_then(|it| Process::start(member, it, self.inputs.clone())) {
             Ok(process) => {
                 self.reply(Reply::Member(member, Report::Started(process.pid())));
@@ -347,11 +353,12 @@ impl Driver {
         let cluster = self.site.cluster.clone();
         let inputs = self.inputs.clone();
         let run = move || {
-            let is_ok = run_task(task, job, host, &cluster);
-            inputs(Input::Event(Event::Finished { task, is_ok }));
+            let outcome = run_task(task, job, host, &cluster);
+            inputs(Input::Event(Event::Finished { task, outcome }));
         };
         if spawn("plurix-task", run).is_err() {
-            (self.inputs)(Input::Event(Event::Finished { task, is_ok: false }));
+            let outcome = TaskOutcome::Failed;
+            (self.inputs)(Input::Event(Event::Finished { task, outcome }));
         }
     }
 
@@ -377,9 +384,9 @@ impl Driver {
 
 /// Executes a blocking operation on the cluster for the agent on `host`: the checkpoint before a
 /// station moves, the redistribution of workers after a move, or a change of the Raft voters.
-/// Returns whether it has succeeded. The supervisor repeats a task that has failed.
-fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> bool {
-    match task {
+/// The supervisor repeats a task that has failed.
+fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> TaskOutcome {
+    let is_ok = match task {
         Task::Checkpoint => {
             let request = plurix::team::request_checkpoint;
             let result = checkpoint::take(cluster, request, HANDOVER_TIMEOUT, None);
@@ -392,6 +399,11 @@ fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> bool {
             station.is_ok_and(|mut station| plurix_jobs::rebalance(&mut station).is_ok())
         }
         Task::Voters(action) => change_voters(action, job, host, cluster).is_ok(),
+    };
+    if is_ok {
+        TaskOutcome::Succeeded
+    } else {
+        TaskOutcome::Failed
     }
 }
 

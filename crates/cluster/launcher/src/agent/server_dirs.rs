@@ -5,6 +5,10 @@
 //!
 //! A launch reuses only the directory of the replica from which it resumes. The shards in the other
 //! directories are moved into the new ones.
+//!
+//! A *launch* is one start of the job's cluster. A *replica* is a directory with a copy of the
+//! heap, and a *shard* is a file with a piece of a checkpoint. The *identity file* marks a
+//! directory as a page server's, and a launch resumes only from directories that have one.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,7 @@
 //! What an agent's host provides to the members, and the command lines that follow from it.
+//!
+//! A *member* is a station or a page server. A *store-only* page server holds shards (pieces) of
+//! checkpoints, but not the heap.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,6 +14,7 @@ use plurix::net::{Address, Credentials};
 
 use super::server_dirs;
 use crate::cluster::Cluster;
+use crate::decisions::StartMode;
 use crate::error::{Context, Result};
 use crate::hosts::addresses::local_addresses;
 use crate::job::keys::temporary_dir;
@@ -77,10 +81,7 @@ impl Site {
 
     /// Builds the `plurix` command line for `member`, which is a page server or a station. For a
     /// page server, first moves the checkpoint shards that it takes over into its directory.
-    ///
-    /// `is_seeding` is set for the first start of the page server from whose data a job resumes.
-    /// That server then runs standalone, so that it forgets the Raft peers of the earlier run.
-    pub(super) fn command(&self, job: &Job, member: MemberId, is_seeding: bool) -> Result<Command> {
+    pub(super) fn command(&self, job: &Job, member: MemberId, mode: StartMode) -> Result<Command> {
         let mut command = Command::new(&self.executable);
         let mut join_address = self.cluster.address();
         // On an emulated network, a wrapper runs the executable in the member's network namespace,
@@ -95,21 +96,15 @@ impl Site {
             server_dirs::inherit_shards(&self.dir, server)?;
             command.arg("page-server");
             command.arg("--dir").arg(self.dir_of(server));
-            // A standalone server rejects the replicated levels of durability, so omit that option
-            // while seeding.
-            let is_durability = |it: &OsString| it.as_encoded_bytes().starts_with(b"--durability=");
-            for argument in &job.settings.server_arguments {
-                if !(is_seeding && is_durability(argument)) {
-                    command.arg(argument);
-                }
-            }
-            if job.stores.contains(server) {
+            add_user_arguments(&mut command, job, mode);
+            let is_store_only = job.stores.contains(server);
+            if is_store_only {
                 command.arg(format!("--listen={}", server.address));
                 command
                     .arg("--store-only")
                     .arg(format!("--join={join_address}"));
             } else {
-                self.add_network_arguments(&mut command, job, server, is_seeding);
+                self.add_network_arguments(&mut command, job, server, mode);
                 add_restore_and_backup_arguments(&mut command, job, server);
             }
         } else {
@@ -117,6 +112,7 @@ impl Site {
             command.arg(format!("--station={}", member.number()));
             command.arg(format!("--join={join_address}"));
             command.args(&job.settings.station_arguments);
+            // A resumed job's station waits until the launcher has written this id to the heap.
             if let Some(resumption) = job.resumption() {
                 command.arg(format!("--resume-id={}", resumption.id));
             }
@@ -126,18 +122,18 @@ impl Site {
     }
 
     /// Adds the listen addresses and Raft peers of `server`, a page server that stores the heap.
-    /// While it `is_seeding`, the server runs alone once, to forget the peers of the run from which
+    /// In the `Seeding` mode, the server runs alone once, to forget the peers of the run from which
     /// the job resumes.
     fn add_network_arguments(
         &self,
         command: &mut Command,
         job: &Job,
         server: &Server,
-        is_seeding: bool,
+        mode: StartMode,
     ) {
         let listen = format!("--listen={}", server.address);
         let peers = job.address();
-        if is_seeding {
+        if mode == StartMode::Seeding {
             // No station may connect to this short-lived server, so it listens on a separate
             // socket.
             command.arg(format!("--listen=unix:@plurix-seed-{:x}", job.id));
@@ -156,6 +152,17 @@ impl Site {
             // The only page server of a run on several hosts. Its data may come from a replicated
             // cluster, whose peers it must forget.
             command.arg(listen).arg("--force-new-cluster");
+        }
+    }
+}
+
+/// Adds the user's general page server options to `command`. A seeding server runs standalone and
+/// would reject the replicated levels of durability, so `--durability` is omitted in that `mode`.
+fn add_user_arguments(command: &mut Command, job: &Job, mode: StartMode) {
+    for argument in &job.settings.server_arguments {
+        let is_durability = argument.as_encoded_bytes().starts_with(b"--durability=");
+        if mode == StartMode::Normal || !is_durability {
+            command.arg(argument);
         }
     }
 }

@@ -1,32 +1,18 @@
-//! What the daemon does when its launchers fall silent or disconnect.
+//! Decides when the daemon exits after its launchers have fallen silent or disconnected.
 
-use std::net::Shutdown;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Daemon, HostedJob, LONG_GRACE_TIMEOUTS, Next, SHORT_GRACE_TIMEOUTS};
 
 impl Daemon {
-    /// Closes the connections of the launchers that have sent no heartbeat for a long time.
-    pub(super) fn disconnect_silent_launchers(&mut self, now: Duration) {
-        let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
-        self.launchers.retain(|_, launcher| {
-            let is_alive = now - launcher.last_seen < silence_max;
-            if !is_alive {
-                // The connection may already be closed.
-                let _ = launcher.stream.shutdown(Shutdown::Both);
-            }
-            is_alive
-        });
-    }
-
     /// Decides whether the daemon exits because no launcher (`plurix run`) attends to it any
     /// longer. A launcher first gets a short grace period to reconnect.
     pub(super) fn poll_abandonment(&mut self, now: Duration) -> Next {
-        let unattended = now - self.last_seen;
+        let unattended = now - self.launchers.last_seen;
         let is_grace_over = unattended > SHORT_GRACE_TIMEOUTS * self.failure_timeout();
         let has_launcher = !self.launchers.is_empty();
-        let has_had_launcher = self.connection_count > 0;
+        let has_had_launcher = self.launchers.connection_count > 0;
 
         let is_abandoned = match &mut self.hosted {
             // Without a job, wait only for the first launcher.

@@ -1,13 +1,16 @@
 //! The daemon that runs the agent on each of several hosts, detached from the remote shell. It
 //! executes the requests of launchers, and decides when to exit if none is connected.
+//!
+//! A *launcher* is a command such as `plurix run`. The *agent* is the daemon's thread that starts
+//! and restarts the job's page servers and stations on this host. A job is *committed* once its
+//! cluster has fully started. The *lease* reserves the job's data directory for one run.
 
 mod abandonment;
+mod launchers;
 mod relay;
 mod reservation;
 
-use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader};
-use std::net::Shutdown;
+use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -22,16 +25,17 @@ use crate::agent::{Agent, server_dirs};
 use crate::checkpoint::{self, CheckpointError};
 use crate::clock::{ActiveClock, WAIT_MAX};
 use crate::cluster::Cluster;
-use crate::decisions::host_signal::{Reaction, StopSignal};
+use crate::decisions::host_signal::{JobState, Reaction, StopSignal};
 use crate::directory_lease::{Lease, LeaseState};
 use crate::doctor::{check_resume, examine};
 use crate::error::{Context, Result};
 use crate::hosts::addresses::{Responder, Search, reach};
 use crate::job::{Job, mixed_cpus};
 use crate::member::{Alert, Failure};
-use crate::protocol::{HostInfo, Reply, Request, spawn_writer};
+use crate::protocol::{HostInfo, Reply, Request};
 use crate::signals;
-use crate::threads::{Sink, sink, spawn};
+use crate::threads::{sink, spawn};
+use launchers::Launchers;
 use relay::is_same_user;
 pub use relay::relay;
 
@@ -42,8 +46,6 @@ const SHORT_GRACE_TIMEOUTS: u32 = 5;
 /// Number of failure timeouts to wait for a silent launcher, or for a cluster without a leader or
 /// stations.
 const LONG_GRACE_TIMEOUTS: u32 = 30;
-/// Deadline for the last messages to reach a launcher before the daemon exits.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Input {
     Connected(UnixStream),
@@ -72,6 +74,28 @@ struct HostedJob {
     busy_at: Duration,
 }
 
+impl HostedJob {
+    /// Keeps the part of the agent's `reply` that a launcher needs if it attaches later.
+    fn remember_for_later_launchers(&mut self, reply: &Reply) {
+        match reply {
+            // An outdated layout changes nothing, so the result does not matter.
+            Reply::Layout(layout) => _ = self.job.adopt(*layout.clone()),
+            Reply::Stations(_) => self.stations_reply = Some(reply.clone()),
+            Reply::Retired(_) => self.retirement_reply = Some(reply.clone()),
+            _ => {}
+        }
+    }
+
+    /// Sets `stations_seen_at` to `now` if a leader has reported stations to the agent since the
+    /// previous call. The daemon's timeouts recognize a live job by that time.
+    fn update_stations_seen_time(&mut self, now: Duration) {
+        let has_seen_stations = &self.agent.liveness.has_seen_stations;
+        if has_seen_stations.swap(false, Ordering::Relaxed) {
+            self.stations_seen_at = now;
+        }
+    }
+}
+
 struct HeldLease {
     lease: Lease,
     /// The id of the launcher that last used the lease.
@@ -85,23 +109,19 @@ enum Next {
     Exit,
 }
 
-/// The connection to one launcher, through its relay.
-struct Launcher {
-    stream: UnixStream,
-    replies: Sink<Reply>,
-    flushed: Receiver<()>,
-    last_seen: Duration,
-    /// Set once the launcher has sent [`Request::Hold`].
-    is_stopping_job: bool,
+/// How the lifetime of a daemon is tied to the remote shell that has started it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    /// The daemon starts a new session, so that it outlives the SSH connection.
+    Detached,
+    /// The daemon stays inside its Slurm job step, so that it ends with the allocation.
+    SlurmStep,
 }
 
 struct Daemon {
     inputs: Sender<Input>,
     clock: ActiveClock,
-    launchers: BTreeMap<u64, Launcher>,
-    connection_count: u64,
-    /// When the last message from any launcher arrived.
-    last_seen: Duration,
+    launchers: Launchers,
     /// Reserves the page server's port between `Prepare` and `Start`.
     port_holder: Option<Responder>,
     hosted: Option<HostedJob>,
@@ -114,11 +134,9 @@ struct Daemon {
 
 /// Runs the daemon that manages a job's processes on this host, for the launchers (`plurix run`)
 /// that connect to it. Returns when the job is over. Standard input is the listening socket.
-///
-/// With `in_step`, the daemon stays inside its Slurm job step, so that it ends with the allocation.
-/// Otherwise it starts a new session, so that it outlives the SSH connection.
-pub fn serve(in_step: bool) -> Result<()> {
-    if in_step {
+pub fn serve(lifetime: Lifetime) -> Result<()> {
+    if lifetime == Lifetime::SlurmStep {
+        // The parent is the relay, whose exit ends the step.
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(io::Error::from)?;
     } else {
         setsid().map_err(io::Error::from)?;
@@ -138,9 +156,7 @@ pub fn serve(in_step: bool) -> Result<()> {
     let mut daemon = Daemon {
         inputs,
         clock: ActiveClock::new(),
-        launchers: BTreeMap::new(),
-        connection_count: 0,
-        last_seen: Duration::ZERO,
+        launchers: Launchers::default(),
         port_holder: None,
         hosted: None,
         lease: None,
@@ -149,7 +165,9 @@ pub fn serve(in_step: bool) -> Result<()> {
     };
     let result = daemon.serve(&inbox);
     if let Err(error) = &result {
-        daemon.broadcast(&Reply::Failed(Failure::Error(error.to_string())));
+        daemon
+            .launchers
+            .broadcast(&Reply::Failed(Failure::Error(error.to_string())));
     }
     daemon.shut_down(&inbox);
     result
@@ -175,16 +193,10 @@ impl Daemon {
         self.lease = None;
         for input in inbox.try_iter() {
             if let Input::Agent(_, reply) = input {
-                self.broadcast(&reply);
+                self.launchers.broadcast(&reply);
             }
         }
-        // Dropping `replies` makes the writer thread send its queue and end, which `flushed`
-        // awaits. The connections close only when the process exits, so a launcher that sees the
-        // close knows that the job's processes have stopped.
-        for launcher in self.launchers.into_values() {
-            drop(launcher.replies);
-            let _ = launcher.flushed.recv_timeout(FLUSH_TIMEOUT);
-        }
+        self.launchers.flush();
     }
 
     /// The daemon's event loop. Handles the inputs from launchers and from the agent, and checks
@@ -200,19 +212,15 @@ impl Daemon {
             }
 
             let now = self.clock.now();
-            // The agent sets this flag whenever a leader reports stations. Record the time, by
-            // which the timeouts below recognize a job that is still alive.
-            if let Some(hosted) = &mut self.hosted
-                && let liveness = &hosted.agent.liveness
-                && liveness.has_seen_stations.swap(false, Ordering::Relaxed)
-            {
-                hosted.stations_seen_at = now;
+            if let Some(hosted) = &mut self.hosted {
+                hosted.update_stations_seen_time(now);
             }
             self.update_lease(now);
             if self.poll_stop_signal(now)? == Next::Exit {
                 return Ok(());
             }
-            self.disconnect_silent_launchers(now);
+            let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
+            self.launchers.disconnect_silent(now, silence_max);
             if self.poll_abandonment(now) == Next::Exit {
                 return Ok(());
             }
@@ -226,14 +234,20 @@ impl Daemon {
         let Some(signal) = &mut self.stop_signal else {
             return Ok(Next::Continue);
         };
-        let is_launcher_stopping_job = self.launchers.values().any(|it| it.is_stopping_job);
         // Only a job that has fully started can take a checkpoint.
         let started_job = self.hosted.as_ref().filter(|it| it.job.is_committed);
+        let job_state = if self.launchers.is_any_stopping_job() {
+            JobState::LauncherStopsIt
+        } else if started_job.is_some() {
+            JobState::Running
+        } else {
+            JobState::NotStarted
+        };
 
-        match signal.poll(now, started_job.is_some(), is_launcher_stopping_job) {
+        match signal.poll(now, job_state) {
             None => {}
             Some(Reaction::Report { is_leaving }) => {
-                self.broadcast(&Reply::Signaled { is_leaving })
+                self.launchers.broadcast(&Reply::Signaled { is_leaving })
             }
             Some(Reaction::Checkpoint) => {
                 if let Some(hosted) = started_job {
@@ -250,26 +264,23 @@ impl Daemon {
         Ok(Next::Continue)
     }
 
-    /// Passes a `reply` of this host's agent on to all launchers, and returns `Next::Exit` if the
-    /// agent has ended. Ignores the reply if the agent's job `id` has since been replaced by
-    /// another.
-    fn forward(&mut self, id: u64, reply: &Reply) -> Next {
-        let Some(hosted) = self.hosted.as_mut().filter(|it| it.job.id == id) else {
+    /// Handles a `reply` of the agent that runs the job `job_id`, and ignores it if another job has
+    /// replaced that one. An alert about a stop signal is left to `poll_stop_signal`, and any other
+    /// reply is passed on to all launchers. Returns `Next::Exit` if the agent has failed or ended.
+    fn handle_agent_reply(&mut self, job_id: u64, reply: &Reply) -> Next {
+        let Some(hosted) = self.hosted.as_mut().filter(|it| it.job.id == job_id) else {
             return Next::Continue;
         };
-        match reply {
-            // Start to handle the signal. `poll_stop_signal` reports it to the launchers later.
-            Reply::Alert(_, Alert::Signaled) => {
-                self.stop_signal.get_or_insert_default();
-                return Next::Continue;
+        if matches!(reply, Reply::Alert(_, Alert::Signaled)) {
+            // Several processes may report the same signal.
+            if self.stop_signal.is_none() {
+                self.stop_signal = Some(StopSignal::default());
             }
-            // Remember the state that launchers need if they attach later.
-            Reply::Layout(layout) => _ = hosted.job.adopt(*layout.clone()),
-            Reply::Stations(_) => hosted.stations_reply = Some(reply.clone()),
-            Reply::Retired(_) => hosted.retirement_reply = Some(reply.clone()),
-            _ => {}
+            return Next::Continue;
         }
-        self.broadcast(reply);
+
+        hosted.remember_for_later_launchers(reply);
+        self.launchers.broadcast(reply);
         match reply {
             Reply::Failed(_) | Reply::Stopped => Next::Exit,
             _ => Next::Continue,
@@ -281,75 +292,50 @@ impl Daemon {
         match input {
             Input::Connected(stream) => self.attach(stream)?,
             Input::Received(launcher_id, request) => {
-                self.last_seen = self.clock.now();
-                if let Some(launcher) = self.launchers.get_mut(&launcher_id) {
-                    launcher.last_seen = self.last_seen;
-                }
+                self.launchers.mark_seen(launcher_id, self.clock.now());
                 // A message without a request is a heartbeat.
                 if let Some(request) = request {
                     return self.execute(launcher_id, request);
                 }
             }
             Input::Reserved(launcher_id, result) => self.finish_reservation(launcher_id, result)?,
-            Input::Agent(id, reply) => return Ok(self.forward(id, &reply)),
+            Input::Agent(id, reply) => return Ok(self.handle_agent_reply(id, &reply)),
             Input::Checkpointed(result) => {
                 if let Err(error) = result {
                     let text = format!("there is no checkpoint after the stop signal: {error}");
-                    self.broadcast(&Reply::Warning(text));
+                    self.launchers.broadcast(&Reply::Warning(text));
                 }
-                self.stop_signal
-                    .get_or_insert_default()
-                    .has_checkpoint_ended = true;
+                self.current_stop_signal().has_checkpoint_ended = true;
             }
-            Input::Closed(launcher_id) => {
-                if let Some(launcher) = self.launchers.remove(&launcher_id) {
-                    // The relay may already have exited.
-                    let _ = launcher.stream.shutdown(Shutdown::Both);
-                }
-            }
+            Input::Closed(launcher_id) => self.launchers.disconnect(launcher_id),
             // The daemon itself was signaled, so it leaves the job after a checkpoint.
-            Input::StopSignal => self.stop_signal.get_or_insert_default().is_leaving = true,
+            Input::StopSignal => self.current_stop_signal().is_leaving = true,
         }
         Ok(Next::Continue)
     }
 
-    /// Starts to serve a launcher that has connected on `stream`: starts the threads that read its
-    /// requests and write its replies, and greets it with the job that this host runs, if any.
+    /// Returns the state of the stop signal that is being handled. Creates that state if necessary,
+    /// which makes `poll_stop_signal` act on it.
+    fn current_stop_signal(&mut self) -> &mut StopSignal {
+        self.stop_signal.get_or_insert_default()
+    }
+
+    /// Registers a launcher that has connected on `stream`, and greets it with the job that this
+    /// host runs, if any.
     fn attach(&mut self, stream: UnixStream) -> io::Result<()> {
-        self.connection_count += 1;
-        self.last_seen = self.clock.now();
-        let launcher_id = self.connection_count;
-        let inputs = self.inputs.clone();
-        let reader = BufReader::new(stream.try_clone()?);
-        spawn("plurix-requests", move || {
-            for line in reader.split(b'\n').map_while(Result::ok) {
-                // A line that is not a request, such as an empty one, counts as a heartbeat.
-                let _ = inputs.send(Input::Received(
-                    launcher_id,
-                    serde_json::from_slice(&line).ok(),
-                ));
-            }
-            let _ = inputs.send(Input::Closed(launcher_id));
-        })?;
-        let (replies, flushed) = spawn_writer(stream.try_clone()?)?;
-        let launcher = Launcher {
-            replies,
-            flushed,
-            stream,
-            last_seen: self.last_seen,
-            is_stopping_job: false,
-        };
-        self.launchers.insert(launcher_id, launcher);
+        let now = self.clock.now();
+        let launcher_id = self.launchers.add(stream, self.inputs.clone(), now)?;
 
         // A launcher can attach only to a committed job, which is one that has fully started.
         let job = self.hosted.as_ref().map(|it| &it.job);
         let job = job.filter(|job| job.is_committed).cloned();
-        self.reply(launcher_id, Reply::Hello(job.map(Box::new)));
+        self.launchers
+            .reply(launcher_id, Reply::Hello(job.map(Box::new)));
         // Repeat the agent's latest list of its stations, which this launcher has missed.
         if let Some(hosted) = &self.hosted
             && let Some(stations) = &hosted.stations_reply
         {
-            self.reply(launcher_id, stations.clone());
+            self.launchers.reply(launcher_id, stations.clone());
         }
         Ok(())
     }
@@ -361,7 +347,7 @@ impl Daemon {
             Request::Reserve { dir, run } => self.reserve(launcher_id, dir.into(), run)?,
             Request::Prepare { dir } => {
                 let info = self.prepare(dir.as_ref().map(Path::new))?;
-                self.reply(launcher_id, Reply::Prepared(info));
+                self.launchers.reply(launcher_id, Reply::Prepared(info));
             }
             Request::Reach {
                 endpoints,
@@ -372,16 +358,16 @@ impl Daemon {
                 } else {
                     Search::Quick
                 };
-                self.reply(launcher_id, Reply::Reached(reach(&endpoints, search)?));
+                let reached = reach(&endpoints, search)?;
+                self.launchers.reply(launcher_id, Reply::Reached(reached));
             }
             Request::Examine { endpoints } => {
-                self.reply(launcher_id, Reply::Examined(examine(&endpoints)?));
+                let findings = examine(&endpoints)?;
+                self.launchers.reply(launcher_id, Reply::Examined(findings));
             }
             Request::Resume { origin, checkpoint } => {
-                self.reply(
-                    launcher_id,
-                    Reply::Resumed(check_resume(&origin, &checkpoint)),
-                );
+                let check = check_resume(&origin, &checkpoint);
+                self.launchers.reply(launcher_id, Reply::Resumed(check));
             }
             Request::Start { job, host } => self.start(launcher_id, job, host)?,
             // The agent deletes a finished job's old checkpoints.
@@ -395,13 +381,9 @@ impl Daemon {
             // The relay process forwards a stop signal that it has received.
             Request::Signal => return self.handle(Input::StopSignal),
             // The launcher takes the final checkpoint, so a stop signal must not end this daemon.
-            Request::Hold => {
-                if let Some(launcher) = self.launchers.get_mut(&launcher_id) {
-                    launcher.is_stopping_job = true;
-                }
-            }
+            Request::Hold => self.launchers.mark_stopping_job(launcher_id),
             Request::Stop => {
-                self.broadcast(&Reply::Stopping);
+                self.launchers.broadcast(&Reply::Stopping);
                 return Ok(Next::Exit);
             }
         }
@@ -449,14 +431,15 @@ impl Daemon {
                 let current = job.all_servers().map(|it| it.name.clone());
                 server_dirs::remove_obsolete(dir.into(), current.collect());
             }
+            // For the running agent, this request only marks the job as committed.
             (hosted.agent.requests)(Request::Start { job, host });
-            self.reply(launcher_id, Reply::Committed);
+            self.launchers.reply(launcher_id, Reply::Committed);
         }
 
         let hosted = self.hosted.insert(hosted);
         // The launcher may have missed the report that this host cannot run stations.
         if let Some(retired) = hosted.retirement_reply.clone() {
-            self.reply(launcher_id, retired);
+            self.launchers.reply(launcher_id, retired);
         }
         Ok(())
     }
@@ -480,19 +463,6 @@ impl Daemon {
             stations_seen_at: now,
             busy_at: now,
         })
-    }
-
-    fn reply(&self, launcher_id: u64, reply: Reply) {
-        // A launcher that does not read loses messages rather than blocking the job.
-        if let Some(launcher) = self.launchers.get(&launcher_id) {
-            (launcher.replies)(reply);
-        }
-    }
-
-    fn broadcast(&self, reply: &Reply) {
-        for launcher_id in self.launchers.keys() {
-            self.reply(*launcher_id, reply.clone());
-        }
     }
 
     fn stop_job(&mut self) {

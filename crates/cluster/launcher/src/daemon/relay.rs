@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::geteuid;
 
+use super::Lifetime;
 use crate::error::{Context, Result, bail, ensure};
 use crate::hosts::ssh::OWN_EXECUTABLE;
 use crate::protocol::Request;
@@ -29,10 +30,10 @@ const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs the relay, which a launcher starts on a host through `ssh` or `srun`. It copies bytes
 /// between its standard streams and the socket of the host's daemon `name`, and starts that daemon
-/// if necessary. `in_step` is set if the daemon must stay inside the Slurm job step.
-pub fn relay(name: &str, in_step: bool) -> Result<()> {
+/// with the given `lifetime` if necessary.
+pub fn relay(name: &str, lifetime: Lifetime) -> Result<()> {
     let mut started_daemon = None;
-    let mut stream = connect(name, in_step, &mut started_daemon)?;
+    let mut stream = connect(name, lifetime, &mut started_daemon)?;
 
     // Slurm may signal only this process, and kills the rest of the step when it exits. So survive
     // stop signals, and pass each one to the daemon on a separate connection.
@@ -54,18 +55,18 @@ pub fn relay(name: &str, in_step: bool) -> Result<()> {
     let _ = stream.shutdown(Shutdown::Both);
 
     if let Some(daemon) = &mut started_daemon {
-        reap(daemon, in_step)?;
+        reap(daemon, lifetime)?;
     }
     Ok(())
 }
 
 /// Waits for the exit of the `daemon` that this process has started. Over SSH, waits only briefly,
-/// because the daemon may continue the job without a launcher. If it is `in_step` (inside a Slurm
-/// job step), waits without a limit, because Slurm would kill the daemon when this process exits.
-fn reap(daemon: &mut Child, in_step: bool) -> io::Result<()> {
+/// because the daemon may continue the job without a launcher. Inside a Slurm job step, waits
+/// without a limit, because Slurm would kill the daemon when this process exits.
+fn reap(daemon: &mut Child, lifetime: Lifetime) -> io::Result<()> {
     let deadline = Instant::now() + REAP_TIMEOUT;
     while daemon.try_wait()?.is_none() {
-        if in_step {
+        if lifetime == Lifetime::SlurmStep {
             daemon.wait()?;
         } else if Instant::now() > deadline {
             break;
@@ -87,8 +88,9 @@ fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
 
 /// Connects to the daemon `name` at its abstract Unix socket. If no daemon runs, starts one, and
 /// stores its process in `daemon`. Retries until a daemon sends the first byte of its greeting,
-/// because a daemon that is shutting down may accept a connection but never serve it.
-fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<UnixStream> {
+/// because a daemon that is shutting down may accept a connection but never serve it. That byte is
+/// passed on to standard output, and the caller copies the rest.
+fn connect(name: &str, lifetime: Lifetime, daemon: &mut Option<Child>) -> Result<UnixStream> {
     let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
@@ -102,7 +104,9 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<Unix
             let mut command = Command::new(OWN_EXECUTABLE);
             command.arg0("plurix");
             command.args(["agent", "--daemon", "--name", name]);
-            command.args(in_step.then_some("--in-step"));
+            if lifetime == Lifetime::SlurmStep {
+                command.arg("--in-step");
+            }
             command.stdin(OwnedFd::from(listener));
             command.stdout(Stdio::null()).stderr(Stdio::null());
             *daemon = Some(command.spawn().context("cannot start the agent")?);

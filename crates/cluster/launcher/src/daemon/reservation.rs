@@ -18,11 +18,9 @@ impl Daemon {
         // With a reservation pending, `update_lease` stops an earlier job on this host and releases
         // its lease, unless that job's launcher is still alive.
         self.pending_reservations += 1;
-        self.update_lease(self.last_seen);
-        let replies = self
-            .launchers
-            .get(&launcher_id)
-            .map(|it| it.replies.clone());
+        let requested_at = self.launchers.last_seen;
+        self.update_lease(requested_at);
+        let replies = self.launchers.get(launcher_id).map(|it| it.replies.clone());
         let inputs = self.inputs.clone();
         spawn("plurix-reserve", move || {
             let report = |text| {
@@ -30,10 +28,9 @@ impl Daemon {
                     replies(Reply::Waiting(text));
                 }
             };
-            let _ = inputs.send(Input::Reserved(
-                launcher_id,
-                Lease::acquire(&dir, run, report),
-            ));
+            let result = Lease::acquire(&dir, run, report);
+            // Sending fails only if the daemon is exiting.
+            let _ = inputs.send(Input::Reserved(launcher_id, result));
         })
     }
 
@@ -49,9 +46,11 @@ impl Daemon {
         match result {
             Ok(lease) => {
                 self.lease = Some(HeldLease { lease, launcher_id });
-                self.reply(launcher_id, Reply::Reserved);
+                self.launchers.reply(launcher_id, Reply::Reserved);
             }
-            Err(Error::InUse(error)) => self.reply(launcher_id, Reply::InUse(error.to_string())),
+            Err(Error::InUse(error)) => self
+                .launchers
+                .reply(launcher_id, Reply::InUse(error.to_string())),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -69,7 +68,7 @@ impl Daemon {
                 self.stop_job();
                 self.lease = None;
                 Lease::acquire(dir, run, |text| {
-                    self.reply(launcher_id, Reply::Notice(text))
+                    self.launchers.reply(launcher_id, Reply::Notice(text))
                 })?
             }
         };
@@ -83,14 +82,14 @@ impl Daemon {
     pub(super) fn update_lease(&mut self, now: Duration) {
         let is_new_run_waiting = self.pending_reservations > 0;
         let Some(held) = &self.lease else {
-            // No launcher is known to be working on the job, so it makes way for the new run.
+            // Without a lease, this host's job has no right to the directory that the run awaits.
             if is_new_run_waiting {
                 self.stop_job();
             }
             return;
         };
 
-        let launcher = self.launchers.get(&held.launcher_id);
+        let launcher = self.launchers.get(held.launcher_id);
         // A launcher that has disconnected counts as silent forever.
         let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
         let is_launcher_gone = silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT;

@@ -68,9 +68,9 @@ impl FinalCheckpoint {
     }
 
     /// Handles a request to stop the run, and returns whether it newly calls for a final
-    /// checkpoint. A job that cannot be resumed, or has finished its work, stops without one. Only
-    /// a second Ctrl-C abandons that checkpoint, because schedulers and shells repeat the other
-    /// signals.
+    /// checkpoint. A job that cannot be resumed, or has finished its work, stops without one. A
+    /// Ctrl-C that follows an earlier signal abandons the checkpoint. Other signals never do,
+    /// because schedulers and shells repeat them.
     pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
         if matches!(cause, StopCause::Interrupt | StopCause::Signal) {
             let first = *self.signaled_at.get_or_insert(now);

@@ -22,6 +22,16 @@ pub(crate) enum Reaction {
     Exit,
 }
 
+/// The state of the job on the signaled host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum JobState {
+    /// The host has no job, or the job's cluster has not fully started.
+    NotStarted,
+    Running,
+    /// A launcher takes the final checkpoint, and then stops the job.
+    LauncherStopsIt,
+}
+
 /// A stop signal that the agent is handling.
 #[derive(Debug, Default)]
 pub(crate) struct StopSignal {
@@ -37,15 +47,10 @@ pub(crate) struct StopSignal {
 
 impl StopSignal {
     /// Returns the agent's next step after a stop signal on its host, if one is due. The steps are:
-    /// report the signal to the launchers, take a checkpoint if the host `has_job`, and then exit
-    /// if the agent itself was signaled (`is_leaving`), or else continue.
+    /// report the signal to the launchers, take a checkpoint once the `job` is running, and then
+    /// exit if the agent itself was signaled (`is_leaving`), or else continue.
     /// A launcher that stops the whole job takes the checkpoint itself, so the agent only reports.
-    pub(crate) fn poll(
-        &mut self,
-        now: Duration,
-        has_job: bool,
-        is_launcher_stopping_job: bool,
-    ) -> Option<Reaction> {
+    pub(crate) fn poll(&mut self, now: Duration, job: JobState) -> Option<Reaction> {
         let elapsed = now - *self.since.get_or_insert(now);
         let is_leaving = self.is_leaving;
 
@@ -56,11 +61,11 @@ impl StopSignal {
             self.reported_is_leaving = Some(is_leaving);
             return Some(Reaction::Report { is_leaving });
         }
-        // Give a launcher the time to answer the report.
-        if is_launcher_stopping_job || elapsed < CHECKPOINT_AFTER {
+        let may_launcher_still_answer = elapsed < CHECKPOINT_AFTER;
+        if job == JobState::LauncherStopsIt || may_launcher_still_answer {
             return None;
         }
-        let has_waited_for_job_in_vain = !has_job && elapsed > START_TIMEOUT;
+        let has_waited_for_job_in_vain = job == JobState::NotStarted && elapsed > START_TIMEOUT;
         if self.has_checkpoint_ended || has_waited_for_job_in_vain {
             return Some(if is_leaving {
                 Reaction::Exit
@@ -68,7 +73,7 @@ impl StopSignal {
                 Reaction::Continue
             });
         }
-        if has_job && !self.is_checkpoint_requested {
+        if job == JobState::Running && !self.is_checkpoint_requested {
             self.is_checkpoint_requested = true;
             return Some(Reaction::Checkpoint);
         }

@@ -8,6 +8,10 @@
 //!      └── a member cannot be restarted ──► Failed ── Stop ──┘
 //! ```
 //!
+//! A *member* is a station or a page server. A *voter* is a page server that replicates the heap
+//! with Raft, whereas a *store-only* server holds only shards (pieces) of checkpoints. A job is
+//! *committed* once its cluster has fully started. A *local* job runs on the launcher's machine.
+//!
 //! # Invariants
 //!
 //! The `simulation` module checks these under random faults, and has a mutant for each.
@@ -67,7 +71,7 @@ pub(crate) enum Event {
     /// A task has ended, and whether it has succeeded.
     Finished {
         task: Task,
-        is_ok: bool,
+        outcome: TaskOutcome,
     },
     /// See [`Job::is_committed`].
     Committed,
@@ -96,6 +100,30 @@ pub(crate) enum Task {
     /// Spread the worker processes of jobs evenly over the stations.
     Rebalance,
     Voters(Action),
+}
+
+/// How a [`Task`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TaskOutcome {
+    Succeeded,
+    Failed,
+}
+
+/// How the agent starts a page server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartMode {
+    Normal,
+    /// The first start of the page server from whose data a replicated job resumes. That server
+    /// runs standalone once, so that it forgets the Raft peers of the earlier run.
+    Seeding,
+}
+
+/// How a host's processes are stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shutdown {
+    /// Each process is asked to exit, and is killed only after a grace period.
+    Graceful,
+    Immediate,
 }
 
 /// A deliberate bug that the simulation must detect.
@@ -140,9 +168,7 @@ enum Phase {
     Running,
     /// The remaining processes keep running, so that the launcher can collect the job's output.
     Failed,
-    Stopping {
-        is_graceful: bool,
-    },
+    Stopping(Shutdown),
 }
 
 /// Decides which members of a job run on one host.
@@ -188,8 +214,11 @@ impl Supervisor {
         &self.cx.job
     }
 
-    pub(crate) fn is_seeding(&self) -> bool {
-        self.phase == Phase::Seeding
+    pub(crate) fn start_mode(&self) -> StartMode {
+        match self.phase {
+            Phase::Seeding => StartMode::Seeding,
+            _ => StartMode::Normal,
+        }
     }
 
     /// Returns when the next [`Event::Tick`] is due.
@@ -218,23 +247,24 @@ impl Supervisor {
                 self.voters.on_status(&status, cx);
                 self.stations.on_status(requested_at, &status, members, cx);
             }
+            // In the other phases, no station or voter may be started or moved.
             Event::Status(..) => {}
-            Event::StationCount(stations) => self.stations.on_session(stations, now),
-            Event::Layout(layout) => self.adopt(*layout),
-            Event::Finished { task, is_ok } => match task {
-                Task::Checkpoint => self.stations.on_checkpoint(is_ok),
-                Task::Rebalance => self.stations.on_rebalanced(is_ok, now),
-                Task::Voters(action) => self.voters.on_finished(action, is_ok, cx),
+            Event::StationCount(stations) => self.stations.on_station_count(stations, now),
+            Event::Layout(layout) => self.apply_layout(*layout),
+            Event::Finished { task, outcome } => match task {
+                Task::Checkpoint => self.stations.on_checkpoint(outcome),
+                Task::Rebalance => self.stations.on_rebalanced(outcome, now),
+                Task::Voters(action) => self.voters.on_finished(action, outcome, cx),
             },
             Event::Committed => cx.job.is_committed = true,
             Event::Stop => self.begin_shutdown(),
-            Event::Kill => self.phase = Phase::Stopping { is_graceful: false },
+            Event::Kill => self.phase = Phase::Stopping(Shutdown::Immediate),
         }
 
         match self.phase {
             Phase::Seeding | Phase::Running => self.start_due(),
             Phase::Failed => {}
-            Phase::Stopping { is_graceful } => self.stop_next(is_graceful),
+            Phase::Stopping(shutdown) => self.stop_next(shutdown),
         }
         std::mem::take(&mut self.cx.commands)
     }
@@ -243,14 +273,19 @@ impl Supervisor {
     fn begin_shutdown(&mut self) {
         let cx = &mut self.cx;
         // A page server that is not running now cannot write its final backup.
-        let is_first_request = !matches!(self.phase, Phase::Stopping { .. });
+        let is_first_request = !matches!(self.phase, Phase::Stopping(_));
         if is_first_request {
-            report_missing_backup(|it| !self.members.processes.contains_key(&it), cx);
+            let is_not_running = |member: MemberId| !self.members.processes.contains_key(&member);
+            report_missing_backup(is_not_running, cx);
         }
         // A graceful stop lets the page servers write a final checkpoint. That is useful only if
         // the heap outlives the run, or is backed up.
         let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
-        self.phase = Phase::Stopping { is_graceful };
+        self.phase = Phase::Stopping(if is_graceful {
+            Shutdown::Graceful
+        } else {
+            Shutdown::Immediate
+        });
     }
 
     /// Starts this host's processes that are not running and whose restart delay has passed: its
@@ -289,9 +324,8 @@ impl Supervisor {
     }
 
     /// Advances the shutdown of this host, and is called after each event. Stops the stations
-    /// first, then the page servers, and orders the agent's exit once no process is left. Unless
-    /// `is_graceful`, the processes are killed without a grace period.
-    fn stop_next(&mut self, is_graceful: bool) {
+    /// first, then the page servers, and orders the agent's exit once no process is left.
+    fn stop_next(&mut self, shutdown: Shutdown) {
         let cx = &mut self.cx;
         let (servers, stations): (Vec<_>, _) =
             self.members.running().partition(|it| it.is_server());
@@ -305,7 +339,10 @@ impl Supervisor {
         if next.is_empty() {
             cx.commands.push(Command::Exit);
         }
-        let grace = if is_graceful { grace } else { Duration::ZERO };
+        let grace = match shutdown {
+            Shutdown::Graceful => grace,
+            Shutdown::Immediate => Duration::ZERO,
+        };
         for member in next {
             self.members.stop(member, StopReason::Shutdown, grace, cx);
         }
@@ -318,7 +355,7 @@ impl Supervisor {
         let process = self.members.on_exit(member);
         self.stations.on_exit(process.stop_reason, cx.now);
 
-        let is_host_stopping = matches!(self.phase, Phase::Stopping { .. });
+        let is_host_stopping = matches!(self.phase, Phase::Stopping(_));
         if is_host_stopping || process.stop_reason == Some(StopReason::Shutdown) {
             self.members.stop_supervising(member);
             cx.reply(Reply::Member(member, Report::Stopped));
@@ -382,7 +419,7 @@ impl Supervisor {
     /// Applies a new `layout` (the job's hosts, and the roles of their page servers), unless it is
     /// outdated, and reports it to the launchers. Stops all processes if this host has been
     /// drained, which means removed from the job.
-    fn adopt(&mut self, layout: Layout) {
+    fn apply_layout(&mut self, layout: Layout) {
         let cx = &mut self.cx;
         let old_server = cx.job.server_on(cx.host).cloned();
         let old_state = cx.job.states[cx.host];
@@ -394,7 +431,7 @@ impl Supervisor {
         let is_drain_cancelled = old_state == HostState::Draining && state == HostState::Active;
         let has_new_role = cx.job.server_on(cx.host) != old_server.as_ref();
         if state == HostState::Drained {
-            self.phase = Phase::Stopping { is_graceful: false };
+            self.phase = Phase::Stopping(Shutdown::Immediate);
         } else if let Some(server) = old_server
             && (has_new_role || is_drain_cancelled)
         {

@@ -7,6 +7,8 @@
 //!      ▲                │ exits                              │ exits, or is declared failed
 //!      └── back-off ────┴────────────────────────────────────┘
 //! ```
+//!
+//! A *member* is a station or a page server. `Mutant`s are deliberate bugs that only tests enable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -179,7 +181,8 @@ impl MemberTable {
         let has_started = process.ready_at.is_some() || !member.is_server();
         let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
 
-        // A short healthy run forgives the quick failures, and a long one also the slow failures.
+        // Failures are counted in two series. Quick ones recur within seconds, so a short healthy
+        // run resets their count. Slow ones recur only after a while, so only a long run does.
         if has_progressed
             || *exit == ExitCause::Injected
             || cx.simulates_bug(Mutant::ForgetFailures)
@@ -189,7 +192,8 @@ impl MemberTable {
         if has_started && lifetime >= STABLE_AFTER {
             state.slow_failures = Restarts::default();
         }
-        // Memory fills slowly, and a page server may work until one request makes it fail.
+        // Two kinds of failure are slow: memory takes time to fill, and a page server may work
+        // until one request makes it fail.
         let failures = match cause {
             Cause::OutOfMemory => &mut state.slow_failures,
             Cause::Error if member.is_server() && has_started => &mut state.slow_failures,

@@ -254,6 +254,7 @@ impl World {
             host: index,
             seen_at: self.now,
         };
+        // In half of the steps, a start or an exit makes no progress.
         let is_slow = self.random_below(2) == 0;
         let host = &mut self.hosts[index];
         let is_online = host.offline_until <= self.now;
@@ -310,7 +311,12 @@ impl World {
             }
             _ => {}
         }
-        self.deliver(index, Event::Finished { task, is_ok })
+        let outcome = if is_ok {
+            TaskOutcome::Succeeded
+        } else {
+            TaskOutcome::Failed
+        };
+        self.deliver(index, Event::Finished { task, outcome })
     }
 
     /// Simulates one time step of the network between host number `index` and the cluster. Unless
@@ -476,6 +482,7 @@ impl World {
 
         // Each voter must have written its final backup, or have been reported as missing it.
         if self.job.settings.backup.is_some() {
+            // Skip the long grace period, after which a hung page server is killed.
             self.now += BACKUP_GRACE;
             self.run_for(4 * FAILURE_TIMEOUT)?;
             for Server { host, member, .. } in &self.job.servers {

@@ -5,13 +5,17 @@
 //!   misplaced ──► request a checkpoint ──► it has committed ──► stop the station
 //!   the other host's agent finds the station missing, and starts it as after a failure
 //! ```
+//!
+//! The *agent* of each host runs this code, and joins the cluster as an observer. Its *session*
+//! ends if the host fails. A station's *home* is the host on which it runs while that host is
+//! usable. A *retired* host has given up running stations, because one could not be restarted.
 
 use std::time::Duration;
 
 use plurix::Status;
 
 use super::restarts::{MemberTable, Process, StopReason};
-use super::{Command, Context, Mutant, STATION_GRACE, Task};
+use super::{Command, Context, Mutant, STATION_GRACE, Task, TaskOutcome};
 use crate::cluster::{is_connected, is_listed};
 use crate::config::Recovery;
 use crate::job::placement::place;
@@ -65,7 +69,8 @@ impl Stations {
         self.period = None;
     }
 
-    pub(super) fn on_session(&mut self, stations: Option<usize>, now: Duration) {
+    /// Records the number of `stations` that the agent's session sees. `None` ends the session.
+    pub(super) fn on_station_count(&mut self, stations: Option<usize>, now: Duration) {
         let joined_at = self.session.map_or(now, |session| session.joined_at);
         self.session = stations.map(|stations| Session {
             joined_at,
@@ -80,17 +85,16 @@ impl Stations {
         }
     }
 
-    pub(super) fn on_checkpoint(&mut self, is_ok: bool) {
-        self.checkpoint = if is_ok {
-            Checkpoint::Committed
-        } else {
-            Checkpoint::None
+    pub(super) fn on_checkpoint(&mut self, outcome: TaskOutcome) {
+        self.checkpoint = match outcome {
+            TaskOutcome::Succeeded => Checkpoint::Committed,
+            TaskOutcome::Failed => Checkpoint::None,
         };
     }
 
-    pub(super) fn on_rebalanced(&mut self, is_ok: bool, now: Duration) {
+    pub(super) fn on_rebalanced(&mut self, outcome: TaskOutcome, now: Duration) {
         self.is_rebalancing = false;
-        if !is_ok {
+        if outcome == TaskOutcome::Failed {
             // This makes the next settled status repeat the task.
             self.moved_at.get_or_insert(now);
         }
@@ -185,6 +189,7 @@ impl Stations {
             self.is_rebalancing = true;
             cx.commands.push(Command::Run(Task::Rebalance));
         }
+        // `update_poll_period` polls less often while this count is set and still current.
         let count = status.stations.iter().filter(|it| !it.observer).count();
         self.settled_count = (is_settled && self.moved_at.is_none()).then_some(count);
     }

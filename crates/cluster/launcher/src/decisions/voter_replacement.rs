@@ -8,12 +8,15 @@
 //!
 //! Each action follows from the layout and the leader's status alone, so a replacement continues
 //! after any failure. The lost host runs a store-only server if it returns.
+//!
+//! The *layout* is the job's list of hosts and page servers, in which `Job::servers` are the voters
+//! and `Job::stores` the store-only servers, which hold only shards (pieces) of checkpoints.
 
 use std::time::Duration;
 
 use plurix::Status;
 
-use super::{Command, Context, Mutant, Task};
+use super::{Command, Context, Mutant, Task, TaskOutcome};
 use crate::cluster::is_listed;
 use crate::job::{HostState, Job, Server, agent_number};
 use crate::protocol::Reply;
@@ -68,9 +71,12 @@ impl VoterRepair {
         }
     }
 
-    pub(super) fn on_finished(&mut self, action: Action, is_ok: bool, cx: &mut Context) {
+    /// Allows the next step after `action` has ended, and informs the user of a replaced voter.
+    pub(super) fn on_finished(&mut self, action: Action, outcome: TaskOutcome, cx: &mut Context) {
         self.is_busy = false;
-        if is_ok && let Action::Replace(lost) = action {
+        if outcome == TaskOutcome::Succeeded
+            && let Action::Replace(lost) = action
+        {
             cx.reply(Reply::Notice(format!(
                 "its page server becomes a voter, to replace the one on the lost host {}",
                 cx.job.hosts[lost]

@@ -147,6 +147,7 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = round_trips(&endpoints)?;
 
+    // Have each host examine itself, and its connections to those ports.
     let asked_at = SystemTime::now();
     let answered_at = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
     let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {

@@ -73,7 +73,7 @@ impl Workspace {
         let mut child = command.spawn()?;
 
         let start = Instant::now();
-        let mut should_stop = code == EXIT_PREEMPTED;
+        let mut is_preemption_pending = code == EXIT_PREEMPTED;
         let outcome = loop {
             match child.try_wait()? {
                 Some(status) if status.code() == Some(code.into()) => return Ok(()),
@@ -82,8 +82,8 @@ impl Workspace {
                     child.kill().and_then(|()| child.wait())?;
                     break "timed out".to_owned();
                 }
-                None if should_stop && self.path("ready").exists() => {
-                    should_stop = false;
+                None if is_preemption_pending && self.path("ready").exists() => {
+                    is_preemption_pending = false;
                     kill_process(Pid::from_child(&child), Signal::TERM)
                         .context("cannot stop a test job")?;
                 }

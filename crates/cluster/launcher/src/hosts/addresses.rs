@@ -53,7 +53,7 @@ impl Responder {
     /// another one with the same private address.
     pub(crate) fn start() -> io::Result<Self> {
         let addresses = local_addresses();
-        let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;
+        let listener = bind(&addresses)?;
         let port = listener.local_addr()?.port();
         let token = random();
         let accepting = listener.try_clone()?;
@@ -92,10 +92,10 @@ impl Drop for Responder {
     }
 }
 
-/// Listens on a random one of the [`PORTS`], on all addresses of this host. Tries other ports if
-/// the chosen one is in use.
-fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
-    let any: IpAddr = if has_ipv6 {
+/// Listens on a random one of the [`PORTS`], on all addresses of this host, which are `own`. Tries
+/// other ports if the chosen one is in use.
+fn bind(own: &[IpAddr]) -> io::Result<TcpListener> {
+    let any: IpAddr = if own.iter().any(IpAddr::is_ipv6) {
         Ipv6Addr::UNSPECIFIED.into()
     } else {
         Ipv4Addr::UNSPECIFIED.into()
@@ -187,6 +187,7 @@ pub(crate) fn reach(endpoints: &[Endpoint], search: Search) -> io::Result<Vec<Ve
         results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
         reached[index].push(address);
+        // Once every endpoint has one address, a quick search waits only briefly for more.
         if search == Search::Quick && reached.iter().all(|addresses| !addresses.is_empty()) {
             deadline = deadline.min(Instant::now() + REACH_GRACE);
         }

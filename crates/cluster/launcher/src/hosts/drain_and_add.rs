@@ -8,6 +8,10 @@
 //!              ─► remove the voter ─► Drained ─► the agent exits
 //!   add:   choose an address ─► Active ─► start the agent ─► assign homes ─► stations move
 //! ```
+//!
+//! The *layout* is the job's list of hosts, page servers and *homes* (the preferred host of each
+//! station). A *voter* is a page server that replicates the heap with Raft. Each page server has a
+//! *store* for *shards*, which are pieces of checkpoints.
 
 use std::net::SocketAddr;
 use std::path::Path;

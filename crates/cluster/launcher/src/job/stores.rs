@@ -1,5 +1,9 @@
 //! Assigns the roles of voter and store-only page server to hosts, and decides which page server
 //! takes over the shards that an earlier launch has left in the data directory.
+//!
+//! A *voter* replicates the heap with Raft, and is listed in `Job::servers`. A *store-only* server,
+//! listed in `Job::stores`, holds only *shards*, which are pieces of checkpoints. Voters hold
+//! shards too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

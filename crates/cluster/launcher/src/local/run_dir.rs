@@ -72,32 +72,36 @@ impl RunDir {
         // Number 0 is a standalone page server, and replicas count from 1.
         let last_server = (0..=SERVERS_MAX).rfind(has_data);
 
-        let remedy = if self.holds_run_on_hosts() {
-            "--hosts".to_owned()
-        } else {
-            let earlier_count = match last_server {
-                None => return Ok(()),
-                Some(0) if self.server_count > 1 => 1,
-                Some(0) => return Ok(()),
-                // The recorded number of replicas matches, but some may have lost their data.
-                Some(_) if peers.len() == self.server_count as usize => {
-                    let (intact, lost): (Vec<_>, Vec<_>) =
-                        (1..=self.server_count).partition(has_data);
-                    return self.check_lost_servers(&intact, &lost, &peers);
-                }
-                Some(_) if !peers.is_empty() => peers.len(),
-                // No number was recorded, so infer it from the directories. A replicated run has at
-                // least two.
-                Some(last) if last > self.server_count || self.server_count == 1 => {
-                    last.max(2) as usize
-                }
-                Some(_) => return Ok(()),
-            };
-            format!("--page-servers {earlier_count}")
-        };
+        if self.holds_run_on_hosts() {
+            return self.refuse_without("--hosts");
+        }
+        let refuse_without_count =
+            |count: usize| self.refuse_without(&format!("--page-servers {count}"));
+        match last_server {
+            // No page server has left any data.
+            None => Ok(()),
+            Some(0) if self.server_count > 1 => refuse_without_count(1),
+            Some(0) => Ok(()),
+            // The recorded number of replicas matches, but some may have lost their data.
+            Some(_) if peers.len() == self.server_count as usize => {
+                let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.server_count).partition(has_data);
+                self.check_lost_servers(&intact, &lost, &peers)
+            }
+            Some(_) if !peers.is_empty() => refuse_without_count(peers.len()),
+            // No number was recorded, so infer it from the directories. A replicated run has at
+            // least two.
+            Some(last) if last > self.server_count || self.server_count == 1 => {
+                refuse_without_count(last.max(2) as usize)
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Fails with the message that the run in the data directory can be resumed only with `option`.
+    fn refuse_without(&self, option: &str) -> Result<()> {
         let dir = self.heap.display();
         bail!(
-            Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new \
+            Directory: "{dir} holds a run with {option}; resume it with {option}, or use a new \
              --dir"
         )
     }

@@ -8,6 +8,10 @@
 //!
 //! The second row is what the threads can access without a fault. It may be less than the first
 //! permits, so that the cache learns which pages they use, and which they modify.
+//!
+//! Each `u64` *mask* has one bit per page. A *holder* is another cache that has a read-only copy
+//! from this one, and a *source* is one that has given this cache a copy. `MEMORY` is the id of the
+//! original process's address space, which acts as a cache without threads.
 
 use super::Frames;
 use super::update_push::History;
@@ -148,6 +152,24 @@ impl Block {
         self.requested | self.history.expected(phase)
     }
 
+    /// Returns the pages that the protocol permits to write, but that are write-protected although
+    /// the history does not wait for a write fault on them to learn from.
+    pub(super) fn needlessly_protected(&self) -> u64 {
+        let protected = self.permitted(Access::Write) & !self.writable;
+        protected & !self.history.lost_and_unused(Access::Write)
+    }
+
+    /// Notes that a fault requests pages for `access`, and returns the pages to ask for optionally.
+    /// From the block's second such fault on, those are all that were never requested.
+    pub(super) fn note_fetch_and_choose_optional(&mut self, access: Access) -> u64 {
+        let has_faulted_before = std::mem::replace(&mut self.has_faulted[access], true);
+        if has_faulted_before {
+            !self.ever_requested
+        } else {
+            0
+        }
+    }
+
     /// Returns the pages that faults have fetched in `phase`, and that probably need `access`.
     pub(super) fn working_set(&self, phase: Phase, access: Access) -> u64 {
         match access {
@@ -275,7 +297,8 @@ impl Block {
     /// copies them into the threads' memory.
     pub(super) fn accept(&mut self, sender: NodeId, supply: &Supply) {
         let mask = supply.pages.mask;
-        self.stage(supply.contents.pages.mask & !self.valid, &supply.contents);
+        let new_here = supply.contents.pages.mask & !self.valid;
+        self.stage(new_here, &supply.contents);
         self.valid |= mask;
         self.ever_requested |= mask;
 
@@ -292,6 +315,15 @@ impl Block {
                 self.set_owner(sender, mask);
             }
         }
+    }
+
+    /// Records that `new_owner` owns the pages in `mask` instead of this cache. They remain valid.
+    pub(super) fn give_up_ownership(&mut self, new_owner: NodeId, mask: u64) {
+        self.remove_copies(new_owner, mask);
+        self.set_owner(new_owner, mask);
+        self.popular.remove(mask);
+        self.owned &= !mask;
+        self.modified &= !mask;
     }
 
     /// Makes the pages in `mask` invalid. The caller evicts their frames.

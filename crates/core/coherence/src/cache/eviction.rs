@@ -1,4 +1,10 @@
 //! Frees the memory of a node whose host is running out of it.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A block's `holders` are the caches
+//! that have copies from this one, and its `sources` are those from which this one has copies.
+//! `MEMORY` is the id of the original process's address space, which acts as a cache without
+//! threads.
 
 use super::{ALL_PAGES, Cache};
 use crate::{Claim, MEMORY, Message, NodeId, PAGE_BYTES, Pages, Request};
@@ -10,12 +16,16 @@ impl Cache {
     ///
     /// Returns the size of the pages that will leave, which is less than `bytes` if no more can.
     pub fn shed(&mut self, bytes: usize, target: Option<NodeId>) -> usize {
-        let occupied = self.blocks.iter().filter(|(_, block)| block.valid != 0);
+        let occupied = self
+            .blocks
+            .by_number
+            .iter()
+            .filter(|(_, block)| block.valid != 0);
         let mut oldest_first =
             Vec::from_iter(occupied.map(|(number, block)| (block.supplied_at, *number)));
         oldest_first.sort_unstable();
 
-        let logical_time = self.tick();
+        let logical_time = self.clock.tick();
         let mut leaving_bytes = 0;
         for (_, number) in oldest_first {
             if leaving_bytes >= bytes {
@@ -32,7 +42,7 @@ impl Cache {
     /// Read-only copies are dropped. Owned pages must not be lost, so they move to a node that has
     /// a copy, or else to `target`. This only queues the messages and requests for that.
     fn evict_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
-        let Some(block) = self.blocks.get_mut(&number) else {
+        let Some(block) = self.blocks.by_number.get_mut(&number) else {
             return 0;
         };
 
@@ -75,7 +85,7 @@ impl Cache {
     }
 
     /// Starts to move the owned ones among `pages` to `node`.
-    pub fn give(&mut self, pages: Pages, node: NodeId) {
+    pub fn give_away(&mut self, pages: Pages, node: NodeId) {
         self.queue.push(eviction(node, pages));
     }
 

@@ -1,62 +1,62 @@
 //! Turns the faults of a node's threads into requests, and ends their waits.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
+//! barriers of the program. A page is *lost* when another node takes it, and is *contended* if it
+//! is needed again right after that. Each block's `history` learns when lost pages are needed
+//! again. In a *time slice*, a thrashing node keeps its pages for a while, and defers other nodes'
+//! requests. `MEMORY` is the id of the original process's address space, which acts as a cache
+//! without threads.
 
 use std::ops::Range;
 
 use super::migratory::FaultKind;
 use super::update_push::Timing;
 use super::{Cache, Fault, Frames, NO_OPTIONAL_PAGES};
-use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
-
-/// In a time slice of this length, a fault takes back all pages of the block that have faulted.
-const LONG_SLICE: Micros = 2000;
-/// A page is contended if the threads need it again after computing for less than this.
-const CONTENDED_WITHIN: Micros = 30;
-/// Number of recent losses among which contended pages are looked for.
-const LOSSES: usize = 16;
-/// A fault that fetches this many consecutive pages is not examined for a stride.
-const SWEEP_MIN: u32 = 8;
+use crate::{Access, Claim, MEMORY, Micros, Pages, Request, ThreadId};
 
 impl Cache {
     /// Returns the number of threads that wait for a page.
     #[must_use]
     pub fn waiting_threads(&self) -> usize {
-        self.waiting.len()
+        self.waits.by_thread.len()
     }
 
     /// Returns whether `thread` waits for a page.
     #[must_use]
     pub fn is_waiting(&self, thread: ThreadId) -> bool {
-        self.waiting.contains_key(&thread)
+        self.waits.by_thread.contains_key(&thread)
     }
 
     /// Returns whether `thread` waits for a page that the node has never lost (a *cold miss*).
     #[must_use]
     pub fn has_cold_miss(&self, thread: ThreadId) -> bool {
-        let Some(fault) = self.waiting.get(&thread) else {
+        let Some(fault) = self.waits.by_thread.get(&thread) else {
             return false;
         };
         let page = Pages::at(fault.address);
         self.blocks
+            .by_number
             .get(&page.block)
             .is_none_or(|block| block.ever_lost & page.mask == 0)
     }
 
     /// Returns those `pages` that a fault has requested, as opposed to a prediction for a phase.
     pub fn requested(&mut self, pages: Pages) -> Pages {
-        pages.with(pages.mask & self.block(pages).requested)
+        pages.with(pages.mask & self.blocks.of(pages).requested)
     }
 
     /// Forgets the transfers that were learned in this phase, because the thread that has caused
     /// them moves to its pages.
     pub fn unlearn_phase(&mut self) {
-        for block in self.blocks.values_mut() {
+        for block in self.blocks.by_number.values_mut() {
             block.history.unlearn(self.phase);
         }
     }
 
     /// Forgets the waiting threads, because they have left the node.
     pub fn forget_threads(&mut self) {
-        self.waiting.clear();
+        self.waits.by_thread.clear();
         self.on_barrier();
     }
 
@@ -65,6 +65,7 @@ impl Cache {
     pub fn is_contended(&self, address: u64) -> bool {
         let page = Pages::at(address);
         self.blocks
+            .by_number
             .get(&page.block)
             .is_some_and(|it| it.contended & page.mask != 0)
     }
@@ -72,7 +73,7 @@ impl Cache {
     /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
     pub fn on_spin_loop(&mut self, address: u64) {
         let page = Pages::at(address);
-        self.block(page).invalidate_lazily &= !page.mask;
+        self.blocks.of(page).invalidate_lazily &= !page.mask;
         self.migratory.forget(page);
         self.on_barrier();
     }
@@ -89,7 +90,7 @@ impl Cache {
         now: Micros,
     ) -> Result<(), F::Error> {
         // The thread has run, so any earlier wait of it is over.
-        self.waiting.remove(&fault.thread);
+        self.waits.by_thread.remove(&fault.thread);
 
         // The page may have arrived since the fault was raised.
         if self.permits(fault.address, fault.access) {
@@ -98,11 +99,11 @@ impl Cache {
         let mapping = frames.mapping(fault.address);
 
         // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
-        let group = self.record_and_group(fault, &mapping);
+        let group = self.track_sweep_and_group(fault, &mapping);
         let predicted_faults = self.train_predictors(fault, group, now);
 
         let page = Pages::at(fault.address);
-        let block = self.block(page);
+        let block = self.blocks.of(page);
         let is_cached = block.valid & page.mask != 0;
         if fault.access == Access::Read && is_cached {
             // The page was left unmapped only so that this fault reveals its use.
@@ -114,36 +115,32 @@ impl Cache {
         }
 
         self.prefetch_writes_first(predicted_faults);
-        self.read_ahead(fault, group, &mapping);
+        self.prefetch_next_block(fault, group, &mapping);
         Ok(())
     }
 
     /// Marks the thread of `fault` as waiting, and requests its page unless that is already on its
-    /// way.
-    ///
-    /// `group` has the faulting page and the neighbors that are fetched with it. `mapping` is the
-    /// address range of the program's mapping around the fault, which limits prefetching.
+    /// way. The request includes the neighbors in `group`, and other pages of the address range
+    /// `mapping`, which is the program's mapping around the fault.
     fn wait_for_page(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
-        self.waiting.insert(fault.thread, fault);
+        self.waits.by_thread.insert(fault.thread, fault);
 
         // The thread has moved on, so the page of its previous fault need not be retained for it.
         self.hold_windows.close(fault.thread);
         let page = Pages::at(fault.address);
-        let phase = self.phase;
-        let block = self.block(page);
-        let permitted = block.permitted(fault.access);
-        let is_only_write_protected = permitted & page.mask != 0;
-        let is_on_its_way = block.on_their_way(phase) & page.mask != 0;
+        let block = self.blocks.of(page);
+        let is_only_write_protected = block.permitted(fault.access) & page.mask != 0;
+        let is_on_its_way = block.on_their_way(self.phase) & page.mask != 0;
 
         if is_only_write_protected {
             // The node owns the page, and has protected it to notice the write. A request to itself
-            // lifts that protection. To save faults, it includes the block's other protected pages,
-            // except those whose faults the predictor needs for learning.
-            let protected = permitted & !block.writable;
-            let must_fault = block.history.lost_and_unused(fault.access);
-            let in_mapping = Pages::within(page.block, mapping).mask;
-            let unprotected = group.mask | (protected & !must_fault & in_mapping);
-            self.request(page.with(unprotected), Claim::Write, NO_OPTIONAL_PAGES);
+            // lifts that protection. To save faults, it includes the block's other such pages.
+            let others = block.needlessly_protected() & Pages::within(page.block, mapping).mask;
+            self.request(
+                page.with(group.mask | others),
+                Claim::Write,
+                NO_OPTIONAL_PAGES,
+            );
         } else if !is_on_its_way {
             self.update_contention(fault, now);
             self.update_thrashing(page);
@@ -153,10 +150,9 @@ impl Cache {
 
     /// Requests those `pages` that are neither present, on their way, nor contended.
     pub(super) fn prefetch(&mut self, pages: Pages, claim: Claim) {
-        let phase = self.phase;
-        let block = self.block(pages);
-        let present = block.permitted(claim.into()) | block.requested;
-        let missing = !present & !block.history.expected(phase) & !block.contended;
+        let block = self.blocks.of(pages);
+        let present = block.permitted(claim.into());
+        let missing = !present & !block.on_their_way(self.phase) & !block.contended;
         self.request(pages.with(pages.mask & missing), claim, NO_OPTIONAL_PAGES);
     }
 
@@ -183,14 +179,9 @@ impl Cache {
         let access = fault.access;
         let phase = self.phase;
 
-        // The threads have computed since a wait for a page last began or ended.
-        let computing_time = now.saturating_sub(self.last_wait_change);
-        let begins_wait = self.waiting.is_empty();
-        if begins_wait {
-            self.last_wait_change = now;
-        }
+        let computing_time = self.waits.on_fault(now);
 
-        let was_lost = self.block(page).history.lost_and_unused(access) & page.mask != 0;
+        let was_lost = self.blocks.of(page).history.lost_and_unused(access) & page.mask != 0;
         if !was_lost {
             return Vec::new();
         }
@@ -206,7 +197,7 @@ impl Cache {
 
         // Learn how many barriers after their loss the pages are needed again.
         let timing = self.timing_of(page, access);
-        let history = &mut self.block(page).history;
+        let history = &mut self.blocks.of(page).history;
         for address in group.addresses() {
             history.on_fault(Pages::at(address).mask, access, phase, timing);
         }
@@ -216,7 +207,7 @@ impl Cache {
     /// Classifies the latest fault. A write is *late* unless its page has just been read. Other
     /// nodes may read the page in between, so the write must not be predicted along with a read.
     fn timing_of(&self, page: Pages, access: Access) -> Timing {
-        if access == Access::Write && !self.is_bulk() && !self.markov.has_just_read(page) {
+        if access == Access::Write && !self.has_many_faults() && !self.markov.has_just_read(page) {
             Timing::LateWrite
         } else {
             Timing::Prompt
@@ -227,18 +218,12 @@ impl Cache {
     /// after another node took it, and otherwise clears that mark. Such a page bounces between
     /// nodes, so it is not prefetched.
     fn update_contention(&mut self, fault: Fault, now: Micros) {
-        // Bring the node's clock up to date. It counts a fault as wasted time, like a message.
-        self.thrashing.on_message(now);
+        // Bring the threads' useful (computing) time up to date, in which losses are timed.
+        self.thrashing.on_interruption(now);
         let page = Pages::at(fault.address);
 
-        // Losses are timed in useful time, which excludes the waits for pages.
-        let cutoff = self.thrashing.useful().saturating_sub(CONTENDED_WITHIN);
-        let was_just_lost = self
-            .losses
-            .iter()
-            .any(|(lost, lost_at)| lost.overlap(page) != 0 && *lost_at >= cutoff);
-
-        let block = self.block(page);
+        let was_just_lost = self.losses.was_just_lost(page, self.thrashing.useful());
+        let block = self.blocks.of(page);
         if was_just_lost {
             block.contended |= page.mask;
             if fault.access == Access::Read {
@@ -254,12 +239,10 @@ impl Cache {
     /// fetching the same pages again (*refaults*), the detector begins a *time slice*, in which the
     /// node keeps its pages and defers other nodes' requests.
     fn update_thrashing(&mut self, page: Pages) {
-        let barriers = self.barriers;
-        let phase = self.phase;
-        let block = self.block(page);
+        let block = self.blocks.of(page);
         let fetched_and_lost_again =
-            block.faulted_in_phase.get(phase) & block.lost_since_barrier.get(barriers);
-        block.faulted_in_phase.insert(phase, page.mask);
+            block.faulted_in_phase.get(self.phase) & block.lost_since_barrier.get(self.barriers);
+        block.faulted_in_phase.insert(self.phase, page.mask);
 
         let is_refault = fetched_and_lost_again & page.mask != 0;
         if !is_refault {
@@ -269,65 +252,50 @@ impl Cache {
         let has_slice_begun = self.thrashing.on_refault();
         if has_slice_begun {
             // The slice defers the requests that are made after this logical time.
-            self.slice_age = self.new_age();
+            self.slice_age = self.clock.new_age(self.id);
         }
-    }
-
-    /// Returns a unique [age](Request::age): the Lamport time, with the node's id to break ties.
-    fn new_age(&mut self) -> u64 {
-        self.tick() << NodeId::BITS | u64::from(self.id)
     }
 
     /// Records that the threads have lost access to `pages`, so that a later fault can tell whether
     /// they are contended.
     pub(super) fn note_loss(&mut self, pages: Pages) {
-        let barriers = self.barriers;
-        let block = self.block(pages);
-        block.lost_since_barrier.insert(barriers, pages.mask);
+        let block = self.blocks.of(pages);
+        block.lost_since_barrier.insert(self.barriers, pages.mask);
         block.ever_lost |= pages.mask;
-        self.losses.push_front((pages, self.thrashing.useful()));
-        self.losses.truncate(LOSSES);
+        self.losses.push(pages, self.thrashing.useful());
     }
 
-    /// Requests the page of `fault`, its neighbors in `group`, and the further pages in the address
-    /// range `mapping` that the threads will probably need.
-    ///
-    /// During a long *time slice*, this node defers the requests of the others, and so keeps what
-    /// it fetches. It then prefetches more.
+    /// Requests the page of `fault`. Normally also prefetches its neighbors in `group`, and
+    /// further pages in the address range `mapping` that will probably be needed.
     fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         let page = Pages::at(fault.address);
-        let phase = self.phase;
-        let is_long_slice = self.is_long_slice();
+        let is_long_slice = self.thrashing.is_long_slice();
         let access = self.access_to_request(fault, now);
-        let block = self.block(page);
+        let block = self.blocks.of(page);
 
-        // Let the page's history learn that the page is needed again, if it was lost.
+        // If the page was lost, learn how many phases later it is needed again.
         block
             .history
-            .on_fault(page.mask, access, phase, Timing::Prompt);
-        let has_faulted_before = std::mem::replace(&mut block.has_faulted[access], true);
+            .on_fault(page.mask, access, self.phase, Timing::Prompt);
 
-        // A contended page bounces between nodes. It is requested alone, because prefetching would
-        // take more pages from the competing node.
+        // The owner sends these further pages of the block only if that is cheap.
+        let optional = block.note_fetch_and_choose_optional(access);
+
+        // Prefetching around a contended page would take more pages from the competing node. That
+        // pays only in a long time slice, in which this node keeps what it fetches.
         if !is_long_slice && block.contended & page.mask != 0 {
             self.request(page, access.into(), NO_OPTIONAL_PAGES);
             return;
         }
 
-        // From the second fault in a 64-page block on, also ask for the block's pages that this
-        // node has never had. They are optional: their owner sends them only if that is cheap.
-        let optional = if has_faulted_before {
-            !block.ever_requested
-        } else {
-            0
-        };
-
         let mut wanted_in_block = group;
         if is_long_slice {
-            wanted_in_block.mask |= block.working_set(phase, access);
+            wanted_in_block.mask |= block.working_set(self.phase, access);
         }
         let mut wanted = vec![wanted_in_block];
-        self.add_predictions(&mut wanted, fault.address, group, access);
+        let cached_below = self.blocks.cached_pages_below(page, access);
+        self.addresses
+            .add_predictions(&mut wanted, fault.address, access, group, cached_below);
 
         // Send one request per entry. Only the first, which has the fault, gets the optional pages.
         for (index, pages) in wanted.into_iter().enumerate() {
@@ -344,18 +312,12 @@ impl Cache {
         }
     }
 
-    fn is_long_slice(&self) -> bool {
-        self.thrashing
-            .slice()
-            .is_some_and(|length| length >= LONG_SLICE)
-    }
-
     /// Returns the access to request for `fault`, and trains the predictor of *migratory* pages,
     /// which each node reads and then writes. A read fault asks for write access if a write will
     /// probably follow, which saves a second round trip.
     fn access_to_request(&mut self, fault: Fault, now: Micros) -> Access {
         let page = Pages::at(fault.address);
-        let block = &self.blocks[&page.block];
+        let block = &self.blocks.by_number[&page.block];
         let kind = match fault.access {
             Access::Read => FaultKind::ReadMiss,
             Access::Write if block.valid & page.mask != 0 => FaultKind::Upgrade,
@@ -365,45 +327,10 @@ impl Cache {
 
         // During a long time slice, this node defers other nodes' requests for its pages anyway. It
         // therefore takes a page that it has written before for writing, to save a later fault.
-        if self.is_long_slice() && block.ever_writable & page.mask != 0 {
+        if self.thrashing.is_long_slice() && block.ever_writable & page.mask != 0 {
             Access::Write
         } else {
             predicted
-        }
-    }
-
-    /// Trains the sequential and the stride prefetcher with a fault at `address`, and appends the
-    /// pages that they predict to `wanted`, whose entries each cover one 64-page block. `group` has
-    /// the faulting page and the neighbors that are already fetched with it.
-    fn add_predictions(
-        &mut self,
-        wanted: &mut Vec<Pages>,
-        address: u64,
-        group: Pages,
-        access: Access,
-    ) {
-        // Adds a page to the last entry if that covers its block, and otherwise as a new entry.
-        let mut add = |address: u64| {
-            let page = Pages::at(address);
-            match wanted.last_mut() {
-                Some(last) if last.block == page.block => last.mask |= page.mask,
-                _ => wanted.push(page),
-            }
-        };
-
-        // A sweep passes cached pages without a fault, so the prefetcher needs to know how many of
-        // them precede this address.
-        let cached_below = self.cached_pages_below(Pages::at(address), access);
-        let sweep = self.sequential.on_fault(address, access, cached_below);
-        for page_number in sweep.positions().flat_map(u64::try_from) {
-            add(page_number * PAGE_BYTES);
-        }
-
-        // The faults of a long sequential sweep are equally spaced too. They are hidden from the
-        // stride prefetcher, which would mistake them for a stride.
-        let sweep_pages = sweep.window.max(group.mask.count_ones());
-        if sweep_pages < SWEEP_MIN {
-            self.strides.on_fault(address, access).for_each(add);
         }
     }
 
@@ -411,7 +338,7 @@ impl Cache {
     /// for `access`. `group` has the pages that the current fault needs.
     fn excluded_from_prefetch(&self, pages: Pages, group: Pages, access: Access) -> u64 {
         // Nothing is excluded in a block that this cache has never touched.
-        let Some(block) = self.blocks.get(&pages.block) else {
+        let Some(block) = self.blocks.by_number.get(&pages.block) else {
             return 0;
         };
         let coming = block.on_their_way(self.phase);
@@ -423,32 +350,13 @@ impl Cache {
 
         // Contended pages bounce between nodes. Prefetching them pays only in a long time slice, in
         // which this node defers the requests of the others.
-        let contended = if self.is_long_slice() {
+        let contended = if self.thrashing.is_long_slice() {
             0
         } else {
             block.contended
         };
         let present = block.permitted(access);
         present | coming | needed_by_others | contended
-    }
-
-    /// Returns the number of consecutive pages directly below `page` that already permit `access`,
-    /// up to 64. An ascending sweep passes such pages without a fault, so the sequential prefetcher
-    /// needs this number to recognize that a fault on `page` continues the sweep.
-    fn cached_pages_below(&self, page: Pages, access: Access) -> u32 {
-        let permitted = |number| {
-            let block = self.blocks.get(&number);
-            u128::from(block.map_or(0, |it| it.permitted(access)))
-        };
-
-        // One bit for each of 128 pages: the block of `page` in the upper half, and the preceding
-        // block in the lower half.
-        let two_blocks = permitted(page.block) << u64::BITS | permitted(page.block.wrapping_sub(1));
-
-        // Shifting by the index of `page` in its block leaves the 64 pages below `page`, with the
-        // nearest one in the highest bit.
-        let pages_below = (two_blocks >> page.mask.trailing_zeros()) as u64;
-        pages_below.leading_ones()
     }
 
     /// Requests `pages` from their owners for this cache's own use in the current phase. `claim`
@@ -458,7 +366,7 @@ impl Cache {
         if pages.mask == 0 {
             return;
         }
-        let block = self.block(pages);
+        let block = self.blocks.of(pages);
         block.requested |= pages.mask;
         block.ever_requested |= pages.mask | optional;
 
@@ -484,7 +392,7 @@ impl Cache {
             // If two nodes in slices need each other's pages, the older slice wins.
             self.slice_age
         } else {
-            self.new_age()
+            self.clock.new_age(self.id)
         }
     }
 
@@ -497,24 +405,21 @@ impl Cache {
         access: Access,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let waits_for_these_pages =
-            |_: &ThreadId, fault: &mut Fault| Pages::at(fault.address).overlap(pages) != 0;
-        let ended_waits = Vec::from_iter(self.waiting.extract_if(.., waits_for_these_pages));
+        let ended_waits = self.waits.end(pages, now);
         let mut awaited = 0;
-        for (_, fault) in &ended_waits {
+        for fault in &ended_waits {
             awaited |= Pages::at(fault.address).mask;
         }
 
-        // The history withholds the pages that it has not seen used since they were last lost, so
-        // that a fault reveals their use. An awaited page has faulted already.
-        let block = self.block(pages);
+        // A page that returns after another node took it may stay unmapped, so that the `history`
+        // learns from a fault whether it is used. The awaited pages are known to be used.
+        let block = self.blocks.of(pages);
         block.requested &= !pages.mask;
         block.history.set_used(awaited, access);
         let mappable = block.history.on_supply(pages.mask, access);
         block.map(frames, pages.with(mappable), access)?;
 
-        for (_, fault) in ended_waits {
-            self.last_wait_change = now;
+        for fault in ended_waits {
             let page = Pages::at(fault.address);
             if fault.access <= access {
                 // The access suffices (`Read < Write`). Retain the page briefly, so that the thread
@@ -522,7 +427,7 @@ impl Cache {
                 self.hold_windows.open(fault.thread, page, access);
             } else {
                 // Only a copy has arrived, but the thread writes.
-                self.waiting.insert(fault.thread, fault);
+                self.waits.by_thread.insert(fault.thread, fault);
                 self.request(page, Claim::Write, NO_OPTIONAL_PAGES);
             }
         }

@@ -39,7 +39,7 @@ impl HoldWindows {
             Window {
                 page,
                 access,
-                // The window's time starts only when it is first checked for expiry.
+                // The end is set when the window is first checked for expiry.
                 end: None,
             },
         );

@@ -49,7 +49,7 @@ impl Migratory {
                 if last_read.is_some() {
                     self.upgrade_streak = 0;
                 }
-                return self.predict(page, now);
+                return self.predict_for_read(page, now);
             }
             FaultKind::Upgrade => {
                 let follows_read = last_read
@@ -58,8 +58,8 @@ impl Migratory {
                     *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
                     self.upgrade_streak += 1;
 
-                    // After several upgrades in a row, guess that the next few pages that are read
-                    // are migratory too.
+                    // For every two upgrades in a row, guess that a few more of the pages that are
+                    // read next are migratory too.
                     let pairs = self.upgrade_streak / 2;
                     self.guesses_left = (pairs * GUESSES_PER_PAIR).min(GUESSES_MAX);
                 }
@@ -74,7 +74,7 @@ impl Migratory {
     ///
     /// That is assumed for a *migratory* page, whose read was followed by a write before. After a
     /// streak of such pages, it is also guessed for a few others (`guesses_left`).
-    fn predict(&mut self, page: Pages, now: Micros) -> Access {
+    fn predict_for_read(&mut self, page: Pages, now: Micros) -> Access {
         let is_migratory = self
             .migratory_by_block
             .get(&page.block)

@@ -4,23 +4,32 @@
 //! receives no other data. Its threads then behave as if they had run before the page was recalled,
 //! so memory remains sequentially consistent (Afek, Brown and Merritt, "Lazy caching", TOPLAS
 //! 1993). This lets threads read variables that share a page with those of a busy writer.
+//! A page that is given up but still readable is *outdated*.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
+//! barriers of the program. `frames` is the memory that the node's threads access. A *supply* is
+//! the message that brings copies of pages, or their ownership. In a *time slice*, a thrashing node
+//! keeps its pages for a while, and defers other nodes' requests.
 
 mod block;
+mod block_table;
 mod bulk;
+mod contention;
 mod eviction;
 mod fault;
 mod hold_window;
+mod lamport_clock;
 mod migratory;
 mod pin;
 mod prefetch;
 mod relay;
-mod update_push;
-
 mod serve;
 mod snapshot;
-
 mod supply;
 mod thrashing;
+mod update_push;
+mod waits;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -31,23 +40,21 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Access, Claim, Contents, Message, Micros, NodeId, Pages, Phase, Request, Supply, ThreadId,
 };
-use block::Block;
+use block_table::BlockTable;
+use contention::RecentLosses;
 use hold_window::HoldWindows;
+use lamport_clock::LamportClock;
 use migratory::Migratory;
 pub use pin::PinId;
 use pin::Pins;
-use prefetch::{Markov, Sequential, Strides};
+use prefetch::{AddressPredictor, Markov};
 use relay::Relay;
-use update_push::Arrivals;
-
 use snapshot::Snapshot;
 pub use snapshot::{OwnedPages, Ownership};
-
 use thrashing::Thrashing;
+use update_push::Arrivals;
+use waits::Waits;
 
-/// A time slice defers no requests while the node has waited this long for a page. That breaks the
-/// cycles which the order of slices does not prevent.
-const SLICE_STALL_MAX: Micros = 2000;
 /// The mask of all pages of a block.
 const ALL_PAGES: u64 = !0;
 /// The value of [`Request::optional`] that asks for no further pages.
@@ -141,7 +148,7 @@ struct EarlyKey {
 pub struct Cache {
     id: NodeId,
     invalidation: Invalidation,
-    blocks: BTreeMap<u64, Block>,
+    blocks: BlockTable,
     /// Number of valid pages, minus the initial number.
     gained_pages: i64,
     /// The requests for owned pages, including the cache's own, in the order of their arrival.
@@ -152,15 +159,12 @@ pub struct Cache {
     /// The invalidations that have not been performed, each with its sender.
     invalidations: Vec<(NodeId, Request)>,
     relay: Relay,
-    /// The fault of each thread that waits, and when such a wait has last begun or ended.
-    waiting: BTreeMap<ThreadId, Fault>,
-    last_wait_change: Micros,
+    waits: Waits,
     hold_windows: HoldWindows,
     pins: Pins,
     /// The pages whose invalidation is delayed, oldest first.
     outdated: Vec<Outdated>,
-    /// The latest losses of pages, each with the [useful time](Thrashing::useful) at which it was.
-    losses: VecDeque<(Pages, Micros)>,
+    losses: RecentLosses,
     /// Number of calls to [`on_barrier`](Self::on_barrier).
     barriers: u64,
     /// The current phase, and the one at which the node's threads have arrived. The latter is
@@ -172,14 +176,13 @@ pub struct Cache {
     phase_faults: u64,
     /// Number of lost pages that have returned without a fault.
     pushed_pages: u64,
-    /// A Lamport clock, and the [age](Request::age) of the latest time slice.
-    clock: u64,
+    clock: LamportClock,
+    /// The [age](Request::age) of the latest time slice.
     slice_age: u64,
     snapshot: Snapshot,
     thrashing: Thrashing,
     migratory: Migratory,
-    sequential: Sequential,
-    strides: Strides,
+    addresses: AddressPredictor,
     markov: Markov,
     messages: VecDeque<(NodeId, Message)>,
 }
@@ -191,22 +194,9 @@ impl Cache {
         Self {
             id,
             invalidation,
+            blocks: BlockTable::new(id),
             ..Self::default()
         }
-    }
-
-    /// Returns the state of the block of `pages`, which is created at its first use.
-    fn block(&mut self, pages: Pages) -> &mut Block {
-        let id = self.id;
-        self.blocks
-            .entry(pages.block)
-            .or_insert_with(|| Block::new(id))
-    }
-
-    /// Advances the Lamport clock, and returns its time.
-    fn tick(&mut self) -> u64 {
-        self.clock += 1;
-        self.clock
     }
 
     /// Returns the next message, with its receiver.
@@ -218,7 +208,7 @@ impl Cache {
     #[must_use]
     pub fn permits(&self, address: u64, access: Access) -> bool {
         let page = Pages::at(address);
-        let block = self.blocks.get(&page.block);
+        let block = self.blocks.by_number.get(&page.block);
         block.is_some_and(|it| it.mapped(access) & page.mask != 0)
     }
 
@@ -263,12 +253,12 @@ impl Cache {
     pub fn on_release<F: Frames>(&mut self, frames: &mut F, phase: Phase) -> Result<(), F::Error> {
         self.phase = phase;
         self.phase_faults = 0;
-        self.synchronize(frames)
+        self.evict_outdated(frames)
     }
 
     /// Evicts the pages whose invalidation was delayed. The driver must call this before a thread
     /// learns anything from another node by other means, such as the result of a system call.
-    pub fn synchronize<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
+    pub fn evict_outdated<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
         for Outdated { pages, .. } in std::mem::take(&mut self.outdated) {
             frames.evict(pages)?;
             self.note_loss(pages);
@@ -286,15 +276,15 @@ impl Cache {
         message: Message,
         now: Micros,
     ) -> Result<(), F::Error> {
-        self.thrashing.on_message(now);
+        self.thrashing.on_interruption(now);
         match message {
             Message::Request(request) => {
-                self.sync_lamport_clock(request);
+                self.clock.observe(request);
                 self.route_request(request);
             }
-            Message::Relay(request) => self.on_relay_request(request),
+            Message::Relay(request) => self.relay.on_request(request),
             Message::Invalidate(request) => {
-                self.sync_lamport_clock(request);
+                self.clock.observe(request);
                 self.invalidations.push((sender, request));
             }
             Message::Supply(supply) => {
@@ -302,25 +292,22 @@ impl Cache {
                 // those first, or a thread could see old data after new data. The mutant is a
                 // deliberate bug that only mutation tests enable.
                 if !mutant::triggers(Mutant::KeepOutdated) {
-                    self.synchronize(frames)?;
+                    self.evict_outdated(frames)?;
                 }
                 self.on_supply(frames, sender, &supply, now)?;
             }
             Message::Invalidated(pages) => {
                 // `sender` has dropped its copies, which may let the threads write. As for a
                 // supply, the pages whose invalidation was delayed must be evicted first.
-                self.synchronize(frames)?;
-                self.block(pages).remove_copies(sender, pages.mask);
+                self.evict_outdated(frames)?;
+                self.blocks.of(pages).remove_copies(sender, pages.mask);
+
+                // If this node had only relayed those copies, their owner waits for it in turn.
                 self.relay_confirmations();
             }
             Message::Evict(pages) => self.on_evict(sender, pages),
         }
         Ok(())
-    }
-
-    /// Advances the Lamport clock to the time of another node's `request`.
-    fn sync_lamport_clock(&mut self, request: Request) {
-        self.clock = self.clock.max(request.age >> NodeId::BITS);
     }
 
     /// Accepts the pages that `sender` has supplied, either as read-only copies or with their
@@ -332,12 +319,14 @@ impl Cache {
         supply: &Supply,
         now: Micros,
     ) -> Result<(), F::Error> {
-        self.update_relay_state(supply);
+        self.relay.on_supply(supply.pages);
+        self.update_popularity(supply);
+        self.migratory.record_checksums(&supply.contents);
         self.count_supply(supply);
 
         let pages = supply.pages;
-        let logical_time = self.tick();
-        let block = self.block(pages);
+        let logical_time = self.clock.tick();
+        let block = self.blocks.of(pages);
         block.accept(sender, supply);
         block.supplied_at = logical_time;
 
@@ -349,17 +338,15 @@ impl Cache {
         self.map_and_wake(frames, pages.with(usable), supply.access, now)
     }
 
-    /// Updates the counters for the pages that arrive in `supply`, and lets the write predictor
-    /// record their checksums. Call this before the pages are marked valid, or none would count as
-    /// gained.
+    /// Updates the counters for the pages that arrive in `supply`. Call this before the pages are
+    /// marked valid, or none would count as gained.
     fn count_supply(&mut self, supply: &Supply) {
-        self.migratory.record_checksums(&supply.contents);
         if supply.ownership.is_some() {
             // The sender has counted this transfer as +1. A checkpoint waits until the counts of
             // all caches add up to zero, so that no page is in transit.
             self.snapshot.in_transit -= 1;
         }
-        let block = self.block(supply.pages);
+        let block = self.blocks.of(supply.pages);
         let gained = supply.pages.mask & !block.valid;
 
         // A page that returns although no fault has requested it was pushed due to a prediction.
@@ -402,7 +389,7 @@ impl Cache {
         // is over, or when the threads are idle and so may be waiting for new data.
         let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
         if is_delay_over || node_state == NodeState::Idle {
-            self.synchronize(frames)?;
+            self.evict_outdated(frames)?;
         }
         let deadlines = [
             next_serving,
@@ -425,17 +412,18 @@ impl Cache {
 
         // All pages are kept during a time slice, which counters thrashing. The slice is suspended
         // once this node itself has waited long for a page, so that two nodes cannot deadlock.
-        let is_stalled_in_slice = self.is_in_slice(now) && !self.waiting.is_empty();
-        let suspended_at = self.last_wait_change + SLICE_STALL_MAX;
-        let suspension = (is_stalled_in_slice && suspended_at > now).then_some(suspended_at);
+        let suspension = self
+            .waits
+            .stall_deadline()
+            .filter(|deadline| self.is_slice_deferring(now) && *deadline > now);
 
         [window_end, suspension].into_iter().flatten().min()
     }
 
     /// Returns whether a time slice defers younger requests now. It does not once the node itself
     /// has waited long for a page.
-    fn is_in_slice(&self, now: Micros) -> bool {
-        let is_stalled = !self.waiting.is_empty() && now >= self.last_wait_change + SLICE_STALL_MAX;
+    fn is_slice_deferring(&self, now: Micros) -> bool {
+        let is_stalled = self.waits.stall_deadline().is_some_and(|it| now >= it);
         self.thrashing.slice().is_some()
             && (!is_stalled || mutant::triggers(Mutant::DeferWhileStalled))
     }

@@ -1,6 +1,10 @@
 //! Acquires pages and retains them, for accesses that cannot fault, such as those of the kernel.
 //!
 //! Only the oldest incomplete pin acquires pages, so two pins cannot wait for each other.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A *pin* is a set of such pages. It is
+//! *incomplete* while some of them are missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -9,7 +13,7 @@ use plurix_wire::mutant::{self, Mutant};
 
 use super::block::Block;
 use super::{Cache, NO_OPTIONAL_PAGES};
-use crate::{Access, BLOCK_BYTES, ByAccess, Claim, Pages};
+use crate::{Access, ByAccess, Claim, Pages};
 
 /// Maximum number of blocks that are in transit for one pin.
 const IN_TRANSIT_MAX: usize = 16;
@@ -46,7 +50,8 @@ impl Pins {
             if let Some(masks) = pin.masks.get(&pages.block)
                 && filter(*id)
             {
-                // A pin keeps only the pages that it has already acquired.
+                // A pin keeps only the pages that it has already acquired. Like a read-write lock,
+                // it admits other readers to the pages that it only reads.
                 let held_for_writing = masks.write & block.permitted(Access::Write);
                 let held_for_reading = masks.read & !masks.write & block.valid;
                 denied |= match access {
@@ -84,7 +89,7 @@ impl Cache {
     /// [`is_pinned`](Self::is_pinned) holds. Pins may overlap. A caller that has a pin must not
     /// wait for another one, which could deadlock.
     pub fn pin(&mut self, pages: impl IntoIterator<Item = (Pages, Claim)>) -> PinId {
-        let id = PinId(self.tick());
+        let id = PinId(self.clock.tick());
         let mut pin = Pin::default();
         for (pages, claim) in pages {
             let masks_of_block = pin.masks.entry(pages.block).or_default();
@@ -109,11 +114,11 @@ impl Cache {
     /// Returns whether the pin `id` delays another cache, because it retains a page that a queued
     /// request or invalidation needs. The holder of the pin should then release it soon.
     #[must_use]
-    pub fn is_awaited(&self, id: PinId) -> bool {
+    pub fn is_pin_contended(&self, id: PinId) -> bool {
         let requests = self.queue.iter().filter(|it| it.requester != self.id);
         let invalidations = self.invalidations.iter().map(|(_, request)| request);
         requests.chain(invalidations).any(|request| {
-            let block = &self.blocks[&request.pages.block];
+            let block = &self.blocks.by_number[&request.pages.block];
             let access = Access::from(request.claim);
             let denied = self
                 .pins
@@ -125,19 +130,16 @@ impl Cache {
     /// Returns whether pages in the address `range` have been requested and not supplied.
     #[must_use]
     pub fn is_requested(&self, range: Range<u64>) -> bool {
-        let numbers = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
-        let mut blocks = self.blocks.range(numbers);
-        blocks.any(|(number, it)| it.requested & Pages::within(*number, &range).mask != 0)
+        let mut blocks = self.blocks.overlapping(range);
+        blocks.any(|(pages, block)| block.requested & pages.mask != 0)
     }
 
     /// Iterates over the pages in the address `range` that have left memory or have a copy. Pinning
     /// only these is faster, and suffices if no thread accesses the range meanwhile.
-    pub fn shared(&self, range: Range<u64>) -> impl Iterator<Item = Pages> {
-        let numbers = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
-        let all = self.blocks.range(numbers).map(move |(number, it)| {
-            let pages = Pages::within(*number, &range);
-            pages.with(pages.mask & !it.permitted(Access::Write))
-        });
+    pub fn not_exclusive(&self, range: Range<u64>) -> impl Iterator<Item = Pages> {
+        let blocks = self.blocks.overlapping(range);
+        let all =
+            blocks.map(|(pages, block)| pages.with(pages.mask & !block.permitted(Access::Write)));
         all.filter(|it| it.mask != 0)
     }
 
@@ -168,7 +170,7 @@ impl Cache {
         while in_transit < IN_TRANSIT_MAX
             && let Some(&(pages, claim)) = missing.get(in_transit)
         {
-            let block = self.block(pages);
+            let block = self.blocks.of(pages);
             let lacking = pages.mask & !block.permitted(claim.into());
             if lacking == 0 {
                 missing.remove(in_transit);

@@ -12,6 +12,10 @@
 //! **Invariant**: a valid copy has a *source*, which lists it as a holder and either owns the page
 //! or has not confirmed the invalidation of its own copy. Sources that are not the owner are
 //! parents, so every chain of sources ends at the owner.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. Nodes are arranged in a fixed tree by
+//! their ids. A node acts as a *relay* for its children, and a widely read page is *popular*.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -39,6 +43,21 @@ struct ChildRequest {
 }
 
 impl Relay {
+    /// Queues the `request` of a child, which has come in a [`Message::Relay`].
+    pub(super) fn on_request(&mut self, request: Request) {
+        self.requests.push(ChildRequest {
+            request,
+            requested_for_child: 0,
+        });
+    }
+
+    /// Notes that `pages` have arrived, and so are no longer on their way for any child.
+    pub(super) fn on_supply(&mut self, pages: Pages) {
+        for child in &mut self.requests {
+            child.requested_for_child &= !child.request.pages.overlap(pages);
+        }
+    }
+
     /// Returns the mask of the pages of `request` that will arrive in time for other children.
     fn requested_for_siblings(&self, request: Request) -> u64 {
         let in_time = self
@@ -72,13 +91,14 @@ impl Cache {
     /// does not become a bottleneck. Returns the rest, which the caller handles as usual.
     ///
     /// This is called both at the requester and at the owner.
-    pub(super) fn redirect(&mut self, request: Request) -> Request {
+    pub(super) fn redirect_to_relay(&mut self, request: Request) -> Request {
         let requester = request.requester;
 
         // The root of the tree, and the original process's memory, have no parent to ask.
         let Some(relay) = relay_of(requester) else {
             return request;
         };
+        // Only copies can be relayed, and a parent does not redirect its child to itself.
         if relay == self.id || request.claim != Claim::Read {
             return request;
         }
@@ -88,13 +108,14 @@ impl Cache {
         // An owned page becomes popular once enough nodes have copies of it. That mark lasts until
         // the end of the current period of `POPULAR_BARRIERS` barriers.
         let period = self.barriers / POPULAR_BARRIERS;
-        let block = self.block(request.pages);
+        let block = self.blocks.of(request.pages);
         block
             .popular
             .insert(period, block.owned & block.widely_copied());
         let popular = request.pages.mask & block.popular.get(period);
 
         let redirected = if is_at_requester {
+            // The requester asks its parent instead of the owner, unless it is the owner itself.
             popular & !block.owned
         } else {
             // The owner redirects the pages of which it has not given the requester a copy yet.
@@ -108,29 +129,14 @@ impl Cache {
         request.with(request.pages.mask & !redirected)
     }
 
-    /// Handles a [`Message::Relay`].
-    pub(super) fn on_relay_request(&mut self, request: Request) {
-        self.relay.requests.push(ChildRequest {
-            request,
-            requested_for_child: 0,
-        });
-    }
-
-    /// Updates this node's state as a *relay*, which passes copies of widely read ("popular") pages
-    /// on to its children in the tree of nodes, for the pages that arrive in `supply`.
-    pub(super) fn update_relay_state(&mut self, supply: &Supply) {
+    /// Updates which of the pages that arrive in `supply` count as *popular* (widely read).
+    pub(super) fn update_popularity(&mut self, supply: &Supply) {
         let pages = supply.pages;
-
-        // The pages that were requested on behalf of children are no longer on their way.
-        for child in &mut self.relay.requests {
-            let arrived = child.request.pages.overlap(pages);
-            child.requested_for_child &= !arrived;
-        }
 
         // A relayed page is popular, so this node asks its parent directly next time. That ends
         // with the current period of barriers, or when this node becomes the page's owner.
         let period = self.barriers / POPULAR_BARRIERS;
-        let popular = &mut self.block(pages).popular;
+        let popular = &mut self.blocks.of(pages).popular;
         if supply.ownership.is_some() {
             popular.remove(pages.mask);
         } else if supply.is_relayed {
@@ -155,12 +161,12 @@ impl Cache {
         } in std::mem::take(&mut self.relay.requests)
         {
             // The pages that this node owns are served like those of any other request.
-            let owned = request.pages.mask & self.block(request.pages).owned;
+            let owned = request.pages.mask & self.blocks.of(request.pages).owned;
             self.route_request(request.with(owned));
             let mut unserved = request.pages.mask & !owned;
 
             // A copy that is being invalidated must not spread further.
-            let block = self.block(request.pages);
+            let block = self.blocks.of(request.pages);
             let relayable = block.valid & !block.owned & !block.invalidating();
             if unserved & relayable != 0 {
                 if *send_budget == 0 {
@@ -172,6 +178,8 @@ impl Cache {
                     unserved &= !relayable;
                 }
             }
+
+            // This also puts the unserved part back into the queue.
             self.fetch_for_child(request.with(unserved), requested_for_child);
         }
         Ok(is_holding_back)
@@ -182,7 +190,7 @@ impl Cache {
     /// the tree of nodes. The mask `requested_for_child` has the pages that were already requested
     /// for it.
     fn fetch_for_child(&mut self, request: Request, requested_for_child: u64) {
-        let block = self.block(request.pages);
+        let block = self.blocks.of(request.pages);
         let missing = request.pages.mask & !block.valid;
         let optional = request.optional & !block.valid;
 
@@ -196,6 +204,7 @@ impl Cache {
             ..request.with(missing & !coming)
         });
 
+        // A request without pages has been served completely.
         if request.pages.mask != 0 {
             self.relay.requests.push(ChildRequest {
                 request,
@@ -213,7 +222,7 @@ impl Cache {
         request: Request,
     ) -> Result<usize, F::Error> {
         let child = request.requester;
-        let block = self.block(request.pages);
+        let block = self.blocks.of(request.pages);
         let pages = request
             .pages
             .with(request.pages.mask & !block.copies(|it| it == child));
@@ -242,7 +251,7 @@ impl Cache {
     pub(super) fn relay_invalidation(&mut self, source: NodeId, request: Request, dropped: u64) {
         self.invalidate_copies(request.with(dropped), |_| true);
         let pages = request.pages;
-        let mut awaiting_children = dropped & self.block(pages).invalidating();
+        let mut awaiting_children = dropped & self.blocks.of(pages).invalidating();
 
         // A deliberate bug that only mutation tests enable: confirm without waiting for the
         // children.
@@ -257,7 +266,7 @@ impl Cache {
     /// Confirms the invalidations that all children have confirmed.
     pub(super) fn relay_confirmations(&mut self) {
         for (source, pages) in std::mem::take(&mut self.relay.unconfirmed) {
-            let waiting = pages.with(pages.mask & self.block(pages).invalidating());
+            let waiting = pages.with(pages.mask & self.blocks.of(pages).invalidating());
             self.relay.await_children(source, waiting);
             self.confirm(source, pages.with(pages.mask & !waiting.mask));
         }

@@ -2,6 +2,12 @@
 //!
 //! Requests for a page are served in order, except that those for which the cache
 //! [retains](Cache::retained) the page are overtaken. Otherwise, waits could form a cycle.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
+//! barriers of the program. A request's `claim` is for a read-only copy, or for ownership. `frames`
+//! is the memory that the node's threads access. In a *time slice*, a thrashing node keeps its
+//! pages for a while, and defers other nodes' requests.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +25,9 @@ impl Cache {
     pub(super) fn route_request(&mut self, mut request: Request) {
         if request.requester == self.id {
             // Widely read pages are requested from this node's parent instead of their owner.
-            request = self.redirect(request);
+            request = self.redirect_to_relay(request);
         }
-        let request = self.forward(request);
+        let request = self.forward_unowned(request);
         if request.pages.mask == 0 {
             return;
         }
@@ -46,8 +52,8 @@ impl Cache {
 
     /// Forwards the part of `request` for pages that this cache does not own to their probable
     /// owners, which are the caches last known to own them. Returns the part for the owned pages.
-    fn forward(&mut self, request: Request) -> Request {
-        let owned = self.block(request.pages).owned;
+    fn forward_unowned(&mut self, request: Request) -> Request {
+        let owned = self.blocks.of(request.pages).owned;
 
         // An eviction only serves to move pages out of this cache. For pages that have left
         // already, it is dropped instead of forwarded.
@@ -56,7 +62,7 @@ impl Cache {
         } else {
             request.pages.mask & !owned
         };
-        for owner in self.blocks[&request.pages.block].owners(foreign) {
+        for owner in self.blocks.by_number[&request.pages.block].owners(foreign) {
             let message = Message::Request(request.with(owner.mask));
             self.messages.push_back((owner.node, message));
         }
@@ -72,7 +78,7 @@ impl Cache {
         // During a time slice, which counters thrashing, all pages count as in use for requests
         // that were made after the slice began (`age` is a timestamp). Otherwise, only the pages
         // that have just arrived for a thread do.
-        let is_deferred = self.is_in_slice(now) && request.age > self.slice_age;
+        let is_deferred = self.is_slice_deferring(now) && request.age > self.slice_age;
         let in_use = if is_deferred {
             pages.mask
         } else {
@@ -80,7 +86,7 @@ impl Cache {
         };
 
         // Another reader takes only write access from the threads.
-        let block = &self.blocks[&pages.block];
+        let block = &self.blocks.by_number[&pages.block];
         let needed_by_threads = match access {
             Access::Read => in_use & block.writable,
             Access::Write => in_use,
@@ -131,7 +137,7 @@ impl Cache {
     ) -> Result<(), F::Error> {
         // A page stays valid if this node has meanwhile become its owner, or has also received a
         // copy from another cache. Its invalidation is then only confirmed.
-        let block = self.block(request.pages);
+        let block = self.blocks.of(request.pages);
         let staying_valid = block.owned | block.copies_received_from(|node| node != source);
         let affected = request.pages.mask & !staying_valid;
 
@@ -142,7 +148,8 @@ impl Cache {
 
         let to_confirm = request.with(request.pages.mask & !retained);
         let dropped = affected & !retained;
-        self.block(request.pages)
+        self.blocks
+            .of(request.pages)
             .remove_source(source, to_confirm.pages.mask);
         self.relay_invalidation(source, to_confirm, dropped);
         self.drop_copies(frames, request.with(dropped), now)
@@ -176,7 +183,7 @@ impl Cache {
             }
 
             // Pages may have left since the request was queued. Forward that part to their owners.
-            let request = self.forward(request);
+            let request = self.forward_unowned(request);
 
             // The pages that an earlier request waits for, which later ones must not take.
             let reserved = reserved_by_block.entry(request.pages.block).or_insert(0);
@@ -215,7 +222,7 @@ impl Cache {
 
         let ready = if request.claim == Claim::Read {
             // No new copies are made of a page while its existing ones are being invalidated.
-            let invalidating = self.block(allowed.pages).invalidating();
+            let invalidating = self.blocks.of(allowed.pages).invalidating();
             allowed.with(allowed.pages.mask & !invalidating)
         } else {
             self.make_exclusive(frames, allowed, reserved)?
@@ -244,11 +251,11 @@ impl Cache {
         mut request: Request,
         reserved: &mut u64,
     ) -> Result<Request, F::Error> {
-        // The request is for the time after a barrier that only some nodes have reached.
+        // This node has reached the barrier after which the pages are needed, but not all have.
         let is_ahead_of_barrier =
             request.phase > self.phase && self.arrived_phase == Some(request.phase);
         let requester = request.requester;
-        let block = self.block(request.pages);
+        let block = self.blocks.of(request.pages);
         let invalidating = block.invalidating();
         let mut other_copies = block.copies(|node| node != requester);
 
@@ -270,7 +277,10 @@ impl Cache {
         // A checkpoint's snapshot must copy its pages before they change. If its buffer is full,
         // those pages (`unsaved`) must wait.
         let exclusive = request.with(request.pages.mask & !still_shared);
-        let unsaved = self.save_before_change(frames, exclusive.pages)?;
+        let block = self.blocks.of(exclusive.pages);
+        let unsaved = self
+            .snapshot
+            .save_before_change(block, frames, exclusive.pages)?;
         Ok(exclusive.with(exclusive.pages.mask & !unsaved))
     }
 
@@ -278,7 +288,7 @@ impl Cache {
     /// cache and passes `filter`, unless one is already on its way. The copies stay recorded until
     /// their holder confirms the invalidation.
     pub(super) fn invalidate_copies(&mut self, request: Request, filter: impl Fn(NodeId) -> bool) {
-        let Some(block) = self.blocks.get_mut(&request.pages.block) else {
+        let Some(block) = self.blocks.by_number.get_mut(&request.pages.block) else {
             return;
         };
         for holder in block.holders.iter_mut().filter(|it| filter(it.node)) {

@@ -6,12 +6,18 @@
 //!
 //! A page of the snapshot is copied to a buffer before it is written or changes its owner. While
 //! the buffer is full, that waits for [`Cache::next_saved`].
+//!
+//! Until it is copied, such a page is *unsaved*. A *block* is 64 consecutive pages. A `u64` *mask*
+//! has one bit for each page of a block, and `pages.with(mask)` selects other pages of the same
+//! block. `frames` is the memory that the node's threads access.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use plurix_wire::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
+use super::block::Block;
+use super::block_table::BlockTable;
 use super::{ALL_PAGES, Cache, Frames};
 use crate::{Contents, Pages};
 
@@ -26,6 +32,59 @@ pub(super) struct Snapshot {
     /// The size of the pages in the buffer, and its limit, in bytes.
     buffered_bytes: usize,
     capacity: usize,
+}
+
+impl Snapshot {
+    /// Performs the copy-on-write before `pages` of `block` are written or change their owner. If
+    /// any of them is still unsaved, copies all unsaved pages of the block to the buffer, unless
+    /// that is full.
+    ///
+    /// Returns the mask of the block's pages that remain unsaved, and so must not change.
+    pub(super) fn save_before_change<F: Frames>(
+        &mut self,
+        block: &mut Block,
+        frames: &mut F,
+        pages: Pages,
+    ) -> Result<u64, F::Error> {
+        let is_full = self.buffered_bytes > self.capacity;
+        let needs_copy = block.unsaved & pages.mask != 0;
+        if !needs_copy || is_full {
+            return Ok(block.unsaved);
+        }
+
+        // A deliberate bug that only mutation tests enable: let a write proceed without the copy.
+        // `next_saved` passes the whole block, and is not affected.
+        if pages.mask != ALL_PAGES && mutant::triggers(Mutant::WriteBeforeSave) {
+            return Ok(0);
+        }
+        let unsaved = pages.with(std::mem::take(&mut block.unsaved));
+        let contents = block.read(frames, unsaved)?;
+        self.unsaved_blocks.remove(&pages.block);
+        self.buffered_bytes += unsaved.bytes();
+        self.buffer.push_back(contents);
+        Ok(0)
+    }
+
+    /// Removes and returns the oldest pages in the buffer. If that is empty, first saves another
+    /// block into it. Returns `None` once no pages are left.
+    fn next_saved<F: Frames>(
+        &mut self,
+        blocks: &mut BlockTable,
+        frames: &mut F,
+    ) -> Result<Option<Contents>, F::Error> {
+        if let Some(&block) = self.unsaved_blocks.first()
+            && self.buffer.is_empty()
+        {
+            let whole_block = Pages {
+                block,
+                mask: ALL_PAGES,
+            };
+            self.save_before_change(blocks.of(whole_block), frames, whole_block)?;
+        }
+        let next = self.buffer.pop_front();
+        self.buffered_bytes -= next.as_ref().map_or(0, |it| it.pages.bytes());
+        Ok(next)
+    }
 }
 
 /// The pages of a frozen cache.
@@ -55,7 +114,7 @@ impl Cache {
     /// a newer list.
     pub fn freeze(&mut self) -> Ownership {
         self.snapshot.is_frozen = true;
-        let blocks = self.blocks.iter().filter(|(_, it)| it.owned != 0);
+        let blocks = self.blocks.by_number.iter().filter(|(_, it)| it.owned != 0);
         let pages = blocks.map(|(&block, state)| {
             let mask = state.owned;
             OwnedPages {
@@ -87,7 +146,7 @@ impl Cache {
     ) -> Result<(), F::Error> {
         // Write-protect everything, so that the next write to each page faults, which saves the
         // page and marks it as modified.
-        for (&block, state) in &mut self.blocks {
+        for (&block, state) in &mut self.blocks.by_number {
             let whole_block = Pages {
                 block,
                 mask: ALL_PAGES,
@@ -96,7 +155,7 @@ impl Cache {
             state.modified = 0;
         }
         for pages in pages {
-            let block = self.block(pages);
+            let block = self.blocks.of(pages);
             block.unsaved |= pages.mask & block.owned;
             if block.unsaved != 0 {
                 self.snapshot.unsaved_blocks.insert(pages.block);
@@ -109,25 +168,16 @@ impl Cache {
     /// Removes the next pages from the checkpoint's copy-on-write snapshot, and returns their
     /// contents as of the snapshot's beginning. Returns `None` once all pages have been returned.
     pub fn next_saved<F: Frames>(&mut self, frames: &mut F) -> Result<Option<Contents>, F::Error> {
-        // Pages that were saved ahead of a write go first. If there are none, save another block.
-        if let Some(&block) = self.snapshot.unsaved_blocks.first()
-            && self.snapshot.buffer.is_empty()
-        {
-            let whole_block = Pages {
-                block,
-                mask: ALL_PAGES,
-            };
-            self.save_before_change(frames, whole_block)?;
-        }
-        let next = self.snapshot.buffer.pop_front();
-        self.snapshot.buffered_bytes -= next.as_ref().map_or(0, |it| it.pages.bytes());
-        Ok(next)
+        self.snapshot.next_saved(&mut self.blocks, frames)
     }
 
     /// Discards the rest of the snapshot.
     pub fn end_snapshot(&mut self) {
         for number in std::mem::take(&mut self.snapshot.unsaved_blocks) {
-            self.blocks.entry(number).and_modify(|it| it.unsaved = 0);
+            self.blocks
+                .by_number
+                .entry(number)
+                .and_modify(|it| it.unsaved = 0);
         }
         self.snapshot.buffer = VecDeque::new();
         self.snapshot.buffered_bytes = 0;
@@ -136,38 +186,11 @@ impl Cache {
     /// Returns the number of owned pages that may have changed since the last snapshot.
     #[must_use]
     pub fn modified_pages(&self) -> u64 {
-        let counts = self.blocks.values().map(|it| it.modified.count_ones());
+        let counts = self
+            .blocks
+            .by_number
+            .values()
+            .map(|it| it.modified.count_ones());
         counts.map(u64::from).sum()
-    }
-
-    /// Performs the copy-on-write of a checkpoint's snapshot, before `pages` are written or change
-    /// their owner. If any of them is still unsaved, copies all unsaved pages of their 64-page
-    /// block to the snapshot's buffer.
-    ///
-    /// Returns the mask of the block's pages that remain unsaved, and so must not change. It
-    /// includes some of `pages` only if the buffer is full.
-    pub(super) fn save_before_change<F: Frames>(
-        &mut self,
-        frames: &mut F,
-        pages: Pages,
-    ) -> Result<u64, F::Error> {
-        let is_full = self.snapshot.buffered_bytes > self.snapshot.capacity;
-        let block = self.block(pages);
-        let needs_copy = block.unsaved & pages.mask != 0;
-        if !needs_copy || is_full {
-            return Ok(block.unsaved);
-        }
-
-        // A deliberate bug that only mutation tests enable: let a write proceed without the copy.
-        // `next_saved` passes the whole block, and is not affected.
-        if pages.mask != ALL_PAGES && mutant::triggers(Mutant::WriteBeforeSave) {
-            return Ok(0);
-        }
-        let unsaved = pages.with(std::mem::take(&mut block.unsaved));
-        let contents = block.read(frames, unsaved)?;
-        self.snapshot.unsaved_blocks.remove(&pages.block);
-        self.snapshot.buffered_bytes += unsaved.bytes();
-        self.snapshot.buffer.push_back(contents);
-        Ok(0)
     }
 }

@@ -1,4 +1,10 @@
 //! Gives pages up: sends copies or ownership to other caches, and frees the frames.
+//!
+//! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
+//! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
+//! barriers of the program. `frames` is the memory that the node's threads access. The threads
+//! *lose* a page, or write access to it, when another cache needs it. `MEMORY` is the id of the
+//! original process's address space, which acts as a cache without threads.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -36,7 +42,7 @@ impl Cache {
         now: Micros,
     ) -> Result<usize, F::Error> {
         // Widely read pages are left to the requester's parent, which relays copies of them.
-        let request = self.redirect(request);
+        let request = self.redirect_to_relay(request);
         if request.pages.mask == 0 {
             return Ok(0);
         }
@@ -59,7 +65,7 @@ impl Cache {
     /// with their ownership (`moved`). `lacking` is the mask of the pages whose contents must be
     /// sent along, because the requester has no copy.
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
-        let block = &self.blocks[&request.pages.block];
+        let block = &self.blocks.by_number[&request.pages.block];
 
         // The requester's optional pages are added only if that disturbs nothing: they are not
         // being invalidated, not in use here, and not bouncing between nodes (contended).
@@ -105,19 +111,19 @@ impl Cache {
         lacking: u64,
     ) -> Result<usize, F::Error> {
         let pages = request.pages;
-        let block = self.block(pages);
+        let block = self.blocks.of(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
         block.add_copies(request.requester, pages.mask);
 
-        // Reading the pages has mapped those that were unmapped. The predictor must stop waiting
-        // for the faults with which those would have revealed their use.
+        // Some pages were left unmapped, so that the `history` learns from a fault whether they are
+        // used. Reading has mapped them, so that fault will never come.
         let newly_mapped = pages.mask & !protected.was_mapped;
         block.history.set_used(newly_mapped, Access::Read);
 
         let ownership = None;
         let size = self.send_supply(request, ownership, protected.contents);
 
-        // The threads have lost write access. Predict when they need it again.
+        // The threads have lost write access. Request it for when they will probably need it again.
         self.on_loss(request.with(protected.was_writable), Access::Write);
         Ok(size)
     }
@@ -133,22 +139,17 @@ impl Cache {
         now: Micros,
     ) -> Result<usize, F::Error> {
         let pages = request.pages;
-        let is_memory = self.id == MEMORY;
-        let block = self.block(pages);
+        let block = self.blocks.of(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
 
         // The new owner must know which pages have changed since the last checkpoint. The process's
         // own memory does not track writes, so all of its pages count as modified.
-        let modified = if is_memory {
+        let modified = if self.id == MEMORY {
             pages.mask
         } else {
             pages.mask & block.modified
         };
-        block.remove_copies(request.requester, pages.mask);
-        block.set_owner(request.requester, pages.mask);
-        block.popular.remove(pages.mask);
-        block.owned &= !pages.mask;
-        block.modified &= !pages.mask;
+        block.give_up_ownership(request.requester, pages.mask);
 
         // A page of which this node has also received a read-only copy stays valid as that copy,
         // until the copy's sender invalidates it.
@@ -161,7 +162,7 @@ impl Cache {
         let size = self.send_supply(request, Some(modified), protected.contents);
         self.invalidate_locally(frames, pages.with(lost), now)?;
 
-        // Predict when the threads need those pages again that they had access to.
+        // Request the pages that the threads had access to for when they will need them again.
         self.on_loss(request.with(lost & protected.was_mapped), Access::Read);
         Ok(size)
     }
@@ -207,7 +208,7 @@ impl Cache {
         request: Request,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let used = request.pages.mask & self.block(request.pages).mapped(Access::Read);
+        let used = request.pages.mask & self.blocks.of(request.pages).mapped(Access::Read);
         self.invalidate_locally(frames, request.pages, now)?;
         self.on_loss(request.with(used), Access::Read);
         Ok(())
@@ -217,7 +218,7 @@ impl Cache {
     /// (`frames`).
     ///
     /// Depending on the invalidation policy, some stay readable for up to `INVALIDATION_DELAY`, and
-    /// `synchronize` removes them later. That is still sequentially consistent, because they are
+    /// `evict_outdated` removes them later. That is still sequentially consistent, because they are
     /// removed before the node receives any newer data.
     fn invalidate_locally<F: Frames>(
         &mut self,
@@ -225,11 +226,10 @@ impl Cache {
         pages: Pages,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let invalidation = self.invalidation;
         self.gained_pages -= i64::from(pages.mask.count_ones());
-        let block = self.block(pages);
+        let block = self.blocks.of(pages);
         let mapped = pages.mask & block.mapped(Access::Read);
-        let delayed = match invalidation {
+        let delayed = match self.invalidation {
             // Delay for the pages that the threads have read again right after losing them.
             Invalidation::Adaptive => mapped & block.invalidate_lazily,
             Invalidation::Immediate => 0,
@@ -254,11 +254,12 @@ impl Cache {
         }
         self.note_loss(pages);
 
-        // The loss counts for the request's phase (interval between barriers) if that is later.
+        // A request that was made in advance takes the pages for a later phase, so the loss counts
+        // for that phase.
         let phase = cause.phase.max(self.phase);
         if cause.is_prediction() {
             // The other node expects to need the pages, so prefetching must not take them back.
-            self.block(pages).pushed_away.insert(phase, pages.mask);
+            self.blocks.of(pages).pushed_away.insert(phase, pages.mask);
         }
 
         // Pages that the program has unmapped, or that leave for lack of memory, must not return.
@@ -278,7 +279,7 @@ impl Cache {
         let Some(position) = self.arrivals.position(phase) else {
             return;
         };
-        let history = &mut self.block(pages).history;
+        let history = &mut self.blocks.of(pages).history;
         for prediction in history.on_loss(pages.mask, access, position, phase) {
             self.route_request(Request {
                 requester: self.id,

@@ -22,6 +22,8 @@ const THRESHOLD: Micros = 200;
 const SCORE_MAX: Micros = 2000;
 const SLICE_MIN: Micros = 100;
 const SLICE_MAX: Micros = 100_000;
+/// In a slice of this length, a fault takes back all pages of the block that have faulted.
+const LONG_SLICE: Micros = 2000;
 /// A slice grows until it is this many times as long as the transfers that it needs.
 const AMORTIZATION: Micros = 10;
 
@@ -125,6 +127,7 @@ impl Thrashing {
         // The pressure drains more slowly within a slice, whose useful time is due to the slice
         // itself and so does not show that the contention has ended.
         let pressure_drain = match (self.node_state, self.slice) {
+            // Idle threads show nothing about contention.
             (NodeState::Idle, _) => 0,
             (_, Some(_)) => spent.useful / AMORTIZATION,
             (_, None) => spent.useful / 2,
@@ -133,6 +136,7 @@ impl Thrashing {
             .saturating_sub(pressure_drain)
             .min(SLICE_MAX);
 
+        // The score grows only while refaults take more than 1.5 times the useful time.
         let score_drain = spent.useful * 3 / 2;
         self.score = (self.score + refault_time)
             .saturating_sub(score_drain)
@@ -144,8 +148,9 @@ impl Thrashing {
         self.clock.useful
     }
 
-    /// Counts the time until the next observation as wasted.
-    pub(super) fn on_message(&mut self, now: Micros) {
+    /// Notes that a message or a fault interrupts the threads. Counts the time until the next
+    /// observation as wasted.
+    pub(super) fn on_interruption(&mut self, now: Micros) {
         self.observe(NodeState::Stalled, now);
         self.remaining_switch_cost = SWITCH_COST;
         self.time_in_state = 0;
@@ -190,6 +195,11 @@ impl Thrashing {
     /// Returns the length of the current slice.
     pub(super) fn slice(&self) -> Option<Micros> {
         self.slice
+    }
+
+    /// Returns whether the node is in a slice that is long enough for aggressive prefetching.
+    pub(super) fn is_long_slice(&self) -> bool {
+        self.slice.is_some_and(|length| length >= LONG_SLICE)
     }
 
     /// Ends the current *time slice*, in which this node defers other nodes' requests to counter

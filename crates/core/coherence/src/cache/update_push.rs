@@ -13,6 +13,10 @@
 //! Rules are learned only from faults. A lost page that comes back through read-ahead, or through a
 //! rule that is due for a check, therefore stays unmapped until a thread faults on it. A check
 //! begins with the ends of each range, and extends to the other pages only if an end is unused.
+//!
+//! Each `u64` *mask* has one bit for each page of a 64-page block. A *phase* is the interval
+//! between two barriers of the program. A page is *lost* when another node takes it. A *position*
+//! in the program is a hash of the call sites of the latest barriers.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -91,20 +95,23 @@ impl Rule {
         }
     }
 
+    /// Counts the rule's first use in `phase`, and evaluates the probes of its previous use. A
+    /// probe has failed if no fault has put it back into the rule's `mask`.
+    fn begin_use(&mut self, phase: Phase) {
+        self.used_in = phase;
+        self.uses += 1;
+        self.failed_probes = self.probes & !self.mask;
+        self.probes = 0;
+    }
+
     /// Chooses those `predicted` pages with which to test in `phase` whether this prediction rule
     /// still holds, removes them from the rule's `mask`, and returns them. They will arrive
     /// unmapped, and rejoin the rule only if a fault shows that a thread uses them.
     ///
     /// To save faults, a test begins with a few pages, the *probes*.
     fn remove_pages_to_check(&mut self, predicted: u64, phase: Phase) -> u64 {
-        let is_new_phase = self.used_in != phase;
-        if is_new_phase {
-            self.used_in = phase;
-            self.uses += 1;
-
-            // The previous probes have failed if they have not rejoined the rule.
-            self.failed_probes = self.probes & !self.mask;
-            self.probes = 0;
+        if self.used_in != phase {
+            self.begin_use(phase);
         }
 
         // Now and then, the two ends of each range of consecutive pages become probes.
@@ -175,7 +182,7 @@ impl History {
         self.forget_losses(mask);
         self.record_loss(lost, position, phase);
 
-        // Each rule decides again which of its pages test it, by faulting when they are used.
+        // `checked` has the pages that stay unmapped to test a rule. The rules choose them again.
         self.checked &= !mask;
         let mut predictions = Vec::new();
         for rule in &mut self.rules {
@@ -300,8 +307,8 @@ impl History {
     /// Returns the mask of those pages that can be mapped immediately. The others stay unmapped, so
     /// that a fault reveals whether and when the threads use them.
     pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
-        // Predicted pages are trusted to be used, except for those that were chosen to check the
-        // prediction. Write access also satisfies a predicted read (`Read < Write`).
+        // Write access also completes a predicted read (`Read < Write`). Pages that arrive exactly
+        // as predicted count as used, except for those that were chosen to check the prediction.
         let mut trusted = 0;
         for prediction in self.predictions.iter_mut().filter(|it| it.access <= access) {
             if prediction.access == access {

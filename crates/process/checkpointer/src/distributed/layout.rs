@@ -55,8 +55,8 @@ impl Layout {
                 continue;
             }
 
-            // The mapping belongs to no file.
-            if vma.inode == 0 {
+            let is_anonymous = vma.inode == 0;
+            if is_anonymous {
                 layout.anonymous.extend([vma.range.clone()]);
             }
             layout.regions.push(Region {
@@ -143,6 +143,17 @@ impl Layout {
             }
         }
         changes
+    }
+
+    /// Returns the ranges of those `changes` to this layout that map or unmap memory, and so
+    /// replace its contents. A mere change of protection keeps them.
+    pub(super) fn mapped_or_unmapped_by(&self, changes: &[Region]) -> Vec<Range<u64>> {
+        let remapped = changes.iter().filter(|change| {
+            let is_unmapped_now = change.protection.is_none();
+            let was_unmapped = self.find(change.range.start).is_none();
+            is_unmapped_now || was_unmapped
+        });
+        remapped.map(|change| change.range.clone()).collect()
     }
 }
 

@@ -1,4 +1,8 @@
 //! The event loop of a node on another host than the home.
+//!
+//! The *home* is the host of the original process, and a *node* runs some of its threads. The
+//! *mesh* has the connections to the home and to the other nodes. The *uploader* stores a
+//! *snapshot* of the node's pages for a checkpoint.
 
 use std::os::fd::BorrowedFd;
 

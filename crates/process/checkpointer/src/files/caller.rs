@@ -102,6 +102,7 @@ impl Caller for Thread<'_> {
         paths
     }
 
+    /// Returns whether the traced thread may access exactly the files that this thread may.
     fn has_same_rights(&mut self) -> bool {
         *self.same_rights.get_or_init(|| {
             let own = Credentials::of("thread-self");
@@ -172,6 +173,7 @@ impl Mount {
             .collect()
     }
 
+    /// Parses a line that starts with `ID PARENT_ID MAJOR:MINOR ROOT MOUNT_POINT`.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|it| *it == b' ');
         Some(Self {

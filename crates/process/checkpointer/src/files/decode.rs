@@ -1,4 +1,7 @@
 //! Decodes system calls into the file operations of the undo log.
+//!
+//! The *undo log* records how to revert a change to a file before the program makes it. A call is
+//! first decoded to a `Request`, whose paths are then resolved to give an `Operation`.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +14,7 @@ use plurix_undo::{Creation, Entry, Operation, Stat, Write};
 use rustix::fs::{Access, OFlags};
 use zerocopy::IntoBytes as _;
 
-use super::resolve::{DirectoryCache, Resolved, Resolver};
+use super::resolve::{DirectoryCache, FinalLink, Resolved, Resolver};
 use crate::error::{Context as _, Result};
 use crate::sys::abi::Buffer;
 use crate::sys::{self, ptrace::Syscall};
@@ -27,7 +30,7 @@ pub(crate) struct PathArgument {
     pub(crate) directory: c_int,
     /// The address of the path, or zero if the call applies to `directory` itself.
     pub(crate) address: u64,
-    follows: bool,
+    final_link: FinalLink,
     /// Set for `RESOLVE_IN_ROOT`.
     is_confined: bool,
 }
@@ -37,13 +40,17 @@ impl PathArgument {
         Self {
             directory: directory as c_int,
             address,
-            follows: true,
+            final_link: FinalLink::Follow,
             is_confined: false,
         }
     }
 
-    fn following(self, follows: bool) -> Self {
-        Self { follows, ..self }
+    /// Makes the argument name a symbolic link itself, instead of the link's target.
+    fn no_follow(self) -> Self {
+        Self {
+            final_link: FinalLink::NoFollow,
+            ..self
+        }
     }
 
     fn resolver(self, tracee: Tracee, cache: Option<&mut DirectoryCache>) -> Resolver<'_> {
@@ -69,8 +76,8 @@ impl Paths<'_> {
     fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
         let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
         match argument.address {
-            0 => resolver.start().map(Resolved::Existing),
-            address => resolver.resolve(&self.tracee.read_path(address)?, argument.follows),
+            0 => resolver.open_start().map(Resolved::Existing),
+            address => resolver.resolve(&self.tracee.read_path(address)?, argument.final_link),
         }
     }
 
@@ -136,7 +143,7 @@ impl Request {
 
             (SYS_setxattr | SYS_removexattr, [path, ..]) => Self::SetAttributes(at_cwd(path)),
             (SYS_lsetxattr | SYS_lremovexattr, [path, ..]) => {
-                Self::SetAttributes(at_cwd(path).following(false))
+                Self::SetAttributes(at_cwd(path).no_follow())
             }
             (SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr, [file, ..]) => {
                 // A null path stands for the descriptor itself.
@@ -145,8 +152,11 @@ impl Request {
             (SYS_fchmodat, [directory, path, ..]) => Self::SetAttributes(at(directory, path)),
             (SYS_utimensat, [directory, path, _, flags, ..])
             | (SYS_fchownat, [directory, path, _, _, flags, _]) => {
-                let follows = !has(flags, AT_SYMLINK_NOFOLLOW);
-                Self::SetAttributes(at(directory, path).following(follows))
+                if has(flags, AT_SYMLINK_NOFOLLOW) {
+                    Self::SetAttributes(at(directory, path).no_follow())
+                } else {
+                    Self::SetAttributes(at(directory, path))
+                }
             }
 
             (SYS_mkdirat, [directory, path, ..]) => {
@@ -163,7 +173,10 @@ impl Request {
                 Self::Create(at_cwd(address + 2), Creation::Other)
             }
             (SYS_linkat, [old_directory, old, new_directory, new, flags, _]) => {
-                let old = at(old_directory, old).following(has(flags, AT_SYMLINK_FOLLOW));
+                let mut old = at(old_directory, old);
+                if !has(flags, AT_SYMLINK_FOLLOW) {
+                    old = old.no_follow();
+                }
                 Self::Link(old, at(new_directory, new))
             }
             (SYS_unlinkat, [directory, path, flags, ..]) => match flags as c_int {
@@ -186,8 +199,10 @@ impl Request {
             None
         } else if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL {
             Some(Self::Create(path, Creation::Open(flags)))
+        } else if flags & O_NOFOLLOW != 0 {
+            Some(Self::Open(path.no_follow(), flags))
         } else {
-            Some(Self::Open(path.following(flags & O_NOFOLLOW == 0), flags))
+            Some(Self::Open(path, flags))
         }
     }
 
@@ -213,18 +228,21 @@ impl Request {
         }
     }
 
-    /// Looks up the files. Returns `None` if the call changes none, or is bound to fail.
+    /// Looks up the files that this request names, and returns the operation for the undo log.
+    /// Returns `None` if the call changes no file, or is bound to fail.
     pub(crate) fn resolve(
         &self,
         tracee: Tracee,
         cache: Option<&mut DirectoryCache>,
     ) -> Result<Option<Operation>> {
         match self.look_up(Paths { tracee, cache }) {
-            // The program's own lookup may succeed.
+            // This process lacks resources, so the program's own lookup may still succeed.
             Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
                 Err(error).context("look up a file of the program")
             }
-            result => Ok(result.ok().flatten()),
+            // The program's call will fail in the same way, and change nothing.
+            Err(_) => Ok(None),
+            Ok(operation) => Ok(operation),
         }
     }
 
@@ -341,7 +359,7 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
     Ok(Some(Write {
         file,
         length: length.min(WRITE_BYTES_MAX),
-        read: Box::new(move |start, bytes| gather(tracee, &buffers, start, bytes)),
+        read: Box::new(move |start, bytes| read_from_buffers(tracee, &buffers, start, bytes)),
         offset: has_offset.then_some(offset),
         flags: if has_flags { flags as c_int } else { 0 },
         size_limit: sys::file_size_limit(tracee.pid).context("read a limit of the program")?,
@@ -352,7 +370,7 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
 
 /// Fills `unfilled` with the data of a vectored write, which is the concatenation of `buffers` in
 /// the memory of `tracee`. Copying starts `skip` bytes into that data.
-fn gather(
+fn read_from_buffers(
     tracee: Tracee,
     buffers: &[Buffer],
     mut skip: u64,

@@ -1,9 +1,16 @@
 //! Directory streams that continue after a rollback, or on another file system.
 //!
 //! The kernel's position in a directory loses its meaning when entries are renamed back or copied.
-//! The companion therefore answers `getdents` itself, in the file system's order, from a *listing*
-//! that is part of each checkpoint. The descriptor's offset names the listing and the next entry,
-//! so `telldir`, `seekdir`, `dup` and `fork` need no handling. Offset zero starts a new listing.
+//! The tracer therefore answers `getdents` itself from a *listing*: a recorded pass over the
+//! directory, in the file system's order, that is part of each checkpoint.
+//!
+//! Each listing of a directory has a number, its *slot*. A descriptor's offset is
+//! `index * SLOTS + slot`, where `index` is that of the next entry, so `telldir`, `seekdir`, `dup`
+//! and `fork` need no handling. Offset zero starts a new listing.
+//!
+//! Old listings in which no descriptor is positioned are *pruned*. A `seekdir` into a pruned
+//! listing continues at the same index of a newer one. That skips or repeats entries if the
+//! directory or its order has changed in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -143,14 +150,21 @@ impl Listing {
             path: path.and_then(Result::ok),
             used_at: Instant::now(),
         };
-        let last_index = if must_read_all { usize::MAX } else { 0 };
-        listing.read_up_to(last_index)?;
+        if must_read_all {
+            listing.read_to_end()?;
+        } else {
+            listing.read_up_to(0)?;
+        }
         Ok(listing)
     }
 
+    /// Reads and stores all remaining entries of the directory.
+    fn read_to_end(&mut self) -> io::Result<()> {
+        self.read_up_to(usize::MAX).map(drop)
+    }
+
     /// Reads and stores the directory's entries up to number `index`, unless that has been done,
-    /// and returns that entry. Returns `None` if the directory ends earlier, so `usize::MAX` reads
-    /// all.
+    /// and returns that entry. Returns `None` if the directory ends earlier.
     fn read_up_to(&mut self, index: usize) -> io::Result<Option<&Entry>> {
         while self.entries.len() <= index {
             let Some(unread) = &mut self.unread else {
@@ -181,9 +195,6 @@ impl Listing {
 
     /// Encodes the directory's entries from `offset` on as `getdents` records, as many as fit into
     /// `capacity` bytes. Returns the records and the offset of the next entry.
-    ///
-    /// An offset is `index * SLOTS + slot`, where `index` counts the entries and `slot` is the
-    /// number of this pass over the directory, so that the next call finds the same pass again.
     fn encode_from(
         &mut self,
         offset: u64,
@@ -253,10 +264,6 @@ impl Listings {
     /// Emulates a `getdents` or `getdents64` call of `tracee`, and returns the number of bytes
     /// stored in its buffer. `directory` is a duplicate of the call's descriptor, and shares its
     /// offset.
-    ///
-    /// The kernel's directory offsets do not survive a restore, so the entries come from a
-    /// *listing*: a recorded pass over the directory, which checkpoints include. The descriptor's
-    /// offset is used to store which listing it reads, and how far it has got.
     pub(crate) fn read(
         &self,
         tracee: Tracee,
@@ -287,11 +294,8 @@ impl Listings {
         Ok(bytes.len())
     }
 
-    /// Returns the listing (a recorded pass over `directory`) from which a `getdents` call at
-    /// `offset` is answered. `offset % SLOTS` is the number (*slot*) of one of the `listings`.
-    ///
-    /// Offset zero, as after `open` or `rewinddir`, starts a new listing, and so does an unknown
-    /// slot.
+    /// Returns the one of the `listings` of `directory` whose slot is encoded in `offset`. Starts a
+    /// new listing at offset zero, as after `open` or `rewinddir`, or if that slot was pruned.
     fn continue_or_start<'a>(
         &self,
         listings: &'a mut Vec<Listing>,
@@ -314,9 +318,8 @@ impl Listings {
         Ok(&mut listings[0])
     }
 
-    /// Frees the listings (recorded passes over a directory, which answer `getdents`) that the
-    /// program can no longer continue. Returns a `/proc/PID/fd/N` path for each listed directory
-    /// that is still open.
+    /// Frees the listings of closed directories, and the old, unused listings of open ones. Returns
+    /// a `/proc/PID/fd/N` path for each listed directory that is still open.
     ///
     /// `processes` are all processes of the job at the time `snapshot_at`. The job may be running,
     /// so a directory that was read after that time is kept: a newer process may have it open.
@@ -344,13 +347,14 @@ impl Listings {
             // older one only if a descriptor is positioned in it.
             let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
             listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
+            // Drop all listings of a directory that is no longer open.
             paths.contains_key(id)
         });
         paths
     }
 
-    /// Scans the descriptors of `processes` for the directories that have listings (recorded
-    /// passes, which answer `getdents`), and finds the listing that each descriptor is reading.
+    /// Scans the descriptors of `processes` for the directories that have listings, and finds the
+    /// listing that each descriptor is reading.
     fn find_open_directories(&self, processes: &[Pid]) -> OpenDirectories {
         let mut open = OpenDirectories::default();
         for &pid in processes {
@@ -374,9 +378,7 @@ impl Listings {
         open
     }
 
-    /// Returns the directory listings of the paused `processes` for a checkpoint. A listing is a
-    /// recorded pass over an open directory, from which the program's `getdents` calls are
-    /// answered.
+    /// Prunes the listings of the paused `processes`, and returns the rest for a checkpoint.
     pub(crate) fn capture(&self, processes: &[Pid]) -> Result<Vec<SavedListing>> {
         let mut saved = Vec::new();
         // Without any listings, avoid the scan of all descriptors that `prune` makes.
@@ -387,8 +389,9 @@ impl Listings {
             for listing in lock(&self.listings_of(id)).iter_mut() {
                 // Save the unread entries too, because the kernel's position in the directory
                 // cannot be restored.
-                let read_to_end = listing.read_up_to(usize::MAX);
-                read_to_end.context("read a directory that the program has open")?;
+                listing
+                    .read_to_end()
+                    .context("read a directory that the program has open")?;
                 saved.push(SavedListing {
                     descriptor: descriptor.clone(),
                     slot: listing.slot,

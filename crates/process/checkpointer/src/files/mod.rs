@@ -173,6 +173,8 @@ pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> 
 
 /// Returns an `O_PATH` descriptor of a mapped file, unless it has neither a name nor a backup.
 pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Option<File> {
+    // Try the mapping's name in our root and in the thread's, and then another name that the undo
+    // log knows for the inode. A name may lead to another file by now, so compare the inodes.
     let in_container =
         PathBuf::from(format!("/proc/{}/root", tracee.tid)).join(vma.name.strip_prefix("/").ok()?);
     let paths = [vma.name.clone(), in_container]
@@ -206,7 +208,8 @@ pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
     Ok(())
 }
 
-/// Updates the inventory while the processes, which have `mappings`, are paused.
+/// Reports to the inventory in `files` which files the paused processes use: their descriptors,
+/// their working directories, and the named and the writable files among their `mappings`.
 pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings) {
     let all = || mappings.values().flatten();
     files.update_inventory(

@@ -1,5 +1,8 @@
 //! Resolves paths as the kernel does for a traced thread: in its root, with its mounts, and with
 //! its own `/proc/self`.
+//!
+//! The thread's root, working directory and descriptors are reached through `/proc/TID`. Symbolic
+//! links are followed here, because the kernel would interpret their targets for this process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -33,6 +36,14 @@ pub(super) enum Resolved {
     Absent(Entry),
 }
 
+/// What a lookup does if the last component of its path is a symbolic link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FinalLink {
+    Follow,
+    /// The result is the link itself, as with `O_NOFOLLOW`.
+    NoFollow,
+}
+
 /// What a symbolic link leads to.
 enum Target {
     Path(PathBuf),
@@ -53,6 +64,8 @@ pub(crate) struct DirectoryCache {
 }
 
 impl DirectoryCache {
+    /// Creates an empty cache for the thread `tracee`. Each cached directory is kept open, so the
+    /// capacity is at most an eighth of this process's limit on descriptors.
     pub(crate) fn new(tracee: Tracee) -> io::Result<Self> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         Ok(Self {
@@ -130,7 +143,7 @@ fn has_trailing_slash(path: &Path) -> bool {
     path.as_os_str().as_bytes().ends_with(b"/")
 }
 
-fn is_ordinary(name: &OsStr) -> bool {
+fn is_entry_name(name: &OsStr) -> bool {
     !matches!(name.as_bytes(), b"" | b"." | b"..")
 }
 
@@ -146,16 +159,17 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns an `O_PATH` descriptor of the object at which a relative path starts.
-    pub(super) fn start(&self) -> io::Result<File> {
+    pub(super) fn open_start(&self) -> io::Result<File> {
         match self.start {
             AT_FDCWD => sys::open(format!("/proc/{}/cwd", self.tid), PATH_ONLY),
             number => sys::open(format!("/proc/{}/fd/{number}", self.tid), PATH_ONLY),
         }
     }
 
-    fn root(&self) -> io::Result<File> {
+    /// Returns an `O_PATH` descriptor of the directory at which an absolute path starts.
+    fn open_root(&self) -> io::Result<File> {
         if self.is_confined {
-            return self.start();
+            return self.open_start();
         }
         sys::open(format!("/proc/{}/root", self.tid), PATH_ONLY)
     }
@@ -166,10 +180,10 @@ impl<'a> Resolver<'a> {
     pub(super) fn entry(&mut self, path: &Path) -> io::Result<Entry> {
         let (parent, name) = split(path);
         // An empty name, `.` and `..` can be neither created nor removed.
-        if !is_ordinary(name) {
+        if !is_entry_name(name) {
             return Err(Errno::INVAL.into());
         }
-        let (directory, stat) = self.directory(parent)?;
+        let (directory, stat) = self.open_directory(parent)?;
 
         // A trailing slash requires that the entry, if it exists, is a directory.
         let is_non_directory =
@@ -189,11 +203,11 @@ impl<'a> Resolver<'a> {
     /// Opens the directory to which `path` leads for the traced thread, and returns it with its
     /// status. Uses and fills the thread's directory cache, if there is one. `path` is empty or
     /// ends with a slash.
-    fn directory(&mut self, path: &Path) -> io::Result<(Arc<File>, Stat)> {
+    fn open_directory(&mut self, path: &Path) -> io::Result<(Arc<File>, Stat)> {
         if let Some(found) = self.cache.as_ref().and_then(|it| it.find(self.start, path)) {
             return Ok(found);
         }
-        let directory = Arc::new(self.walk(None, path)?);
+        let directory = Arc::new(self.open_existing(None, path)?);
         let stat = Stat::of(&directory)?;
         // Cache only a path that has followed no symbolic link. The cache validates a path by
         // looking it up in this process, where a link through `/proc/self` would lead elsewhere.
@@ -206,33 +220,33 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns the object at `path`, or else the entry that `open(2)` would create.
-    pub(super) fn resolve(&mut self, path: &Path, follows: bool) -> io::Result<Resolved> {
-        self.resolve_from(None, path, follows)
+    pub(super) fn resolve(&mut self, path: &Path, final_link: FinalLink) -> io::Result<Resolved> {
+        self.resolve_from(None, path, final_link)
     }
 
     /// Looks up `path` as the traced thread would. Returns an `O_PATH` descriptor of the file or,
     /// if only the last component is missing, the directory entry that `O_CREAT` would create.
     ///
     /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
-    /// directory. `follows` selects whether to follow a symbolic link in the last component.
+    /// directory.
     fn resolve_from(
         &mut self,
         start: Option<File>,
         path: &Path,
-        follows: bool,
+        final_link: FinalLink,
     ) -> io::Result<Resolved> {
         let (parent, name) = split(path);
         // A path that ends with `.`, `..` or a slash can only name an existing directory.
-        if !is_ordinary(name) || has_trailing_slash(path) {
-            return self.walk(start, path).map(Resolved::Existing);
+        if !is_entry_name(name) || has_trailing_slash(path) {
+            return self.open_existing(start, path).map(Resolved::Existing);
         }
 
         // The cache holds only paths that are relative to the system call's own directory.
         let directory = if start.is_none() && self.cache.is_some() {
-            let (directory, _stat) = self.directory(parent)?;
+            let (directory, _stat) = self.open_directory(parent)?;
             directory
         } else {
-            Arc::new(self.walk(start, parent)?)
+            Arc::new(self.open_existing(start, parent)?)
         };
 
         // The kernel must not follow a link, because it would use our root and our `/proc/self`.
@@ -246,13 +260,15 @@ impl<'a> Resolver<'a> {
             }
             file => File::from(file?),
         };
-        if !follows || Stat::identify(&file)?.kind() != S_IFLNK {
+        if final_link == FinalLink::NoFollow || Stat::identify(&file)?.kind() != S_IFLNK {
             return Ok(Resolved::Existing(file));
         }
         match self.read_link(&directory, name)? {
             // A link such as `/proc/PID/fd/N` leads directly to a file instead of a path.
             Target::Object(file) => Ok(Resolved::Existing(file)),
-            Target::Path(path) => self.resolve_from(Some(directory.try_clone()?), &path, true),
+            Target::Path(path) => {
+                self.resolve_from(Some(directory.try_clone()?), &path, FinalLink::Follow)
+            }
         }
     }
 
@@ -261,11 +277,11 @@ impl<'a> Resolver<'a> {
     ///
     /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
     /// directory.
-    fn walk(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
+    fn open_existing(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
         let (mut directory, path) = match (path.strip_prefix("/"), start) {
-            (Ok(below_root), _) => (self.root()?, below_root),
+            (Ok(below_root), _) => (self.open_root()?, below_root),
             (Err(_relative), Some(start)) => (start, path),
-            (Err(_relative), None) => (self.start()?, path),
+            (Err(_relative), None) => (self.open_start()?, path),
         };
 
         // Without links, and without a `..` that leaves `directory`, a path means the same for us
@@ -282,11 +298,13 @@ impl<'a> Resolver<'a> {
             directory = match name.as_bytes() {
                 b"." => continue,
                 // At the thread's root, `..` is the root itself.
-                b".." if Stat::identify(&directory)?.id == Stat::identify(self.root()?)?.id => {
+                b".."
+                    if Stat::identify(&directory)?.id == Stat::identify(self.open_root()?)?.id =>
+                {
                     continue;
                 }
                 b".." => openat(&directory, name, PATH_ONLY, 0.into())?.into(),
-                _ => match self.resolve_from(Some(directory), name.as_ref(), true)? {
+                _ => match self.resolve_from(Some(directory), name.as_ref(), FinalLink::Follow)? {
                     Resolved::Existing(file) => file,
                     Resolved::Absent(_) => return Err(Errno::NOENT.into()),
                 },

@@ -1,7 +1,7 @@
 //! `sendfile`, `splice` and `copy_file_range` to a regular file or a standard stream.
 //!
-//! The companion makes these calls itself, and limits them to the bytes that the source has
-//! already. The undo log then knows their length, and they never wait for another process.
+//! The tracer makes these calls for the program, and limits them to the bytes that the source
+//! has. The undo log then knows their length, and they never wait for another process.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read as _, Seek as _};
@@ -17,7 +17,7 @@ use super::decode::WRITE_BYTES_MAX;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
 
-/// Whether the companion can make a [`Splice`] now.
+/// Whether the tracer can make a [`Splice`] now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readiness {
     Ready,

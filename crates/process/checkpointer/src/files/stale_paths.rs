@@ -40,8 +40,12 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
         let is_link_target = number == SYS_symlinkat && argument.path == 0;
         // A rollback may have left a directory on disk that did not exist at the checkpoint. Hide
         // it until the program creates it again.
-        let creates_directory = number == SYS_mkdirat;
-        if !is_link_target && files.is_absent(&path, creates_directory) {
+        let is_absent = match number {
+            _ if is_link_target => false,
+            SYS_mkdirat => files.is_parent_absent(&path),
+            _ => files.is_absent(&path),
+        };
+        if is_absent {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
         files.check_path(&path)?;

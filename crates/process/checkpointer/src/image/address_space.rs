@@ -115,7 +115,7 @@ impl<'a> MemoryRestorer<'a> {
             let base = self.index.spaces[&pid].base;
             let stored = relative_to(&self.index.pages, base).collect();
             let in_large_mappings =
-                RangeSet::from_iter(image.lazy_mappings(&stored)).intersection(&stored);
+                RangeSet::from_iter(lazy_ranges(&image.mappings, &stored)).intersection(&stored);
             // The restore or the kernel accesses some pages before they could be fetched.
             let pages = in_large_mappings.difference(&image.pages_needed_at_start());
             Unloaded { pid, base, pages }
@@ -208,8 +208,8 @@ impl<'a> MemoryRestorer<'a> {
 
         let pages = self.index.pages.intersection(&pool_ranges);
         memory::load(self.source, &pages, |range, bytes| {
-            Tracee::main(process.pid)
-                .write(staging_address(&self.staging_addresses, range.start), bytes)
+            let address = staging_address(&self.staging_addresses, range.start);
+            Tracee::main(process.pid).write(address, bytes)
         })
     }
 
@@ -317,17 +317,20 @@ impl<'a> MemoryRestorer<'a> {
             let from = staging_address(&self.staging_addresses, range.start);
             let flags = (MREMAP_MAYMOVE | MREMAP_FIXED) as u64;
             calls.push((SYS_mremap, vec![from, length, length, flags, start]));
+            // The staging area is writable, so set the mapping's own protection.
             calls.push((SYS_mprotect, vec![start, length, mapping.protection as u64]));
             for Range { start, end } in pages_of_others.within(mapping.range.clone()) {
                 calls.push((SYS_madvise, vec![start, end - start, MADV_DONTNEED as u64]));
             }
         }
 
+        // Unmap what remains of the staging area, if there is one.
         let Range { start, end } = self.staging_area;
         if start < end {
             calls.push((SYS_munmap, vec![start, end - start]));
         }
 
+        // Make the process run the calls, in batches of a limited size.
         for calls in calls.chunks(MAPPINGS_PER_BATCH) {
             let mut batch = Batch::default();
             for (number, arguments) in calls {
@@ -400,7 +403,7 @@ impl<'a> MemoryRestorer<'a> {
         }
         let source = &mut Shifted(self.source, base);
 
-        let lazy_mappings = image.lazy_mappings(&pages);
+        let lazy_mappings = lazy_ranges(&image.mappings, &pages);
         // Lazy loading pays off only for a single process without pages from a `fork`. Processes
         // that cooperate would wait for all pages in their first system calls anyway.
         let has_pooled_pages = !self.staging_addresses.is_empty();
@@ -415,10 +418,10 @@ impl<'a> MemoryRestorer<'a> {
             // The restore or the kernel accesses these pages, so they cannot wait.
             loader.preload(source, &image.pages_needed_at_start())?;
             let eager = pages.difference(&lazy_mappings.into_iter().collect());
-            image.write_pages(process, source, &eager)?;
+            write_pages(&image.mappings, process, source, &eager)?;
             return Ok(Some(loader));
         }
-        image.write_pages(process, source, &pages)?;
+        write_pages(&image.mappings, process, source, &pages)?;
         Ok(None)
     }
 }
@@ -443,48 +446,46 @@ fn memfd_name(id: &ObjectId) -> &[u8] {
     &name[..name.len().min(NAME_BYTES_MAX)]
 }
 
+/// Fetches `pages` from `source`, and writes them into `process`, which has `mappings`.
+fn write_pages(
+    mappings: &[Mapping],
+    process: &Target<'_>,
+    source: &mut dyn PageSource,
+    pages: &RangeSet,
+) -> Result<()> {
+    let main = Tracee::main(process.pid);
+    let file_backed: RangeSet = mappings
+        .iter()
+        .filter(|mapping| mapping.is_restored_from_file())
+        .map(|mapping| mapping.range.clone())
+        .collect();
+    memory::load(source, pages, |range, bytes| {
+        if !bytes.is_empty() {
+            return main.write(range.start, bytes);
+        }
+        // Empty `bytes` mean that the pages are all zeros. New anonymous memory already is, but
+        // a mapping of a file would show the file's contents, so it is overwritten.
+        for part in file_backed.within(range) {
+            let zeros = vec![0_u8; (part.end - part.start) as usize];
+            main.write(part.start, &zeros[..])?;
+        }
+        Ok(())
+    })
+}
+
+/// Returns the address ranges of the `mappings` that are worth loading lazily, while the program
+/// already runs: private anonymous memory with at least `LAZY_BYTES_MIN` of stored `pages`.
+fn lazy_ranges(mappings: &[Mapping], pages: &RangeSet) -> Vec<Range<u64>> {
+    let stored_bytes = |range: &Range<u64>| RangeSet::from_iter(pages.within(range.clone())).len();
+    mappings
+        .iter()
+        .filter(|mapping| mapping.is_private_memory())
+        .map(|mapping| mapping.range.clone())
+        .filter(|range| stored_bytes(range) >= LAZY_BYTES_MIN)
+        .collect()
+}
+
 impl ProcessImage {
-    /// Fetches `pages` from `source`, and writes them to the memory of `process`.
-    fn write_pages(
-        &self,
-        process: &Target<'_>,
-        source: &mut dyn PageSource,
-        pages: &RangeSet,
-    ) -> Result<()> {
-        let main = Tracee::main(process.pid);
-        let file_backed: RangeSet = self
-            .mappings
-            .iter()
-            .filter(|mapping| mapping.is_restored_from_file())
-            .map(|mapping| mapping.range.clone())
-            .collect();
-        memory::load(source, pages, |range, bytes| {
-            if !bytes.is_empty() {
-                return main.write(range.start, bytes);
-            }
-            // Empty `bytes` mean that the pages are all zeros. New anonymous memory already is, but
-            // a mapping of a file would show the file's contents, so it is overwritten.
-            for part in file_backed.within(range) {
-                let zeros = vec![0_u8; (part.end - part.start) as usize];
-                main.write(part.start, &zeros[..])?;
-            }
-            Ok(())
-        })
-    }
-
-    /// Returns the address ranges of the mappings that are worth loading lazily, while the program
-    /// already runs: private anonymous memory with at least `LAZY_BYTES_MIN` of stored `pages`.
-    fn lazy_mappings(&self, pages: &RangeSet) -> Vec<Range<u64>> {
-        let stored_bytes =
-            |range: &Range<u64>| RangeSet::from_iter(pages.within(range.clone())).len();
-        self.mappings
-            .iter()
-            .filter(|mapping| mapping.is_private_memory())
-            .map(|mapping| mapping.range.clone())
-            .filter(|range| stored_bytes(range) >= LAZY_BYTES_MIN)
-            .collect()
-    }
-
     /// Returns the pages that the restore modifies, or that the kernel accesses on its own.
     fn pages_needed_at_start(&self) -> RangeSet {
         let addresses = self

@@ -301,7 +301,7 @@ impl Object {
         Ok(match self.class {
             Class::Semaphores => Contents::Values(self.values()?),
             Class::Queue => Contents::Messages {
-                capacity: ipc::capacity(self.id, None)?,
+                capacity: ipc::capacity(self.id)?,
                 messages: (0..self.usage).map(peek).collect::<io::Result<_>>()?,
             },
             Class::Segment => Contents::Detached(Attachment::new(self.id)?.bytes().to_vec()),
@@ -325,7 +325,7 @@ impl Object {
             }
             Contents::Messages { capacity, messages } => {
                 messages.iter().try_for_each(|it| ipc::send(self.id, it))?;
-                ipc::capacity(self.id, Some(*capacity)).map(drop)
+                ipc::set_capacity(self.id, *capacity)
             }
             // An attached segment is filled later, with the job's other memory.
             Contents::Attached => Ok(()),

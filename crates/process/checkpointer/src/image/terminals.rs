@@ -198,7 +198,7 @@ fn inject_ioctl(
     code: libc::Ioctl,
     saved_group: Pid,
 ) -> Result<()> {
-    let [pid, value] = [saved_pid, saved_group].map(crate::tracer::translation::restored);
+    let [pid, group] = [saved_pid, saved_group].map(crate::tracer::translation::restored);
     let mut open = Batch::default();
     let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
     let arguments = [libc::AT_FDCWD as u64, path, (O_RDWR | O_NOCTTY) as u64];
@@ -208,8 +208,8 @@ fn inject_ioctl(
 
     // The next calls need the descriptor's number, so they form a second batch.
     let mut batch = Batch::default();
-    let value = batch.put(&value);
-    batch.call(RESTORE, libc::SYS_ioctl, &[slave, code as _, value]);
+    let group_pointer = batch.put(&group);
+    batch.call(RESTORE, libc::SYS_ioctl, &[slave, code as _, group_pointer]);
     batch.call(RESTORE, libc::SYS_close, &[slave]);
     events.run(Tracee::main(pid), &mut batch)
 }

@@ -13,6 +13,11 @@ use crate::tracer::{Batch, Target};
 
 /// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
 const TIMER_ID_MAX: u64 = 50_000;
+/// The flag bits of a CPU-time clock. Such a clock is negative, and encoded as `!id << 3 | flags`,
+/// where `id` is that of the measured process or thread, or 0 for the caller.
+const CLOCK_FLAGS: i32 = 0b111;
+/// The flag of a CPU-time clock that measures a thread instead of a process.
+const PER_THREAD: i32 = 0b100;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Timers {
@@ -99,56 +104,69 @@ impl Timer {
     fn list(process: &mut Target<'_>) -> Result<Vec<Self>> {
         // With a leading newline, the first entry starts with the same separator as the others.
         let listing = format!("\n{}", procfs::read_text(process.pid, "timers")?);
-        // Restoring a timer takes as many calls as its id, so high ids are refused.
-        let parse = |text| Self::parse(text).filter(|timer| timer.id <= TIMER_ID_MAX);
-        let timers: Option<Vec<_>> = listing.split("\nID: ").skip(1).map(parse).collect();
-        let Some(mut timers) = timers else {
-            return unsupported("has created too many timers");
+        let entries = listing.split("\nID: ").skip(1);
+        let Some(mut timers) = entries.map(Self::parse).collect::<Option<Vec<_>>>() else {
+            return unsupported("has a timer whose entry in /proc/PID/timers cannot be parsed");
         };
+        // Restoring a timer takes as many calls as its id, so high ids are refused.
+        if timers.iter().any(|timer| timer.id > TIMER_ID_MAX) {
+            return unsupported("has created too many timers");
+        }
         timers.sort_by_key(|timer| timer.id);
 
         let threads = process.tasks.threads(process.pid);
         for timer in &mut timers {
             timer.bind_clock_to_thread(&threads)?;
+            timer.check_targets(&threads)?;
         }
         Ok(timers)
     }
 
     /// Prepares this timer for a restore, in which the main thread creates all timers. If its clock
     /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
-    /// thread. Refuses the checkpoint if that thread is unknown, or if the timer refers to a thread
-    /// that is not among the process's `threads`.
+    /// one of the process's `threads`. Refuses the checkpoint if that thread is unknown.
     fn bind_clock_to_thread(&mut self, threads: &[Pid]) -> Result<()> {
-        // A CPU-time clock is encoded as `!id << 3 | flags`, where the id 0 means the caller.
-        const FLAGS: i32 = 0b111;
-        const PER_THREAD: i32 = 0b100;
+        // This is the encoded form of `CLOCK_THREAD_CPUTIME_ID`.
         const CALLING_THREAD_CLOCK: i32 = -2;
-        let signaled_thread = self.event.thread;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;
         }
-
-        let is_cpu_clock = self.clock < 0;
-        // This is the thread or process whose CPU time the clock measures, or 0 if it names none.
-        let mut measured_id = if is_cpu_clock { !(self.clock >> 3) } else { 0 };
-        let measures_creator = is_cpu_clock && measured_id == 0 && self.clock & PER_THREAD != 0;
-        if measures_creator {
-            // The kernel does not show which thread has created the timer. Assume that it is the
-            // signaled one, as in profilers. That thread is known only if the timer signals a
-            // specific thread, or if the process has only one.
-            if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
-                return unsupported("has a timer for the CPU time of an unknown thread");
-            }
-            measured_id = signaled_thread;
-            self.clock = (!measured_id << 3) | (self.clock & FLAGS);
+        let measures_creator = self.measured_id() == Some(0) && self.clock & PER_THREAD != 0;
+        if !measures_creator {
+            return Ok(());
         }
 
-        if !threads.contains(&signaled_thread)
-            || (measured_id != 0 && !threads.contains(&measured_id))
-        {
-            return unsupported("has a timer for a thread that has exited");
+        // The kernel does not show which thread has created the timer. Assume that it is the
+        // signaled one, as in profilers. That thread is known only if the timer signals a specific
+        // thread, or if the process has only one.
+        if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
+            return unsupported("has a timer for the CPU time of an unknown thread");
         }
+        self.clock = (!self.event.thread << 3) | (self.clock & CLOCK_FLAGS);
         Ok(())
+    }
+
+    /// Returns the id of the process or thread whose CPU time the timer measures, which is 0 for
+    /// the timer's creator. Returns `None` unless the clock is an encoded CPU-time clock.
+    fn measured_id(&self) -> Option<Pid> {
+        (self.clock < 0).then_some(!(self.clock >> 3))
+    }
+
+    /// Refuses the checkpoint if the timer signals, or measures the CPU time of, anything but its
+    /// own process and the `threads` of that process.
+    fn check_targets(&self, threads: &[Pid]) -> Result<()> {
+        const EXITED: &str = "has a timer for a thread that has exited";
+        // A process has the id of its main thread, so `threads` covers the process too.
+        if !threads.contains(&self.event.thread) {
+            return unsupported(EXITED);
+        }
+        match self.measured_id() {
+            None | Some(0) => Ok(()),
+            Some(id) if threads.contains(&id) => Ok(()),
+            // The kernel permits a thread's clock only within the same process.
+            Some(_) if self.clock & PER_THREAD != 0 => unsupported(EXITED),
+            Some(_) => unsupported("has a timer for the CPU time of another process"),
+        }
     }
 
     /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `. The remaining lines look
@@ -190,6 +208,7 @@ mod tests {
             assert_eq!((timer.id, timer.event.value), (3, 255));
             timer
                 .bind_clock_to_thread(threads)
+                .and_then(|()| timer.check_targets(threads))
                 .ok()
                 .map(|()| !(timer.clock >> 3))
         };
@@ -197,5 +216,17 @@ mod tests {
         assert_eq!(bind("pid.7", &[7]), Some(7));
         assert_eq!(bind("pid.7", &[7, 8]), None);
         assert_eq!(bind("tid.8", &[7]), None);
+    }
+
+    #[test]
+    fn a_refusal_distinguishes_another_process_from_an_exited_thread() {
+        let check = |id: Pid, flags: i32| {
+            let clock = (!id << 3) | flags;
+            let text = format!("3\nsignal: 27/00ff\nnotify: signal/pid.7\nClockID: {clock}\n");
+            format!("{:?}", Timer::parse(&text).unwrap().check_targets(&[7]))
+        };
+        assert_eq!(check(7, 2), "Ok(())");
+        assert!(check(9, 2).contains("another process"));
+        assert!(check(9, 2 | PER_THREAD).contains("thread that has exited"));
     }
 }

@@ -223,7 +223,7 @@ impl Loader {
         loop {
             // Request the pages on which threads have faulted.
             for fault in self.userfault.faults().context(ACTION)? {
-                self.fetch(source, whole_pages(fault.address..fault.address + 1))?;
+                self.request_or_zero(source, whole_pages(fault.address..fault.address + 1))?;
             }
 
             // Request the pages that system calls need. The tracer announces those through an
@@ -231,7 +231,7 @@ impl Loader {
             let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
             let wanted = std::mem::take(&mut self.progress.state().wanted);
             for range in wanted {
-                self.fetch(source, range)?;
+                self.request_or_zero(source, range)?;
             }
 
             // Prefetch other pages, but keep few bytes in flight, because the next fault queues
@@ -273,8 +273,9 @@ impl Loader {
         Ok(())
     }
 
-    /// Requests the missing pages in `range`, and fills those that have no contents with zeros.
-    fn fetch(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
+    /// Requests the missing pages in `range` that the checkpoint stores, without waiting for them.
+    /// Fills the other missing pages with zeros immediately.
+    fn request_or_zero(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
         let missing = RangeSet::from_iter(self.progress.state().missing.within(range.clone()));
         let stored: RangeSet = self.stored.within(range).collect();
         for zeros in missing.difference(&stored).iter() {
@@ -313,6 +314,7 @@ impl Loader {
         loop {
             address = self.stored.within(address..u64::MAX).next()?.start;
             match self.requested.within(address..u64::MAX).next() {
+                // The stored page has been requested, so search on after that requested range.
                 Some(requested) if requested.start == address => address = requested.end,
                 _ => return Some(address),
             }

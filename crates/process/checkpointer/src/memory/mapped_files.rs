@@ -1,5 +1,8 @@
 //! Finds the pages of mapped files that the job modifies during a [`Survey`].
 //!
+//! A *survey* compares large mapped files with their backups while the job runs, so that the next
+//! checkpoint's pause has to compare only the pages that were written meanwhile.
+//!
 //! **Invariant**: a page counts as unmodified only if it is still write-protected in every writable
 //! mapping, and no such mapping was added, removed or inherited since the survey began.
 
@@ -61,8 +64,7 @@ fn writable_mappings(tree: &ProcessTree, mappings: &Mappings) -> Vec<WritableMap
 }
 
 impl MappedFiles {
-    /// Starts a *survey*, which compares large mapped files with their backups while the job runs,
-    /// so that the next checkpoint's pause need not. The job must be paused now.
+    /// Starts a survey. The job must be paused.
     ///
     /// The files' writable mappings are write-protected, so that `end` can tell which pages the job
     /// has modified meanwhile. Returns `None` if the kernel cannot track those writes. `epoch` is
@@ -81,7 +83,7 @@ impl MappedFiles {
         }
 
         let files = writable.iter().map(|it| &it.file);
-        let survey = tree.files.begin_survey(files, epoch == Epoch::New);
+        let survey = tree.files.begin_survey(files, epoch);
         for mapping in writable.iter().filter(|it| survey.covers(&it.file)) {
             let space = spaces.values().find(|it| it.pid == mapping.pid)?;
             space.protect_shared(&mapping.addresses).ok()?;
@@ -106,9 +108,8 @@ impl MappedFiles {
         self.survey.run();
     }
 
-    /// Ends the *survey*, which has compared large mapped files with their backups while the job
-    /// ran. The job must be paused. Returns the survey without the pages that the job has written
-    /// since it began, because their comparison is out of date.
+    /// Ends the survey while the job is paused. Returns the survey without the pages that the job
+    /// has written since it began, because their comparison is out of date.
     ///
     /// Returns `None` if writes may have been missed, so that the survey is useless.
     pub(super) fn end(

@@ -59,8 +59,8 @@ pub(crate) use fork_snapshot::SnapshotForks;
 pub use lazy_loader::Loader;
 pub(crate) use lazy_loader::{Progress, load};
 pub(crate) use mapped_objects::{CodeFiles, ObjectId};
+pub(crate) use plurix_undo::Epoch;
 pub(crate) use proc_pages::has_soft_dirty_bits;
-pub(crate) use tracker::Epoch;
 pub use tracker::Tracker;
 
 /// Size of the address range of each unnamed file.
@@ -224,7 +224,8 @@ pub trait PageSource {
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>>;
 }
 
-/// The pages of the address space with the given first address, as its process addresses them.
+/// Adapts a source to the addresses of one process. The second field is the process's base: the
+/// address in the checkpoint that corresponds to its address 0.
 pub(crate) struct Shifted<'a>(pub(crate) &'a mut dyn PageSource, pub(crate) u64);
 
 impl PageSource for Shifted<'_> {

@@ -14,15 +14,18 @@ use crate::{RangeSet, procfs};
 /// Size of an entry in `/proc/PID/pagemap`.
 pub(super) const ENTRY_BYTES: u64 = 8;
 
-/// Returns whether the soft-dirty bits of a process cover all writes since the companion cleared
-/// them. The stub's code is kept dirty, so its bit is missing if the kernel has no such bits, or if
-/// the program clears them too, as some garbage collectors do.
+/// Returns whether the soft-dirty bits of a process cover all writes since the tracer cleared them.
+///
+/// After clearing them, the tracer rewrites the *stub*, its own page of code at `RESERVED.start` in
+/// the process. That page's bit is therefore missing only if the kernel has no such bits, or if the
+/// program clears them too, as some garbage collectors do.
 pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
     let mut entry = [0; ENTRY_BYTES as usize];
     let offset = RESERVED.start / PAGE_BYTES * ENTRY_BYTES;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"));
     let is_stub_dirty = pagemap.is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
         && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY);
+    // A program that has `/proc/PID/clear_refs` open can clear the bits at any time.
     let mut open_files = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
     is_stub_dirty && !open_files.any(|path| path.ends_with("clear_refs"))
 }

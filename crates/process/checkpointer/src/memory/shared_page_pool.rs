@@ -64,7 +64,7 @@ impl Pool {
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
-                let (accepted, replaced) = self.add(member, &candidates, &in_use);
+                let (accepted, replaced) = self.offer(member, &candidates, &in_use);
                 member.pooled = member.pooled.union(&accepted);
                 in_use = in_use.union(&accepted);
                 changed = changed.union(&replaced);
@@ -99,7 +99,12 @@ impl Pool {
     /// page is accepted only if it is equal. At any other address, it replaces the pool's page.
     ///
     /// Returns the accepted pages, and those among them that have changed the pool's contents.
-    fn add(&mut self, member: &Space, pages: &RangeSet, in_use: &RangeSet) -> (RangeSet, RangeSet) {
+    fn offer(
+        &mut self,
+        member: &Space,
+        pages: &RangeSet,
+        in_use: &RangeSet,
+    ) -> (RangeSet, RangeSet) {
         let mut accepted = RangeSet::default();
         let mut replaced = RangeSet::default();
         let mut buffer = Vec::new();

@@ -4,6 +4,10 @@
 //! or from the running job before it (*pre-copy*; Clark et al., "Live migration of virtual
 //! machines", NSDI 2005).
 //!
+//! A checkpoint puts all pages into one 64-bit address space. Each process has a range in it that
+//! starts at its *base*. So has each *pool*, which stores the pages that the processes of a
+//! *family* (those forked from one `execve`) still share.
+//!
 //! **Invariant**: after a [`scan`](Tracker::scan) of a paused job, each *clean* page equals its
 //! stored copy. A page that was written, unmapped or moved since it was read is not clean.
 
@@ -13,6 +17,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use super::Epoch;
 use super::mapped_files::MappedFiles;
 use super::mapped_objects::Objects;
 use super::shared_page_pool::Pool;
@@ -51,15 +56,8 @@ pub struct Tracker {
     job: JobState,
 }
 
-/// The epoch of the undo log in which a survey of the mapped files begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Epoch {
-    Current,
-    /// A checkpoint has started the epoch in this pause.
-    New,
-}
-
-/// Returns a first address within `region` that is not a key of `entries`, preferably `former`.
+/// Chooses the base of a new process or pool: `former` if that is free, or else the lowest free
+/// base in `region`. The keys of `entries` are the bases that are taken.
 fn unused_base<T>(
     entries: &BTreeMap<u64, T>,
     region: Range<u64>,
@@ -225,8 +223,9 @@ impl Tracker {
         Ok(())
     }
 
-    /// Prepares [`survey_files`](Self::survey_files) while the job is paused, unless the survey
-    /// from the start of the epoch is still valid.
+    /// Begins a *survey*, in which [`survey_files`](Self::survey_files) compares large mapped files
+    /// with their backups while the job runs. Keeps an earlier survey that is still valid. The job
+    /// must be paused.
     pub(crate) fn begin_survey(
         &mut self,
         tree: &mut ProcessTree,
@@ -234,7 +233,8 @@ impl Tracker {
         epoch: Epoch,
     ) {
         let mapped_files = self.mapped_files.as_ref();
-        if !mapped_files.is_some_and(|it| it.is_valid(tree, mappings)) {
+        let can_continue = mapped_files.is_some_and(|it| it.is_valid(tree, mappings));
+        if !can_continue {
             self.mapped_files = MappedFiles::begin(tree, &self.spaces, mappings, epoch);
         }
     }
@@ -455,9 +455,16 @@ impl Tracker {
         self.objects.shared.len()
     }
 
-    /// Iterates over the address spaces with at least `bytes_min` of `pages`, if forking is faster
-    /// than copying those pages.
-    fn forkable(&self, pages: &RangeSet, bytes_min: u64) -> impl Iterator<Item = (u64, RangeSet)> {
+    /// Iterates over the processes that are worth forking for a snapshot of `pages`. Yields each
+    /// one's base, and its part of `pages` that a fork would contain, as the process addresses it.
+    ///
+    /// That part must have at least `bytes_min` bytes, and take at least as long to copy as the
+    /// whole process takes to fork.
+    fn worth_forking(
+        &self,
+        pages: &RangeSet,
+        bytes_min: u64,
+    ) -> impl Iterator<Item = (u64, RangeSet)> {
         self.spaces.iter().filter_map(move |(&base, space)| {
             let pages = RangeSet::from_iter(relative_to(pages, base)).intersection(&space.forkable);
             (pages.len() >= bytes_min.max(space.needed.len() / COPY_COST)).then_some((base, pages))
@@ -468,7 +475,7 @@ impl Tracker {
     #[must_use]
     pub fn without_forkable(&self, pages: &RangeSet, bytes_min: u64) -> RangeSet {
         let mut forkable = RangeSet::default();
-        for (base, pages) in self.forkable(pages, bytes_min) {
+        for (base, pages) in self.worth_forking(pages, bytes_min) {
             extend_shifted(&mut forkable, &pages, base);
         }
         pages.difference(&forkable)
@@ -478,7 +485,7 @@ impl Tracker {
     /// fewer than `bytes_min` of them, and all pages but anonymous memory.
     pub fn snapshot(&self, tree: &mut ProcessTree, pages: &RangeSet, bytes_min: u64) -> Snapshot {
         let mut snapshot = Snapshot::default();
-        for (base, pages) in self.forkable(pages, bytes_min) {
+        for (base, pages) in self.worth_forking(pages, bytes_min) {
             snapshot.add(tree, base, &self.spaces[&base], &pages);
         }
         snapshot

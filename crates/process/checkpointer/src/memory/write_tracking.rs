@@ -4,6 +4,9 @@
 //! companion. This includes writes by system calls. Before Linux 6.7, or where userfaultfd is
 //! forbidden, soft-dirty bits are used instead. They cannot be read and cleared atomically, so the
 //! process must be paused. Without them, every page in use counts as written.
+//!
+//! A *scan* collects the writes since the previous scan, and restarts tracking. A *private* page
+//! exists (is present or swapped), and belongs to the process rather than to a file.
 
 use std::fs::{self, File};
 use std::io;
@@ -89,6 +92,7 @@ impl Events {
     /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
     pub(crate) fn write_tracking(&mut self, pid: Pid) -> Result<Option<Userfault>> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
+        // Probe for the `PAGEMAP_SCAN` ioctl (Linux 6.7), through which the writes are collected.
         let has_scan = pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
         if !has_scan {
             return Ok(None);
@@ -171,7 +175,7 @@ impl Space {
             let range = mapping.range.clone();
             let contents = mapping.contents();
             // A mapping of which a checkpoint stores nothing needs no tracking.
-            let is_tracked = contents != Contents::None && self.track(&range)?;
+            let is_tracked = contents != Contents::None && self.enable_tracking(&range)?;
             // The pages come from a file until they are written.
             if contents == Contents::All || mapping.is_restored_from_file() {
                 self.file_backed.insert(range.clone());
@@ -191,8 +195,8 @@ impl Space {
             });
         }
 
-        // `track` has added new and moved mappings to `replaced`. The private pages that the last
-        // scan found at those addresses belonged to other mappings.
+        // `enable_tracking` has added new and moved mappings to `replaced`. The private pages that
+        // the last scan found at those addresses belonged to other mappings.
         self.private = self.private.difference(&self.replaced);
         Ok(())
     }
@@ -200,7 +204,7 @@ impl Space {
     /// Enables write tracking for the mapping at `range`, by registering it with the userfaultfd
     /// unless it already is. Returns whether its writes are tracked from now on, which is `false`
     /// without a userfaultfd or if the kernel refuses the mapping.
-    fn track(&mut self, range: &Range<u64>) -> io::Result<bool> {
+    fn enable_tracking(&mut self, range: &Range<u64>) -> io::Result<bool> {
         let Some(userfault) = &self.userfault else {
             return Ok(false);
         };
@@ -360,7 +364,9 @@ impl Space {
         let range = &mapping.range;
         // `contents` selects whether a checkpoint stores the modified pages, all pages, or none.
         match mapping.contents {
-            Contents::Modified if job == JobState::Paused => self.scan_without_ioctl(range, visit),
+            Contents::Modified if job == JobState::Paused => {
+                self.scan_pagemap_entries(range, visit)
+            }
             // All pages of a new mapping are soft-dirty, even if they are not present. Visit those
             // too, so that the whole mapping is stored.
             Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
@@ -461,7 +467,7 @@ impl Space {
         for table in range.start / TABLE_BYTES..range.end.div_ceil(TABLE_BYTES) {
             let start = range.start.max(table * TABLE_BYTES);
             let mut exists = false;
-            self.scan_without_ioctl(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
+            self.scan_pagemap_entries(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
             if !exists {
                 visit(start..range.end.min((table + 1) * TABLE_BYTES));
             }
@@ -469,8 +475,9 @@ impl Space {
         Ok(())
     }
 
-    /// Visits the private pages in `range` without `PAGEMAP_SCAN`.
-    fn scan_without_ioctl(
+    /// Calls `visit` for each private page in `range`, with whether its soft-dirty bit or its other
+    /// flags show that it may have been written. Unlike `scan_private`, this protects no page.
+    fn scan_pagemap_entries(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, bool),

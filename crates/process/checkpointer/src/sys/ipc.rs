@@ -30,6 +30,7 @@ impl Class {
         check(unsafe { libc::syscall(call, key, second_argument, flags) }).map(|it| it as c_int)
     }
 
+    /// Deletes the System V IPC object `id` of this class.
     pub(crate) fn remove(self, id: c_int) -> io::Result<()> {
         let call = match self {
             Self::Semaphores => libc::SYS_semctl,
@@ -58,19 +59,25 @@ pub(crate) fn touch(id: c_int) -> io::Result<()> {
     check(unsafe { libc::semop(id, [0_i16; 3].as_mut_ptr().cast(), 1) }).map(drop)
 }
 
-/// Returns the capacity in bytes of the System V message queue `id`. If `new` is given, sets the
-/// capacity to that value first.
-pub(crate) fn capacity(id: c_int, new: Option<u64>) -> io::Result<u64> {
+fn queue_status(id: c_int) -> io::Result<libc::msqid_ds> {
     // SAFETY: the structure consists of integers.
     let mut status: libc::msqid_ds = unsafe { std::mem::zeroed() };
     // SAFETY: the command writes only to `status`.
     check(unsafe { libc::msgctl(id, libc::IPC_STAT, &raw mut status) })?;
-    if let Some(new) = new {
-        status.msg_qbytes = new;
-        // SAFETY: the command only reads `status`.
-        check(unsafe { libc::msgctl(id, libc::IPC_SET, &raw mut status) })?;
-    }
-    Ok(status.msg_qbytes)
+    Ok(status)
+}
+
+/// Returns the capacity in bytes of the message queue `id`.
+pub(crate) fn capacity(id: c_int) -> io::Result<u64> {
+    Ok(queue_status(id)?.msg_qbytes)
+}
+
+/// Sets the capacity of the message queue `id` to `bytes`.
+pub(crate) fn set_capacity(id: c_int, bytes: u64) -> io::Result<()> {
+    let mut status = queue_status(id)?;
+    status.msg_qbytes = bytes;
+    // SAFETY: the command only reads `status`.
+    check(unsafe { libc::msgctl(id, libc::IPC_SET, &raw mut status) }).map(drop)
 }
 
 /// Copies the message at `index`, which has at most `limit` bytes after its type.

@@ -1,4 +1,5 @@
-//! The companion's namespaces, in which a restored program keeps its ids and its clocks.
+//! The companion's namespaces, in which a restored program keeps its ids and its clocks. The
+//! *companion* is the process that traces the program.
 //!
 //! ```text
 //!   caller ── fork ──► companion (PID 1) ── clone3 ──► program (a fixed PID)
@@ -98,8 +99,11 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
 
     let is_isolated = can_isolate();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
-    // `isolate` creates the namespaces, and returns whether it needed a user namespace.
-    let is_unprivileged = is_isolated && isolate().context("create namespaces")?;
+    let mut is_unprivileged = false;
+    if is_isolated {
+        let privilege = create_namespaces().context("create namespaces")?;
+        is_unprivileged = privilege == Privilege::FromUserNamespace;
+    }
 
     fork_and_continue_in_child(parent)?;
 
@@ -124,7 +128,7 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
 fn can_isolate() -> bool {
     succeeds_in_child(|| {
         // Only a further child is inside the new PID namespace.
-        isolate().is_ok()
+        create_namespaces().is_ok()
             && succeeds_in_child(|| mount_proc().and(unshare(libc::CLONE_NEWTIME)).is_ok())
     })
 }
@@ -180,12 +184,22 @@ fn succeeds_in_child(attempt: impl FnOnce() -> bool) -> bool {
     status.is_some_and(|(_, status)| status.exit_status() == Some(0))
 }
 
-/// Creates the namespaces for the next child. Returns whether that has needed a user namespace.
-fn isolate() -> io::Result<bool> {
+/// The origin of the capabilities with which this process has created its namespaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Privilege {
+    Inherited,
+    FromUserNamespace,
+}
+
+/// Creates a mount namespace, and a PID namespace for the next child. If that is not permitted,
+/// tries again together with a user namespace.
+fn create_namespaces() -> io::Result<Privilege> {
     let kinds = libc::CLONE_NEWPID | libc::CLONE_NEWNS;
-    unshare(kinds)
-        .map(|()| false)
-        .or_else(|_| enter_user_namespace(kinds).map(|()| true))
+    if unshare(kinds).is_ok() {
+        return Ok(Privilege::Inherited);
+    }
+    enter_user_namespace(kinds)?;
+    Ok(Privilege::FromUserNamespace)
 }
 
 fn mount_proc() -> io::Result<()> {

@@ -210,12 +210,11 @@ pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)
     // SAFETY: `status` is valid for writing.
     let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(wait)) };
     let tid = check(tid)? as Pid;
-    let stop = Stop::decode(status);
-
     let has_event = tid != 0;
     if !has_event {
         return Ok(None);
     }
+    let stop = Stop::decode(status);
     track_syscall_entry(tid, stop);
     Ok(Some((tid, stop)))
 }
@@ -288,7 +287,7 @@ pub(crate) fn interrupt(tid: Pid) -> io::Result<()> {
 
 /// Resumes a stopped thread, and delivers `signal` unless it is zero.
 pub(crate) fn resume(tid: Pid, signal: i32) -> io::Result<()> {
-    if *IS_FILTERED {
+    if *HAS_INHERITED_FILTER {
         complete_skipped_call(tid)?;
     }
     control(libc::PTRACE_CONT, tid, 0, signal as u64)
@@ -296,7 +295,7 @@ pub(crate) fn resume(tid: Pid, signal: i32) -> io::Result<()> {
 
 /// Like [`resume`], but the thread stops again at the next entry or exit of a system call.
 pub(crate) fn resume_to_syscall(tid: Pid, signal: i32) -> io::Result<()> {
-    if *IS_FILTERED && complete_skipped_call(tid)? {
+    if *HAS_INHERITED_FILTER && complete_skipped_call(tid)? {
         // The caller is about to receive the stop at the call's exit.
         return Ok(());
     }
@@ -304,7 +303,7 @@ pub(crate) fn resume_to_syscall(tid: Pid, signal: i32) -> io::Result<()> {
 }
 
 /// Whether the program inherits a seccomp filter, such as that of a container.
-static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| {
+static HAS_INHERITED_FILTER: LazyLock<bool> = LazyLock::new(|| {
     std::fs::read_to_string("/proc/self/status").is_ok_and(|it| it.contains("\nSeccomp:\t2"))
 });
 

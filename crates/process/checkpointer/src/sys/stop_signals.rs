@@ -1,4 +1,5 @@
-//! Recognizes SIGTERM, SIGINT and SIGHUP from outside the job.
+//! Recognizes SIGTERM, SIGINT and SIGHUP from outside the job. *Stop signals* means these three
+//! here, which ask the job to end, and not the signals of job control.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd as _;

@@ -2,6 +2,10 @@
 //!
 //! [`classify`] looks up a call's [`Treatment`] without any side effect. The tracer applies it when
 //! the call starts and, if it has asked for that, again when the call returns.
+//!
+//! A call is *observed* if checkpoints must know its effect, *logged* if it changes a file that a
+//! rollback must revert, and *translated* if its arguments or results would reveal a restore. The
+//! resulting [`Outcome`] makes the thread execute the call, skip it, or repeat it.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -13,7 +17,10 @@ use super::reserved::{DATA, HANDLER};
 use super::stop_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::syscall_policy::{Logged, Observed, Translated, Treatment};
 use super::translation::Translation;
-use super::{Host, Library, ProcessTree, Tracee, fast_path, kernel_state, seccomp, translation};
+use super::{
+    Events, Host, Library, Process, ProcessTree, Tracee, fast_path, kernel_state, seccomp,
+    translation,
+};
 use crate::arch::{self, syscall_table};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{self, Outcome, inode_numbers};
@@ -34,6 +41,19 @@ enum Caller {
     Program,
     /// A process without the stub. It cannot be checkpointed, but its changes are still logged.
     Unprepared,
+}
+
+impl Caller {
+    /// Returns which kind of code in `process` has made `call`.
+    fn of(call: &Syscall, process: &Process) -> Self {
+        if !process.has_injected_code() {
+            Self::Unprepared
+        } else if process.executable.loader.contains(&call.instruction) {
+            Self::Loader
+        } else {
+            Self::Program
+        }
+    }
 }
 
 /// Decides how the tracer treats `call`: it lets the call pass, observes it, logs its change to a
@@ -91,6 +111,7 @@ impl ProcessTree {
                 return apply_outcome(tracee, &call, Outcome::Return(result));
             }
         };
+        // The filter selects some calls for nothing but that conversion.
         if needs_only_translation(tracee)? {
             return Ok(());
         }
@@ -130,28 +151,13 @@ impl ProcessTree {
         Ok(outcome)
     }
 
-    /// Returns which kind of code has made `call`: the dynamic loader, the rest of the program, or
-    /// a process that the tracer could not prepare for checkpoints.
-    fn caller_of(&mut self, tracee: Tracee, call: &Syscall) -> Caller {
-        let process = self.processes.get(tracee.pid);
-        if !process.has_injected_code() {
-            Caller::Unprepared
-        } else if process.executable.loader.contains(&call.instruction) {
-            Caller::Loader
-        } else {
-            Caller::Program
-        }
-    }
-
     /// Classifies a system call that is about to start, and passes it to the handler for its class.
     /// Returns whether the thread executes the call, skips it with a result, or retries it.
     fn treat(&mut self, host: &mut dyn Host, tracee: Tracee, call: Syscall) -> Result<Outcome> {
         // Flags such as `MAP_LOCKED` matter to checkpoints whatever the class of the `mmap` is.
-        self.processes
-            .get(tracee.pid)
-            .observed
-            .note_map_flags(&call);
-        match classify(&call, self.caller_of(tracee, &call)) {
+        let process = self.processes.get(tracee.pid);
+        process.observed.note_map_flags(&call);
+        match classify(&call, Caller::of(&call, process)) {
             // Refusing a call is the task of the seccomp filter, so nothing is left to do here.
             Treatment::Passes | Treatment::Refused => Ok(Outcome::Proceed),
             Treatment::Observed(reason) => {
@@ -238,6 +244,7 @@ impl ProcessTree {
         if signal == SIGKILL {
             self.processes.before_kill(sender, call);
         }
+        // The tracer hides termination signals from signalfds, but this one must arrive.
         let recipient = call.arguments[0] as i32;
         self.stop_signals
             .before_send(&self.tasks, recipient, signal);
@@ -272,7 +279,8 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Notes that a thread may no longer have the companion's rights to files.
+    /// Notes that a thread may no longer have the companion's rights to files. Disables the fast
+    /// path's mailbox, which assumes equal rights, and discards the cached comparison of them.
     fn note_changed_file_access(&mut self, tracee: Tracee) {
         self.file_calls.has_changed_rights = true;
         if let Some(fast_path) = &self.events.fast_path {
@@ -356,31 +364,15 @@ impl ProcessTree {
             Library::Stored(file) => procfs::path_of(file),
         };
 
-        self.execute_with_path(tracee, path_index, &target)?;
+        execute_with_path(&mut self.events, tracee, path_index, &target)?;
         // The call has returned already, so the thread merely continues after it.
         Ok(Outcome::Proceed)
-    }
-
-    /// Lets `tracee` execute the system call at whose entry it has stopped, but with `path` in
-    /// place of its argument `path_index`. The thread then gets its own registers back, with the
-    /// result.
-    fn execute_with_path(&mut self, tracee: Tracee, path_index: usize, path: &Path) -> Result<()> {
-        // `DATA` is the address of the tracer's scratch memory in the process.
-        let terminated_path = [path.as_os_str().as_bytes(), &[0]].concat();
-        tracee.write(DATA, &terminated_path[..]).context(ACTION)?;
-
-        let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
-        let mut redirected = original;
-        redirected.set_argument(path_index, DATA);
-        ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
-        original.set_result(self.events.complete_syscall(tracee.tid)?);
-        ptrace::set_registers(tracee.tid, original).context(ACTION)
     }
 
     /// Completes the treatment of a system call that has returned `result`, if the tracer has
     /// [asked for that](Self::await_result) when the call started. Failed calls have no effect to
     /// record or to correct.
-    pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+    pub(super) fn finish_awaited_call(&mut self, tracee: Tracee, result: i64) -> Result<()> {
         let Some(call) = self.tasks.get(tracee.tid).awaited_call.take() else {
             return Ok(());
         };
@@ -450,6 +442,26 @@ impl ProcessTree {
         }
         Ok(())
     }
+}
+
+/// Lets `tracee` execute the system call at whose entry it has stopped, but with `path` in place of
+/// its argument `path_index`. The thread then gets its own registers back, with the result.
+fn execute_with_path(
+    events: &mut Events,
+    tracee: Tracee,
+    path_index: usize,
+    path: &Path,
+) -> Result<()> {
+    // `DATA` is the address of the tracer's scratch memory in the process.
+    let terminated_path = [path.as_os_str().as_bytes(), &[0]].concat();
+    tracee.write(DATA, &terminated_path[..]).context(ACTION)?;
+
+    let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
+    let mut redirected = original;
+    redirected.set_argument(path_index, DATA);
+    ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
+    original.set_result(events.complete_syscall(tracee.tid)?);
+    ptrace::set_registers(tracee.tid, original).context(ACTION)
 }
 
 /// Returns whether the filter has selected the current call of `tracee` only for its translation.

@@ -5,17 +5,10 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::{Exit, Host, ProcessTree, ignore_gone};
+use super::{Exit, Host, ProcessTree, SPIN, ignore_gone};
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
-/// If events follow each other within this time, the companion polls for the next one instead of
-/// sleeping. Waking a sleeping core takes longer than most system calls.
-pub(super) const SPIN: Duration = Duration::from_micros(50);
-/// If yielding takes this long, another thread needs the core. Sleeping then gets it back sooner,
-/// so polling stops for [`SPIN_PAUSE`].
-pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
-const SPIN_PAUSE: Duration = Duration::from_millis(500);
 /// Time after the program's exit at which its remaining descendants are reported.
 pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of events between two checks of the caller's wake-up descriptor.
@@ -33,8 +26,8 @@ impl ProcessTree {
         while !self.has_ended() {
             // While threads run on other hosts, their coordinator (the *home*) handles all events.
             if self.home.as_ref().is_some_and(|home| home.is_due(self)) {
-                let must_return = self.run_home(host, wake)?;
-                if must_return {
+                let is_woken_or_ended = self.run_home(host, wake)?;
+                if is_woken_or_ended {
                     break;
                 }
                 continue;
@@ -50,12 +43,12 @@ impl ProcessTree {
 
             let event = self.events.try_next()?;
             if let Some((tid, stop)) = event {
-                self.decide_on_polling(last_event_at);
+                self.events.polling.on_event(last_event_at);
                 ignore_gone(self.handle(host, tid, stop))?;
                 handled_events += 1;
                 last_event_at = Instant::now();
-            } else if self.events.is_polling && last_event_at.elapsed() < SPIN {
-                self.yield_between_polls(last_event_at);
+            } else if self.events.polling.is_active && last_event_at.elapsed() < SPIN {
+                self.events.polling.yield_core(last_event_at);
                 continue;
             }
 
@@ -64,6 +57,8 @@ impl ProcessTree {
             if is_output_due {
                 self.events.drain_output(host, &self.tasks)?;
             }
+
+            // Sleep only if there was no event.
             let timeout = match event {
                 None => self.time_until_due(),
                 // Check `wake` now and then, so that a stream of events cannot starve the caller.
@@ -75,6 +70,7 @@ impl ProcessTree {
                 break;
             }
         }
+        // The program can have a status while its descendants are still running.
         Ok(self.exit.filter(|_| self.has_ended()))
     }
 
@@ -85,20 +81,6 @@ impl ProcessTree {
             // A later event reports the death of the thread.
             Err(Error::Gone) => Ok(false),
             result => result,
-        }
-    }
-
-    /// Decides at an event whether to poll for the next one, given the time of the previous one.
-    fn decide_on_polling(&mut self, last_event_at: Instant) {
-        let are_events_frequent = last_event_at.elapsed() < 4 * SPIN;
-        self.events.is_polling = are_events_frequent && last_event_at >= self.no_polling_until;
-    }
-
-    /// Yields the core. A slow return means that another thread needs it, which suspends polling.
-    fn yield_between_polls(&mut self, last_event_at: Instant) {
-        std::thread::yield_now();
-        if last_event_at.elapsed() > TIME_SLICE {
-            self.no_polling_until = Instant::now() + SPIN_PAUSE;
         }
     }
 

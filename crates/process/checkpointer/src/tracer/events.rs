@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use super::SPIN;
 use super::fast_path::{self, FastPath};
+use super::polling::Polling;
 use crate::error::{Context as _, Error, Result};
 use crate::files::MappedDescriptions;
 use crate::procfs;
@@ -19,8 +20,7 @@ pub(crate) struct Events {
     deferred: VecDeque<(Pid, Stop)>,
     pub(super) fast_path: Option<FastPath>,
     pub(crate) mapped: MappedDescriptions,
-    /// Whether events are frequent, and a core is free to poll for them.
-    pub(super) is_polling: bool,
+    pub(super) polling: Polling,
     /// The threads whose system calls are emulated. The emulator must call
     /// [`leave_handler`](Self::leave_handler) unless it knows that the handler has not made a call.
     pub(crate) emulated: BTreeSet<Pid>,
@@ -73,8 +73,8 @@ impl Events {
         };
 
         // Callers must not find a thread inside the fast path's injected code (the *handler*), so
-        // move it back to the program's own. The code for the two stops below does that itself,
-        // because it reads the call's address anyway.
+        // move it back to the program's own. At a seccomp stop, or at an emulated system call, that
+        // is left to the caller, which reads the call's address anyway.
         let caller_leaves_handler =
             stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
         if caller_leaves_handler {
@@ -102,6 +102,12 @@ impl Events {
     /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
     pub(crate) fn leave_handler(&self, tid: Pid, stop: Stop) -> Stop {
         fast_path::on_event(self.fast_path.as_ref(), tid, stop)
+    }
+
+    /// Returns whether the mailbox is still recording the call of a thread that has stopped.
+    pub(super) fn is_mailbox_busy(&self) -> bool {
+        let fast_path = self.fast_path.as_ref();
+        fast_path.is_some_and(|it| it.mailbox.is_busy())
     }
 
     /// Returns whether each of `threads` has stopped or exited. Their events remain queued.
@@ -187,7 +193,7 @@ impl Events {
         // Poll briefly before blocking, because most calls return sooner than a sleeping core would
         // wake up.
         let start = Instant::now();
-        while self.is_polling && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
+        while self.polling.is_active && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
             std::thread::yield_now();
         }
         self.wait_for(tid)?;

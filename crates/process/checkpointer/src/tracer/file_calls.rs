@@ -1,4 +1,9 @@
 //! The system calls that change or list files, as far as the tracer handles them itself.
+//!
+//! Before a call changes a file, the *undo log* (the [`Recorder`]) saves the old state, so that a
+//! rollback can revert the change. Output to the job's standard streams is *relayed*: the tracer
+//! passes it to the [`Host`], and skips the call. Each handler returns an [`Outcome`], which makes
+//! the thread execute its call (`Proceed`), skip it with a result (`Return`), or repeat it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -8,7 +13,7 @@ use plurix_undo::{Caller as _, Recorder, Stat, Write};
 
 use super::io_threads::Work;
 use super::syscall_policy::DirentLayout;
-use super::{Host, ProcessTree, Tracee};
+use super::{Host, ProcessTree, Tracee, Writers};
 use crate::arch::syscall_table;
 use crate::error::{Error, Result};
 use crate::files::splice::{Readiness, Splice};
@@ -63,7 +68,7 @@ impl ProcessTree {
         let Some(request) = files::Request::decode(tracee, &call) else {
             return Ok(Outcome::Proceed);
         };
-        self.prepare_destination(tracee, &call, &request);
+        self.before_changing_path(tracee, &call, &request);
         self.count_stop_for_mailbox(tracee, &call);
 
         let is_in_user_namespace = self.namespaces.is_unprivileged;
@@ -85,9 +90,10 @@ impl ProcessTree {
         })
     }
 
-    /// Prepares for a `call` that is about to create, truncate or delete a path, its *destination*.
-    /// `request` is the decoded call. Does nothing for other calls.
-    fn prepare_destination(&mut self, tracee: Tracee, call: &Syscall, request: &files::Request) {
+    /// If `call` is about to create, truncate or delete a path (its *destination*), records that
+    /// path for a socket, and ends any fork of the tracer that executes the file there. `request`
+    /// is the decoded call.
+    fn before_changing_path(&mut self, tracee: Tracee, call: &Syscall, request: &files::Request) {
         let Some(destination) = request.destination() else {
             return;
         };
@@ -169,9 +175,9 @@ impl ProcessTree {
         if let Some(shared) = &mut self.events.fast_path {
             shared.output.open();
         }
-        let is_alone = self.tasks.by_id.len() == 1;
+        let writers = self.tasks.writers();
         let result = write.emulate(|bytes| {
-            host.write_output(stream, bytes, is_alone)?;
+            host.write_output(stream, bytes, writers)?;
             // The outer result is the tracer's, and the inner one is the program's.
             Ok(Ok(bytes.len()))
         })?;
@@ -302,42 +308,42 @@ impl ProcessTree {
             return Ok(Outcome::Return(-i64::from(ENOSYS)));
         };
         match stream {
-            Some(stream) => self.splice_to_stream(host, splice, stream),
+            Some(stream) => splice_to_stream(host, splice, stream, self.tasks.writers()),
             None => self.record_on_io_thread(tracee, call, move |recorder, thread| {
                 thread.descriptor = target_descriptor;
                 splice_to_file(recorder, thread, splice)
             }),
         }
     }
+}
 
-    /// Emulates a call such as `sendfile` whose target is the job's standard output (`stream` 0) or
-    /// standard error (1): reads the source, and passes the bytes to `host`. Instead of blocking
-    /// the tracer, the thread retries while the source is empty or the host is congested.
-    fn splice_to_stream(
-        &mut self,
-        host: &mut dyn Host,
-        mut splice: Splice,
-        stream: usize,
-    ) -> Result<Outcome> {
-        match splice.prepare_for_stream() {
-            Ok(Readiness::Ready) if host.is_congested() => return Ok(Outcome::Retry),
-            Ok(Readiness::Ready) => {}
-            Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
-            // The call is empty or invalid, so the kernel can answer it.
-            Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
-            Err(error) => return Ok(Outcome::Return(negative_errno(error))),
-        }
-        let mut done = 0;
-        loop {
-            match splice.read(done) {
-                Ok(bytes) if !bytes.is_empty() => {
-                    host.write_output(stream, &bytes, self.tasks.by_id.len() == 1)?;
-                    done += bytes.len();
-                }
-                // Like the kernel, report an error only if nothing has been copied.
-                Err(error) if done == 0 => return Ok(Outcome::Return(negative_errno(error))),
-                _ => return Ok(Outcome::Return(done as i64)),
+/// Emulates a call such as `sendfile` whose target is the job's standard output (`stream` 0) or
+/// standard error (1): reads the source, and passes the bytes to `host`. Instead of blocking the
+/// tracer, the thread retries while the source is empty or the host is congested.
+fn splice_to_stream(
+    host: &mut dyn Host,
+    mut splice: Splice,
+    stream: usize,
+    writers: Writers,
+) -> Result<Outcome> {
+    match splice.prepare_for_stream() {
+        Ok(Readiness::Ready) if host.is_congested() => return Ok(Outcome::Retry),
+        Ok(Readiness::Ready) => {}
+        Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
+        // The call is empty or invalid, so the kernel can answer it.
+        Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
+        Err(error) => return Ok(Outcome::Return(negative_errno(error))),
+    }
+    let mut done = 0;
+    loop {
+        match splice.read(done) {
+            Ok(bytes) if !bytes.is_empty() => {
+                host.write_output(stream, &bytes, writers)?;
+                done += bytes.len();
             }
+            // Like the kernel, report an error only if nothing has been copied.
+            Err(error) if done == 0 => return Ok(Outcome::Return(negative_errno(error))),
+            _ => return Ok(Outcome::Return(done as i64)),
         }
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! The calls of a [`Batch`] run in the [`stub`] without stopping in between. The stub lives in the
 //! [reserved](super::reserved) part of the address space.
+//!
+//! That part (`RESERVED`) starts with the stub and the fast path's `HANDLER`. The batch is copied
+//! to `DATA`, which follows them. `OVERFLOW` extends `DATA`, and is mapped only for a large batch.
 
 use std::io;
 use std::ops::Range;

@@ -148,6 +148,46 @@ impl IoThreads {
         Ok(index)
     }
 
+    /// Makes the idle I/O thread `index` run the `work` for system call `number` of `tracee`, which
+    /// is parked from now on.
+    fn submit(&mut self, index: usize, tracee: Tracee, number: i64, work: Work) -> Result<()> {
+        let call = Call {
+            tracee,
+            number,
+            stage: Stage::AtEntry,
+            since: Instant::now(),
+        };
+        self.calls_by_index.insert(index, call);
+        // Sending fails only if the I/O thread has ended.
+        let sent = self.command_senders[index].send(Command::Serve(work));
+        sent.map_err(|_| Error::Gone)
+    }
+
+    /// Lets the parked thread that I/O thread `index` serves execute its system call. When the call
+    /// returns, `on_event` sends the result to the I/O thread.
+    fn execute_parked_call(&mut self, index: usize) {
+        let Some(call) = self.calls_by_index.get_mut(&index) else {
+            return;
+        };
+        if call.stage == Stage::AtEntry && ptrace::resume_to_syscall(call.tracee.tid, 0).is_ok() {
+            call.stage = Stage::Executing;
+        } else {
+            // The parked thread has died, so no result will come. Sending fails only if the I/O
+            // thread has ended.
+            let _ = self.command_senders[index].send(Command::Executed(None));
+        }
+    }
+
+    /// Reports progress to the host's watchdog, which warns of long waits for a file system. The
+    /// wait ends if no call is in progress, and otherwise starts again.
+    pub(super) fn update_watchdog(&self, host: &mut dyn Host) {
+        if self.is_idle() {
+            host.end_wait();
+        } else {
+            host.start_wait();
+        }
+    }
+
     /// Handles a ptrace event of thread `tid` if the thread is *parked*, that is, if an I/O thread
     /// is serving its system call. Such a thread can only reach the exit of that call, or die.
     ///
@@ -209,7 +249,8 @@ impl ProcessTree {
     /// returns `Proceed`. The calling thread stays stopped (*parked*) until `handle_replies`
     /// applies the real outcome.
     ///
-    /// If no I/O thread can be used, runs `work` immediately and returns its outcome.
+    /// If no I/O thread can be used, runs `work` immediately and returns its outcome, or returns
+    /// `Retry` while other calls are in progress.
     pub(super) fn run_on_io_thread(
         &mut self,
         tracee: Tracee,
@@ -236,17 +277,7 @@ impl ProcessTree {
             let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
             return work(&mut execute_call);
         };
-        let call = Call {
-            tracee,
-            number,
-            stage: Stage::AtEntry,
-            since: Instant::now(),
-        };
-        self.io_threads.calls_by_index.insert(index, call);
-        self.io_threads.command_senders[index]
-            .send(Command::Serve(work))
-            // Sending fails only if the I/O thread has ended.
-            .map_err(|_| Error::Gone)?;
+        self.io_threads.submit(index, tracee, number, work)?;
         Ok(Outcome::Proceed)
     }
 
@@ -257,33 +288,17 @@ impl ProcessTree {
         let mut has_reply = false;
         while let Ok((index, reply)) = self.io_threads.replies.try_recv() {
             has_reply = true;
-            let Some(mut call) = self.io_threads.calls_by_index.remove(&index) else {
-                continue;
-            };
             match reply {
-                Reply::Execute => {
-                    // `on_event` sends the result to the I/O thread when the call returns.
-                    if call.stage == Stage::AtEntry
-                        && ptrace::resume_to_syscall(call.tracee.tid, 0).is_ok()
-                    {
-                        call.stage = Stage::Executing;
-                    } else {
-                        // The parked thread has died, so no result will come.
-                        let _ =
-                            self.io_threads.command_senders[index].send(Command::Executed(None));
-                    }
-                    self.io_threads.calls_by_index.insert(index, call);
-                }
+                Reply::Execute => self.io_threads.execute_parked_call(index),
                 Reply::Done(outcome) => {
-                    let resumed = outcome.and_then(|outcome| self.unpark(&call, outcome));
-                    ignore_gone(resumed)?;
+                    if let Some(call) = self.io_threads.calls_by_index.remove(&index) {
+                        ignore_gone(outcome.and_then(|outcome| self.unpark(&call, outcome)))?;
+                    }
                 }
             }
         }
-
-        // The host's watchdog reports long waits for a file system, so keep it up to date.
         if has_reply {
-            host.set_waiting(!self.io_threads.is_idle());
+            self.io_threads.update_watchdog(host);
         }
         Ok(has_reply)
     }

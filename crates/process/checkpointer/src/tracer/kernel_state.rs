@@ -136,7 +136,30 @@ impl Object {
     }
 }
 
+impl ObservedMemory {
+    /// Adds the state that the process has `inherited` from its creator.
+    pub(super) fn add_inherited(&mut self, inherited: Self) {
+        self.has_flags |= inherited.has_flags;
+        self.has_policies |= inherited.has_policies;
+        self.guards.extend(inherited.guards.iter());
+        self.keys.extend(inherited.keys);
+        self.barriers.extend(inherited.barriers);
+        self.inherits_priority |= inherited.inherits_priority;
+    }
+}
+
 impl Observed {
+    /// Adds the state that the process has `inherited` from its creator, except for `memory`.
+    pub(super) fn add_inherited(&mut self, inherited: &Self) {
+        self.settings.append(&mut inherited.settings.clone());
+        self.has_semaphores |= inherited.has_semaphores;
+        self.has_requested_kill |= inherited.has_requested_kill;
+        self.has_set_credentials |= inherited.has_set_credentials;
+        self.credentials.clone_from(&inherited.credentials);
+        let objects = inherited.unrestorable_objects.iter().cloned();
+        self.unrestorable_objects.extend(objects);
+    }
+
     /// Notes the flags of `call`, if it creates a mapping.
     pub(super) fn note_map_flags(&mut self, call: &Syscall) {
         if call.number == SYS_mmap && call.arguments[3] as c_int & MAP_FLAGS != 0 {
@@ -235,7 +258,7 @@ impl Observed {
     /// process `pid`. Restored threads all have the job's original credentials, and share one
     /// descriptor table and one working directory.
     pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
-        // Forget the kernel objects that are gone, so that later checks need not look for them.
+        // Forget the kernel objects that are gone, so that `check_objects` need not look for them.
         self.unrestorable_objects
             .retain(|object| object.may_exist(pid));
         for &tid in threads {

@@ -1,4 +1,7 @@
 //! Starts a program under the companion's control.
+//!
+//! The first process of a job is created the same way for a fresh start and for a restore. It is
+//! *spawned* (traced, and stopped after `execve`), prepared, and *confined* by a seccomp filter.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -7,7 +10,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use super::{
     Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Target, Tracee,
@@ -175,7 +177,6 @@ impl ProcessTree {
             stop_signals: StopSignals::new(pid),
             exit: None,
             report_orphans_at: None,
-            no_polling_until: Instant::now(),
         };
         tree.wait_for_execution(&launch.path)?;
         // Use this first stop to find out whether the kernel can describe system calls.

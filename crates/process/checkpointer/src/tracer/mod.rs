@@ -21,6 +21,7 @@ mod launch;
 mod mpi_launch;
 mod old_kernels;
 mod pause;
+mod polling;
 mod proc_stat;
 mod process;
 mod processes;
@@ -51,16 +52,16 @@ use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
-use event_loop::{SPIN, TIME_SLICE};
 pub(crate) use events::Events;
 use fast_path::HotSites;
-pub use host::{Host, Library};
+pub use host::{Host, Library, Writers};
 pub(crate) use inject::Batch;
 pub(crate) use interrupted_calls::TimedWait;
 pub(crate) use kernel_state::Observed;
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, Start, install_filter, set_limits};
 pub(crate) use old_kernels::{HAS_KCMP, HAS_PIDFD_GETFD, is_in_epoll, is_same_description};
+use polling::{SPIN, TIME_SLICE};
 use proc_stat::StartTimes;
 pub(crate) use process::{Executable, Process, Target};
 use processes::Processes;
@@ -117,8 +118,6 @@ pub struct ProcessTree {
     pub(crate) exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
-    /// The companion does not poll for events before this time, because all cores are busy.
-    no_polling_until: Instant,
 }
 
 impl ProcessTree {

@@ -1,4 +1,6 @@
 //! Substitutes for `pidfd_getfd(2)` and `kcmp(2)`. RHEL 8 lacks the first, and Docker denies both.
+//!
+//! Most substitutes *inject* system calls: they make a stopped thread execute a [`Batch`] of them.
 
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};

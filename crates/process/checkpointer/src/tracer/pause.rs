@@ -2,6 +2,9 @@
 //!
 //! The threads stop one by one. Whatever a running thread sends to a stopped one stays in a kernel
 //! queue, which the checkpoint contains.
+//!
+//! `Error::Unsupported` only skips this checkpoint. Its text continues a sentence that starts with
+//! "the program". State that cannot be restored, and so causes that error, is an *obstacle*.
 
 use std::time::{Duration, Instant};
 
@@ -73,7 +76,7 @@ impl ProcessTree {
     pub fn check(&mut self) -> Result<()> {
         self.check_obstacles()?;
         let checked = self.for_each(|process| match image::check_running(process) {
-            // The process is exiting.
+            // Examining a process fails while it exits, which is no reason to refuse.
             Err(Error::System { .. } | Error::Gone) => Ok(()),
             result => result,
         });
@@ -90,7 +93,7 @@ impl ProcessTree {
         self.tasks.check_loaded()?;
         self.check()?;
         // If threads run on other hosts, the *home*, which coordinates them, pauses those.
-        self.with_home(|home, process| home.pause(process, host))?;
+        self.with_home(|home, tree| home.pause(tree, host))?;
 
         self.wait_for_earlier_file_io(host)?;
 
@@ -123,8 +126,9 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Returns the most critical transaction of the paused job. A lock file protects one too,
-    /// unless it has been held for long, as by a job that only excludes its own second instance.
+    /// Returns the most critical database transaction that the paused job is in. Holding a lock
+    /// file counts as a `SharedRead`, unless the lock has been held for long, as by a job that only
+    /// excludes its own second instance.
     fn find_transaction(&self) -> Option<Transaction> {
         let processes = self.ids();
         let lock_files = &self.file_calls.lock_files;
@@ -224,22 +228,7 @@ impl ProcessTree {
         if self.is_distributed() {
             return self.with_home(Home::resume);
         }
-        self.resume_except(None)
-    }
-
-    /// Resumes the threads that are paused for a checkpoint or a restore. If `pid` is given, the
-    /// threads of that process stay paused.
-    pub(crate) fn resume_except(&mut self, pid: Option<Pid>) -> Result<()> {
-        let paused = self
-            .tasks
-            .iter()
-            .filter(|task| task.is_paused && Some(task.id.pid) != pid);
-        for tid in Vec::from_iter(paused.map(|task| task.id.tid)) {
-            self.tasks.get(tid).is_paused = false;
-            // Zero means that no signal is delivered. A thread may have been killed while paused.
-            ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
-        }
-        Ok(())
+        self.tasks.resume_paused_except(None)
     }
 
     /// Fails if the job has ended, or if a process has an *obstacle*: state that cannot be
@@ -301,17 +290,14 @@ impl ProcessTree {
     /// system call is still being recorded. Fails if the job ends, turns out not to permit a
     /// checkpoint, or has a thread that does not stop in time.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
-        let running = self.tasks.iter().filter(|task| !task.is_paused);
-        for tid in Vec::from_iter(running.map(|task| task.id.tid)) {
-            self.tasks.interrupt(&mut self.processes, tid)?;
-        }
+        self.tasks.interrupt_running(&mut self.processes)?;
         let started_at = Instant::now();
         let mut checked_at = started_at;
         while !self.has_ended() {
             self.handle_replies(host).map_err(make_fatal)?;
             if let Some((tid, stop)) = self.events.try_next()? {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
-            } else if self.is_mailbox_busy() {
+            } else if self.events.is_mailbox_busy() {
                 // A call that a stopped thread has posted in shared memory is still being recorded.
                 // No event announces the end of that, so check again soon.
                 self.wait_for_event(super::SPIN);
@@ -329,26 +315,11 @@ impl ProcessTree {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
                 if started_at.elapsed() >= STOP_TIMEOUT {
-                    self.check_all_paused()?;
+                    self.tasks.check_all_paused()?;
                 }
             }
         }
         Err(Error::Gone)
-    }
-
-    /// Fails with `Error::Unsupported`, naming the thread, if any thread is still running.
-    fn check_all_paused(&self) -> Result<()> {
-        let Some(running) = self.tasks.iter().find(|task| !task.is_paused) else {
-            return Ok(());
-        };
-        let name = procfs::name(running.id.tid);
-        unsupported(format!("has a thread ({name}) that does not stop"))
-    }
-
-    /// Returns whether the mailbox is still recording the call of a thread that has stopped.
-    fn is_mailbox_busy(&self) -> bool {
-        let fast_path = self.events.fast_path.as_ref();
-        fast_path.is_some_and(|it| it.mailbox.is_busy())
     }
 
     /// Handles an event of thread `tid` while the job is being paused. If a checkpoint can capture
@@ -413,19 +384,6 @@ impl ProcessTree {
         ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)?;
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.processes, tid)
-    }
-
-    /// Fails if a signal such as SIGSTOP has suspended process `pid`, which prevents the
-    /// [distribution](crate::distributed) of its threads over other hosts.
-    pub(crate) fn check_running(&self, pid: Pid) -> Result<()> {
-        let is_suspended = self
-            .tasks
-            .iter()
-            .any(|task| task.is_suspended && task.id.pid == pid);
-        if is_suspended {
-            return unsupported("is stopped by a signal");
-        }
-        Ok(())
     }
 }
 

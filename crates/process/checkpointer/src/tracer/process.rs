@@ -1,4 +1,7 @@
 //! The state that the companion keeps about one process, as opposed to the whole job.
+//!
+//! After each `execve`, the tracer *prepares* a process for checkpoints. Among other things, it
+//! injects the *stub*, through which it makes the process execute a [`Batch`] of system calls.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -101,6 +104,31 @@ impl Process {
             kernel_code: self.kernel_code.clone(),
             ..Self::default()
         }
+    }
+
+    /// Corrects a process that was registered as the fork of another process than its creator.
+    /// `inherited` is the state with which it should have started. The process may have run
+    /// meanwhile, so what the tracer has observed about it is kept.
+    pub(super) fn correct_inheritance(&mut self, inherited: Self) {
+        self.may_share_files |= inherited.may_share_files;
+        self.expects_kill |= inherited.expects_kill;
+        self.observed.add_inherited(&inherited.observed);
+
+        // `execve` replaces the remaining state, and makes the process the first of a new family.
+        let has_executed = self.executable.family == self.space;
+        if has_executed {
+            return;
+        }
+        self.observed
+            .memory
+            .add_inherited(inherited.observed.memory);
+        self.executable = Executable {
+            has_main_exited: self.executable.has_main_exited,
+            ..inherited.executable
+        };
+        self.unprepared_reason = inherited.unprepared_reason;
+        self.vfork_child_since = inherited.vfork_child_since;
+        self.kernel_code = inherited.kernel_code;
     }
 
     /// Returns whether the tracer could prepare the process for checkpoints after its `execve`.

@@ -1,6 +1,7 @@
 //! The processes of a job, from `fork` to their exit.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::time::Instant;
 
@@ -34,11 +35,11 @@ impl Processes {
         self.by_id.keys().copied().collect()
     }
 
-    /// Registers process `pid` as a child that `parent` has forked, unless it is registered
-    /// already.
+    /// Registers process `pid` as a child that `parent` has forked.
     ///
     /// This can be called twice for one child: at the child's own first event, with the parent that
-    /// `/proc` shows, and at the event of its creator.
+    /// `/proc` shows, and then at the event of its creator. With `CLONE_PARENT` the two differ, and
+    /// the second call corrects what the child has inherited.
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
         let mut child = match self.by_id.get(&parent) {
             Some(parent) => parent.inherit(),
@@ -61,15 +62,19 @@ impl Processes {
         self.last_space += 1;
         child.space = self.last_space;
 
-        // Count a fork only once, unless the first call had the wrong creator, as happens with
-        // `CLONE_PARENT`.
-        let registered = self.by_id.get(&pid);
-        let is_counted = registered.is_some_and(|known| known.parent == parent);
+        let is_registered_correctly = self.by_id.get(&pid).is_some_and(|it| it.parent == parent);
+        // A restore also reports its first process, as its own parent.
+        if is_registered_correctly || pid == parent {
+            return;
+        }
         let has_copied_memory = child.vfork_child_since.is_none();
-        if has_copied_memory && !is_counted {
+        if has_copied_memory {
             self.count_fork(child.executable.family);
         }
-        self.by_id.entry(pid).or_insert(child);
+        match self.by_id.entry(pid) {
+            Entry::Vacant(entry) => _ = entry.insert(child),
+            Entry::Occupied(entry) => entry.into_mut().correct_inheritance(child),
+        }
     }
 
     /// Counts a fork in all processes of a `family`, which are those that descend from one
@@ -214,6 +219,26 @@ fn group_of(pid: Pid) -> Pid {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clone_parent_child_inherits_from_its_creator() {
+        // No real process has such a large id.
+        let [creator, child] = [1, 2].map(|it| (1 << 30) + it);
+        let mut original = Process::default();
+        original.executable.path = "creator".into();
+        original.observed.has_semaphores = true;
+        let mut processes = Processes {
+            by_id: [(creator, original)].into(),
+            last_space: 0,
+        };
+        // The child's own event comes first, and `/proc` does not name its creator.
+        processes.get(child).observed.memory.has_flags = true;
+        processes.on_forked(creator, child);
+        let child = processes.get(child);
+        assert!(child.has_injected_code());
+        assert_eq!(child.executable.path, "creator");
+        assert!(child.observed.has_semaphores && child.observed.memory.has_flags);
+    }
 
     #[test]
     fn a_sigkill_is_expected_only_by_its_recipient() {

@@ -15,7 +15,7 @@ use super::task::Task;
 use super::{Host, Tracee};
 use crate::arch::{self, Registers, syscall_table};
 use crate::error::{Context as _, Result};
-use crate::files::{self, Files};
+use crate::files::{self, Files, Outcome};
 use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
 
@@ -87,9 +87,7 @@ impl Task {
         self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
-                    // After a restore, the path may have to be repaired before it is copied.
-                    files::check_paths(files, tracee, &call)?;
-                    open_copy(host, tracee, &call, &path)?
+                    open_copy(host, files, tracee, &call, &path)?
                 }
                 // Any other call is only counted, at its return. After too many, give up the
                 // search.
@@ -135,13 +133,20 @@ fn opened_path(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
 /// `None` if there can be no copy.
 fn open_copy(
     host: &mut dyn Host,
+    files: &Files,
     tracee: Tracee,
     call: &Syscall,
     path: &Path,
 ) -> Result<Option<Script>> {
     let path_index = syscall_table::policy(call.number).paths[0].path;
-    let stored = host.script(path)?;
-    let Some(copy) = stored.or_else(|| copy_to_memory(tracee, call.arguments[path_index])) else {
+    // After a restore, this repairs the path, or finds that it must appear absent. Such a file is
+    // not copied, so the call keeps its path, and fails the same check at its seccomp stop.
+    let is_visible = files::check_paths(files, tracee, call)? == Outcome::Proceed;
+    let copy = match host.script(path)? {
+        None if is_visible => copy_to_memory(tracee, call.arguments[path_index]),
+        stored => stored,
+    };
+    let Some(copy) = copy else {
         return Ok(None);
     };
 

@@ -2,6 +2,9 @@
 //!
 //! A scheduler sends them to every process. The program would die, or exit with a partial result,
 //! before its final checkpoint. The companion passes them to its own parent instead.
+//!
+//! These three are called *stop signals* here, because they ask the job to stop. They are unrelated
+//! to SIGSTOP and job control.
 
 use std::collections::BTreeMap;
 
@@ -170,11 +173,12 @@ pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Proc
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    // Prefer the tracer's memory in the process, which has such buffers just below `OVERFLOW`.
-    // The stack is a last resort, because a distributed thread's may be on another host.
+    // Prefer the tracer's memory in the process, whose permanently mapped part ends with such
+    // buffers. The stack is a last resort, because a distributed thread's may be on another host.
     let buffer = if process.has_injected_code() {
         let slot = tracee.tid as u64 % INFO_SLOTS;
-        OVERFLOW.start - (slot + 1) * INFO_BYTES
+        let end_of_mapped_data = OVERFLOW.start;
+        end_of_mapped_data - (slot + 1) * INFO_BYTES
     } else {
         registers.stack_pointer() - RED_ZONE_BYTES - INFO_BYTES
     };

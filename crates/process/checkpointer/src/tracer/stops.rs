@@ -1,4 +1,7 @@
 //! Handles each kind of ptrace stop, and the exit of a thread.
+//!
+//! The program must notice neither these stops nor a restore, so most handlers hide some effect.
+//! An *obstacle* is state that cannot be restored, and that therefore prevents checkpoints.
 
 use std::time::Instant;
 
@@ -80,9 +83,9 @@ impl ProcessTree {
     fn on_seccomp_stop(&mut self, host: &mut dyn Host, tracee: Tracee) -> Result<()> {
         // Handling the call can block on a file server, which the host's watchdog reports. The wait
         // continues afterwards if an I/O thread is busy.
-        host.set_waiting(true);
+        host.start_wait();
         let handled = self.dispatch_syscall(host, tracee);
-        host.set_waiting(!self.io_threads.is_idle());
+        self.io_threads.update_watchdog(host);
         handled?;
         if self.io_threads.is_parked(tracee.tid) {
             return Ok(());
@@ -148,7 +151,7 @@ impl ProcessTree {
         // Correct the results in which a restore would be visible.
         self.start_times
             .follow_stat_file(&mut self.tasks, &mut self.processes, tracee)?;
-        self.on_syscall_return(tracee, result)?;
+        self.finish_awaited_call(tracee, result)?;
         if let Some(translated) = &translated {
             translated.convert_results(result)?;
         }
@@ -249,7 +252,8 @@ impl ProcessTree {
         }
     }
 
-    /// Handles a stop that the program must not notice.
+    /// Restarts the blocking call that a stop of `tracee` has ended, so that the program does not
+    /// notice the stop. Also uses the stop to examine the senders of blocked termination signals.
     pub(crate) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
         self.stop_signals.examine_pending(tracee)?;
         self.tasks.get(tracee.tid).restart_blocking_call()

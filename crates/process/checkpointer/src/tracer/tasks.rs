@@ -1,4 +1,7 @@
 //! The traced threads of the program and of its descendants.
+//!
+//! A stopped thread is *paused* for a checkpoint or a restore, *suspended* by a signal such as
+//! SIGSTOP, or *held* until a restore has loaded all pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +9,7 @@ use std::sync::Arc;
 use super::processes::Processes;
 use super::short_transfer::Transfer;
 use super::task::Task;
-use super::{Tracee, ignore_gone};
+use super::{Tracee, Writers, ignore_gone};
 use crate::error::{Context as _, Result, unsupported};
 use crate::memory::Progress;
 use crate::procfs;
@@ -74,6 +77,23 @@ impl Tasks {
         ignore_gone(ptrace::interrupt(tid).context("stop the program"))
     }
 
+    /// Asks all threads that are not paused to stop.
+    pub(super) fn interrupt_running(&mut self, processes: &mut Processes) -> Result<()> {
+        let running = self.iter().filter(|task| !task.is_paused);
+        for tid in Vec::from_iter(running.map(|task| task.id.tid)) {
+            self.interrupt(processes, tid)?;
+        }
+        Ok(())
+    }
+
+    /// Returns how many threads could write to the job's standard streams.
+    pub(super) fn writers(&self) -> Writers {
+        match self.by_id.len() {
+            1 => Writers::One,
+            _ => Writers::Several,
+        }
+    }
+
     /// Returns the ids of the threads of process `pid`. The main thread is first.
     pub(crate) fn threads(&self, pid: Pid) -> Vec<Pid> {
         let threads = self.of_process(pid).map(|it| it.id.tid);
@@ -81,7 +101,8 @@ impl Tasks {
         std::iter::once(pid).chain(others).collect()
     }
 
-    /// Resumes a stopped thread, and delivers `signal` unless it is zero.
+    /// Resumes a stopped thread, and delivers `signal` unless it is zero. The thread stops again at
+    /// its next system call if the tracer watches its calls, or if a restore is loading pages.
     pub(crate) fn resume(&self, tid: Pid, signal: i32) -> Result<()> {
         let is_watched =
             |it: &Task| it.needs_syscall_stops() || self.stat_files.contains_key(&it.id.pid);
@@ -115,6 +136,20 @@ impl Tasks {
             }
         }
         self.resume(tid, signal)
+    }
+
+    /// Resumes the threads that are paused for a checkpoint or a restore. If `pid` is given, the
+    /// threads of that process stay paused.
+    pub(crate) fn resume_paused_except(&mut self, pid: Option<Pid>) -> Result<()> {
+        let paused = self
+            .iter()
+            .filter(|task| task.is_paused && Some(task.id.pid) != pid);
+        for tid in Vec::from_iter(paused.map(|task| task.id.tid)) {
+            self.get(tid).is_paused = false;
+            // Zero means that no signal is delivered. A thread may have been killed while paused.
+            ignore_gone(self.resume_interrupted(tid, 0))?;
+        }
+        Ok(())
     }
 
     /// Leaves a thread stopped until all pages are loaded. It then receives `signal`, unless that
@@ -195,6 +230,24 @@ impl Tasks {
     pub(super) fn check_loaded(&self) -> Result<()> {
         if self.loading.is_some() {
             return unsupported("is still being restored");
+        }
+        Ok(())
+    }
+
+    /// Fails with `Error::Unsupported`, naming the thread, if any thread is still running.
+    pub(super) fn check_all_paused(&self) -> Result<()> {
+        let Some(running) = self.iter().find(|task| !task.is_paused) else {
+            return Ok(());
+        };
+        let name = procfs::name(running.id.tid);
+        unsupported(format!("has a thread ({name}) that does not stop"))
+    }
+
+    /// Fails if a signal such as SIGSTOP has suspended process `pid`, which prevents the
+    /// [distribution](crate::distributed) of its threads over other hosts.
+    pub(crate) fn check_not_suspended(&self, pid: Pid) -> Result<()> {
+        if self.of_process(pid).any(|task| task.is_suspended) {
+            return unsupported("is stopped by a signal");
         }
         Ok(())
     }

@@ -200,7 +200,7 @@ impl Host for MemoryHost {
     fn is_congested(&mut self) -> bool {
         false
     }
-    fn write_output(&mut self, stream: usize, bytes: &[u8], _: bool) -> Result<()> {
+    fn write_output(&mut self, stream: usize, bytes: &[u8], _: Writers) -> Result<()> {
         let text = String::from_utf8_lossy(bytes);
         match stream {
             0 => self.submit(text.into()),
@@ -211,7 +211,8 @@ impl Host for MemoryHost {
     fn library(&mut self, _: &Path) -> Result<Library> {
         Ok(Library::OnHost)
     }
-    fn set_waiting(&mut self, _: bool) {}
+    fn start_wait(&mut self) {}
+    fn end_wait(&mut self) {}
 }
 
 /// An undo log whose positions are the indexes of its entries.
@@ -225,7 +226,7 @@ impl MemoryLog {
 }
 
 impl undo::Host for MemoryLog {
-    fn append(&self, entry: &[u8], _: bool) -> undo::Result<u64> {
+    fn append(&self, entry: &[u8], _: undo::Durability) -> undo::Result<u64> {
         let mut entries = self.entries();
         entries.push(entry.to_vec());
         Ok(entries.len() as u64)

@@ -21,6 +21,10 @@ static void create(void) {
     /* The filter keeps the header and two bytes. */
     struct sock_fprog filter = {1, &(struct sock_filter)BPF_STMT(BPF_RET | BPF_K, 10)};
     CHECK(setsockopt(receiver, SOL_SOCKET, SO_ATTACH_FILTER, &filter, sizeof filter) == 0);
+    /* A filter does not hide a membership. */
+    CHECK(setsockopt(receiver, SOL_IP, IP_ADD_MEMBERSHIP, &group, sizeof group) == 0);
+    expect_refusal("multicast");
+    CHECK(setsockopt(receiver, SOL_IP, IP_DROP_MEMBERSHIP, &group, sizeof group) == 0);
     set_option(receiver, SOL_SOCKET, SO_RCVBUF, 30000);
     set_option(sender, SOL_IP, IP_TTL, 9);
 

@@ -1,4 +1,4 @@
-//! The hidden directories that hold the backups of an epoch.
+//! The hidden directories that hold the backups of an epoch, the time between two checkpoints.
 //!
 //! A file can only be moved within its mount. The backups are in the job's working directory if
 //! that is possible, and otherwise in the topmost writable directory above the file, which the job
@@ -182,6 +182,11 @@ impl Backups {
 
     pub(crate) fn all(&self) -> Vec<Arc<BackupDirectory>> {
         lock(&self.directories).clone()
+    }
+
+    /// Returns whether `device` has a backup directory.
+    pub(crate) fn exist_on(&self, device: u64) -> bool {
+        lock(&self.directories).iter().any(|it| it.device == device)
     }
 
     /// Returns the number of backups that are links to a file.

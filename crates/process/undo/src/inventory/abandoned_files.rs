@@ -1,10 +1,10 @@
 //! Tracks the scratch files that the job leaves behind when it moves to another host, and deletes
-//! these outdated copies if it returns.
+//! these outdated copies if it returns. A *scratch* file is local to one host, as in `/tmp`.
 
 use std::fs;
 use std::time::SystemTime;
 
-use super::{Catalog, Entry, Recovery, Relocation, Role, Status, is_own};
+use super::{Catalog, Entry, Relocation, Role, Status, is_own};
 use crate::error::Result;
 use crate::rollback::Context;
 use crate::rollback::scan::Scan;
@@ -30,16 +30,14 @@ impl Catalog {
             unused_name_count <= ABANDONED_MAX
         });
     }
-}
 
-impl Recovery {
     /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
     pub(crate) fn is_outdated_copy(&self, root: &Root, file: &Location) -> bool {
-        if !self.catalog.abandoned.contains_key(file) {
+        if !self.abandoned.contains_key(file) {
             return false;
         }
         let path = root.resolve(file);
-        let is_unchanged = |now| self.catalog.compare_abandoned(file, &now) == Some(true);
+        let is_unchanged = |now| self.compare_abandoned(file, &now) == Some(true);
         Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
     }
 
@@ -52,7 +50,7 @@ impl Recovery {
         scan: &Scan,
     ) -> Result<()> {
         self.delete_outdated_copies(context)?;
-        self.catalog.limit_abandoned();
+        self.limit_abandoned();
         self.log_upcoming_ctime_changes(context, scan)?;
 
         let abandoned = self.find_files_left_behind(context.root, scan);
@@ -64,7 +62,7 @@ impl Recovery {
     /// Deletes the temporary files that the job has left on this host when it moved away earlier.
     fn delete_outdated_copies(&self, context: &Context<'_>) -> Result<()> {
         // In reverse order, a directory is emptied before it is removed.
-        for file in self.catalog.abandoned.keys().rev() {
+        for file in self.abandoned.keys().rev() {
             let path = context.root.resolve(file);
             if self.is_outdated_copy(context.root, file) {
                 // Fail if the job may be running on another host by now.
@@ -80,7 +78,7 @@ impl Recovery {
     /// does not mistake their new ctime for a write by another process.
     fn log_upcoming_ctime_changes(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
         let mut files = Vec::new();
-        for (file, Entry { status, .. }) in &self.catalog.entries {
+        for (file, Entry { status, .. }) in &self.entries {
             // The entry has no ctime if an earlier restore has logged the file already.
             if status.changed.is_none() {
                 continue;
@@ -105,7 +103,7 @@ impl Recovery {
         files.extend(Vec::from_iter(renamed));
 
         files.extend(new_files_left_behind(scan));
-        files.retain(|(file, _)| self.catalog.scratch_space.is_scratch(file));
+        files.retain(|(file, _)| self.scratch_space.is_scratch(file));
         files
     }
 
@@ -113,14 +111,14 @@ impl Recovery {
     /// Only those that the checkpoint can re-create count, because these copies may be deleted.
     fn listed_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
         let mut files = Vec::new();
-        for (file, entry) in &self.catalog.entries {
+        for (file, entry) in &self.entries {
             let belongs_to_job = match entry.role {
                 Role::Created => true,
                 Role::Changed => entry.stored.is_some(),
                 Role::Input | Role::Parent => false,
             };
             let is_disposable = belongs_to_job && entry.can_be_recreated();
-            if !is_disposable || !self.catalog.scratch_space.is_scratch(file) {
+            if !is_disposable || !self.scratch_space.is_scratch(file) {
                 continue;
             }
             let location = scan.locate_old_path(file).location;

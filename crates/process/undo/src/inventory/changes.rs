@@ -1,4 +1,7 @@
 //! Reports to the inventory what the program has changed, and which files it uses.
+//!
+//! The *inventory* is the list of files that a checkpoint depends on. Changes are queued while the
+//! program runs, and applied to the list during a pause. *Scratch* files are local to one host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,8 +13,8 @@ use libc::{S_IRUSR, S_IWUSR};
 use rustc_hash::FxHashMap;
 
 use super::{
-    CLOSED_FILES_MAX, Entry, Inventory, RangeLock, Role, ScratchSpace, Status, Usage, Written,
-    scratch_space,
+    CLOSED_FILES_MAX, Catalog, Entry, Inventory, RangeLock, Role, ScratchSpace, Status, Usage,
+    Written, scratch_space,
 };
 use crate::pages::whole_pages;
 use crate::{FileId, Files, Location, Lock, RangeSet, Stat, is_unlinked};
@@ -369,9 +372,9 @@ impl Inventory {
     ) {
         self.catalog.backed_up.extend(&changes.backed_up);
         for QueuedEvent { event, .. } in std::mem::take(&mut changes.events) {
-            self.apply_event(event);
+            self.catalog.apply_event(event);
         }
-        self.add_scratch_directories(directories);
+        self.catalog.add_scratch_directories(directories);
 
         // Mark all entries as closed, and then those that are in use as open again.
         for entry in self.catalog.entries.values_mut() {
@@ -381,47 +384,8 @@ impl Inventory {
             let entry = self.catalog.entries.entry(file).or_default();
             entry.apply_use(used);
         }
-        self.remove_unneeded_entries();
+        self.catalog.remove_unneeded_entries();
         self.written.push(changes.written);
-    }
-
-    /// Applies one of the program's operations to the list of files.
-    fn apply_event(&mut self, event: Event) {
-        match event {
-            Event::Changed(file, role) => self.note_change(file, role),
-            Event::Renamed(from, to) => self.rename(&from, &to),
-            Event::Deleted(file) => {
-                self.catalog.unlisted.remove(&file);
-                self.catalog.entries.remove(&file);
-            }
-        }
-    }
-
-    /// Lists the temporary directories that the environment names, and those `working_directories`
-    /// that are local to this host, so that another host can re-create them.
-    fn add_scratch_directories(&mut self, mut working_directories: Vec<Location>) {
-        let scratch_space = &self.catalog.scratch_space;
-        working_directories.retain(|directory| scratch_space.is_scratch(directory));
-        let temporary_directories = scratch_space.named.clone();
-        for directory in temporary_directories.into_iter().chain(working_directories) {
-            self.note_change(directory, Role::Parent);
-        }
-    }
-
-    /// Reduces the list to the files that a checkpoint depends on: those that are open, that the
-    /// program has written, or that were in `TMPDIR` at its start (staged).
-    fn remove_unneeded_entries(&mut self) {
-        self.catalog.entries.retain(|file, entry| {
-            // `/proc`, `/sys` and the job's directory itself have nothing to restore.
-            if scratch_space::is_generated(file) || file.is_root() {
-                return false;
-            }
-            // Other programs may clear a permanent cache at any time, so the job cannot rely on it.
-            let is_in_permanent_cache =
-                || scratch_space::is_cache(file) && !self.catalog.scratch_space.is_temporary(file);
-            let is_result = entry.role != Role::Input && !is_in_permanent_cache();
-            entry.usage != Usage::Closed || is_result || entry.is_staged
-        });
     }
 
     /// Notes that `bytes` of file `id` may have changed.
@@ -432,10 +396,51 @@ impl Inventory {
             }
         }
     }
+}
+
+impl Catalog {
+    /// Applies one of the program's operations to the list of files.
+    fn apply_event(&mut self, event: Event) {
+        match event {
+            Event::Changed(file, role) => self.note_change(file, role),
+            Event::Renamed(from, to) => self.rename(&from, &to),
+            Event::Deleted(file) => {
+                self.unlisted.remove(&file);
+                self.entries.remove(&file);
+            }
+        }
+    }
+
+    /// Lists the temporary directories that the environment names, and those `working_directories`
+    /// that are local to this host, so that another host can re-create them.
+    fn add_scratch_directories(&mut self, mut working_directories: Vec<Location>) {
+        let scratch_space = &self.scratch_space;
+        working_directories.retain(|directory| scratch_space.is_scratch(directory));
+        let temporary_directories = scratch_space.named.clone();
+        for directory in temporary_directories.into_iter().chain(working_directories) {
+            self.note_change(directory, Role::Parent);
+        }
+    }
+
+    /// Reduces the list to the files that a checkpoint depends on: those that are open, that the
+    /// program has written, or that were in `TMPDIR` at its start (staged).
+    fn remove_unneeded_entries(&mut self) {
+        self.entries.retain(|file, entry| {
+            // `/proc`, `/sys` and the job's directory itself have nothing to restore.
+            if scratch_space::is_generated(file) || file.is_root() {
+                return false;
+            }
+            // Other programs may clear a permanent cache at any time, so the job cannot rely on it.
+            let is_in_permanent_cache =
+                || scratch_space::is_cache(file) && !self.scratch_space.is_temporary(file);
+            let is_result = entry.role != Role::Input && !is_in_permanent_cache();
+            entry.usage != Usage::Closed || is_result || entry.is_staged
+        });
+    }
 
     /// Adds or updates the entry of a `file` that the program has used in `role`.
     fn note_change(&mut self, file: Location, role: Role) {
-        let entry = self.catalog.entries.entry(file).or_default();
+        let entry = self.entries.entry(file).or_default();
         if role == Role::Created {
             *entry = Entry::default();
         }
@@ -448,8 +453,8 @@ impl Inventory {
     /// below a renamed directory. They count as changed afterwards, and `to` is listed even if
     /// `from` was not.
     fn rename(&mut self, from: &Location, to: &Location) {
-        self.catalog.unlisted.on_rename(from, to);
-        let entries = &mut self.catalog.entries;
+        self.unlisted.on_rename(from, to);
+        let entries = &mut self.entries;
         let entries_below = entries.extract_if(from.descendants(), |_, _| true);
         let mut moved = Vec::from_iter(entries_below);
         let own_entry = entries.remove(from).unwrap_or_default();
@@ -457,7 +462,7 @@ impl Inventory {
         for (mut file, entry) in moved {
             // Replace the prefix `from` of the path with `to`.
             file.on_rename(from, to);
-            self.catalog.entries.insert(file.clone(), entry);
+            self.entries.insert(file.clone(), entry);
             self.note_change(file, Role::Changed);
         }
     }

@@ -1,4 +1,7 @@
 //! Checksums of a file's contents, which are updated block by block.
+//!
+//! The program's *own* bytes are those that it has written. Each block has one checksum for them,
+//! and one for the rest, which other processes may write.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -5,6 +5,9 @@
 //! [contains](stored_contents) the files in [scratch space](scratch_space) and the small open
 //! files, so that they can be [re-created](recreate).
 //!
+//! The `Catalog` is the list of these files, with one `Entry` for each name. A *scratch* file is
+//! in scratch space, and thus local to one host. A *staged* file was in `TMPDIR` before the job.
+//!
 //! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
 //! latest changes are examined during the pause ([`Inventory::capture`]).
 
@@ -66,7 +69,7 @@ enum RangeLock {
     Write,
 }
 
-/// The metadata of a file.
+/// The metadata of a file, in the form that checkpoints store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Status {
     id: FileId,
@@ -298,6 +301,80 @@ impl Catalog {
     pub(super) fn files(&self) -> impl Iterator<Item = &Location> {
         self.entries.keys()
     }
+
+    /// Reads the metadata of the listed files that may have changed since it was last read, and
+    /// removes the entries of those that are gone.
+    fn refresh_outdated_entries(&mut self, root: &Root) {
+        let scratch_space = &self.scratch_space;
+        self.entries.retain(|file, entry| {
+            // A staged file, which was in `TMPDIR` before the job, may be in use by other jobs.
+            entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
+            let is_open = entry.usage != Usage::Closed;
+            if entry.is_touched || entry.is_suspect || is_open {
+                entry.refresh(root, scratch_space, file)
+            } else {
+                true
+            }
+        });
+    }
+
+    /// Reduces `backed_up`, the inodes that may have a hard link among the backups, to the listed
+    /// files that still have several links.
+    fn trim_backed_up_inodes(&mut self) {
+        let entries = self.entries.values();
+        let linked = entries.filter(|entry| entry.status.links > 1);
+        let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
+        let backed_up = &mut self.backed_up;
+        backed_up.retain(|inode| linked_inodes.contains(inode));
+    }
+
+    /// Adds the directories above the scratch files, which are local to this host, to the
+    /// checkpoint's list of files. Another host must re-create these directories before the files.
+    fn add_parents(&mut self, root: &Root) {
+        let Self {
+            entries,
+            scratch_space,
+            ..
+        } = self;
+        let mut missing = BTreeSet::new();
+        for (file, entry) in entries.iter() {
+            if entry.is_scratch && !entry.is_system(file) {
+                // Ascend until a listed directory, `/` or the job's directory is reached.
+                let is_missing = |directory: &Location| {
+                    let is_top = directory.path().parent().is_none();
+                    !is_top && !entries.contains_key(directory)
+                };
+                missing.extend(file.ancestors().skip(1).take_while(is_missing));
+            }
+        }
+        for parent in missing {
+            let mut entry = Entry {
+                role: Role::Parent,
+                ..Entry::default()
+            };
+            if entry.refresh(root, scratch_space, &parent) {
+                entries.insert(parent, entry);
+            }
+        }
+    }
+
+    /// Returns a predicate for the entries that stay in the checkpoint's list of files. Of the
+    /// closed files outside scratch space, it accepts the [`CLOSED_FILES_MAX`] with the latest
+    /// ctime. It accepts all open files and scratch files, because a restore needs them.
+    fn retention_filter(&self) -> impl Fn(&Entry) -> bool + use<> {
+        let entries = self.entries.values();
+        let mut ctimes: Vec<_> = entries
+            .filter(|entry| entry.is_closed_permanent_file())
+            .map(|entry| entry.status.changed)
+            .collect();
+        // `None` is less than every time, so all files are accepted if there are few enough.
+        let mut oldest_retained = None;
+        if let Some(excess) = ctimes.len().checked_sub(CLOSED_FILES_MAX) {
+            let (_, ctime, _) = ctimes.select_nth_unstable(excess);
+            oldest_retained = *ctime;
+        }
+        move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= oldest_retained
+    }
 }
 
 /// An [`Inventory`] that the main thread uses only during pauses, so that the program never waits
@@ -306,10 +383,10 @@ impl Catalog {
 pub struct SharedInventory(Arc<Mutex<Inventory>>);
 
 impl SharedInventory {
-    pub(super) fn new(root: Root, is_resumable: bool) -> Self {
+    pub(super) fn new(root: Root, host: &dyn Host) -> Self {
         Self(Arc::new(Mutex::new(Inventory {
             root,
-            is_resumable,
+            is_resumable: host.is_resumable(),
             catalog: Catalog::default(),
             written: Vec::new(),
             pages: stored_contents::Pages::default(),
@@ -358,17 +435,17 @@ impl Inventory {
     /// Completes the list of files that a checkpoint depends on while the program is paused, and
     /// returns the copy that the checkpoint stores.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
-        self.refresh_outdated_entries();
-        self.trim_backed_up_inodes();
-        self.add_parents();
+        self.catalog.refresh_outdated_entries(&self.root);
+        self.catalog.trim_backed_up_inodes();
+        self.catalog.add_parents(&self.root);
         // Forget the oldest closed files, to bound the size of the list.
-        let is_retained = self.retention_filter();
+        let is_retained = self.catalog.retention_filter();
         self.catalog.entries.retain(|_, entry| is_retained(entry));
 
         self.update_checksums(PAUSE_BYTES_MAX);
         // The checksums now account for the written ranges. Free them without prolonging the pause.
-        let count = self.written.iter().map(|files| files.len()).sum();
-        crate::checkpoint_files::discard(std::mem::take(&mut self.written), count);
+        let file_count = self.written.iter().map(|files| files.len()).sum();
+        crate::checkpoint_files::discard(std::mem::take(&mut self.written), file_count);
 
         self.pages.is_paused = true;
         self.update_pages();
@@ -376,84 +453,11 @@ impl Inventory {
         self.catalog.clone()
     }
 
-    /// Reads the metadata of the listed files that may have changed since it was last read, and
-    /// removes the entries of those that are gone.
-    fn refresh_outdated_entries(&mut self) {
-        let scratch_space = &self.catalog.scratch_space;
-        self.catalog.entries.retain(|file, entry| {
-            // A staged file, which was in `TMPDIR` before the job, may be in use by other jobs.
-            entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
-            let is_open = entry.usage != Usage::Closed;
-            if entry.is_touched || entry.is_suspect || is_open {
-                entry.refresh(&self.root, scratch_space, file)
-            } else {
-                true
-            }
-        });
-    }
-
-    /// Forgets the inodes in `backed_up` that have no surplus hard link to explain.
-    fn trim_backed_up_inodes(&mut self) {
-        let entries = self.catalog.entries.values();
-        let linked = entries.filter(|entry| entry.status.links > 1);
-        let linked_inodes = BTreeSet::from_iter(linked.map(|entry| entry.status.id.inode));
-        let backed_up = &mut self.catalog.backed_up;
-        backed_up.retain(|inode| linked_inodes.contains(inode));
-    }
-
-    /// Adds the directories above the scratch files, which are local to this host, to the
-    /// checkpoint's list of files. Another host must re-create these directories before the files.
-    fn add_parents(&mut self) {
-        let Catalog {
-            entries,
-            scratch_space,
-            ..
-        } = &mut self.catalog;
-        let mut missing = BTreeSet::new();
-        for (file, entry) in entries.iter() {
-            if entry.is_scratch && !entry.is_system(file) {
-                // Ascend until a listed directory, `/` or the job's directory is reached.
-                let is_missing = |directory: &Location| {
-                    let is_top = directory.path().parent().is_none();
-                    !is_top && !entries.contains_key(directory)
-                };
-                missing.extend(file.ancestors().skip(1).take_while(is_missing));
-            }
-        }
-        for parent in missing {
-            let mut entry = Entry {
-                role: Role::Parent,
-                ..Entry::default()
-            };
-            if entry.refresh(&self.root, scratch_space, &parent) {
-                entries.insert(parent, entry);
-            }
-        }
-    }
-
-    /// Returns a predicate for the entries that stay in the checkpoint's list of files. Of the
-    /// closed files outside scratch space, it accepts the [`CLOSED_FILES_MAX`] with the latest
-    /// ctime. It accepts all open files and scratch files, because a restore needs them.
-    fn retention_filter(&self) -> impl Fn(&Entry) -> bool + use<> {
-        let entries = self.catalog.entries.values();
-        let mut ctimes: Vec<_> = entries
-            .filter(|entry| entry.is_closed_permanent_file())
-            .map(|entry| entry.status.changed)
-            .collect();
-        // `None` is less than every time, so all files are accepted if there are few enough.
-        let mut oldest_retained = None;
-        if let Some(excess) = ctimes.len().checked_sub(CLOSED_FILES_MAX) {
-            let (_, ctime, _) = ctimes.select_nth_unstable(excess);
-            oldest_retained = *ctime;
-        }
-        move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= oldest_retained
-    }
-
     /// Computes the missing checksums by which a restore detects changes to the listed regular
     /// files. Reads about `budget` bytes, and starts with the smallest files so that most files are
     /// covered.
     fn update_checksums(&mut self, mut budget: u64) {
-        let is_retained = self.retention_filter();
+        let is_retained = self.catalog.retention_filter();
         let mut files = Vec::from_iter(self.catalog.entries.iter_mut().filter(|(_, entry)| {
             // A file that was merely in `TMPDIR` at the job's start (staged) is never compared.
             is_retained(entry)

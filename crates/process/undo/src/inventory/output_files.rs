@@ -1,8 +1,8 @@
 //! Checks that the [output files](crate::output_files) still have what the job has written to them.
 
 use super::checksums::Likeness;
-use super::verdict::{OUTDATED, Present};
-use super::verify::compare;
+use super::verdict::{GROWN_SINCE_OLD_COPY, Present};
+use super::verify::compare_contents;
 use super::{Entry, Recovery, Role, Status};
 use crate::error::{Context as _, Result};
 use crate::output_files::{OUTPUT_BYTES_MAX, refill};
@@ -33,7 +33,7 @@ impl Recovery {
             let name = root.describe(&present.location);
             // If this is an old copy of a finished job, the additional output is its final result.
             if self.job_may_have_ended && present.status.size > entry.status.size {
-                conflicts.push(format!("{name}: {OUTDATED}"));
+                conflicts.push(format!("{name}: {GROWN_SINCE_OLD_COPY}"));
             } else if is_intact(root, entry, &present)? {
                 continue;
             } else if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
@@ -94,5 +94,5 @@ fn is_intact(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<bool> 
         return Ok(true);
     }
     Ok(!entry.has_shrunk(present.status)
-        && compare(root, entry, present)? <= Likeness::SamplesEqual)
+        && compare_contents(root, entry, present)? <= Likeness::SamplesEqual)
 }

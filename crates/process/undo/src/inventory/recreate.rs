@@ -1,5 +1,8 @@
 //! Re-creates files from a checkpoint.
 //!
+//! A *scratch* file or directory is local to one host. When the job moves, the copy on its former
+//! host is *abandoned*. A *draft* is a re-created file that still has a hidden, temporary name.
+//!
 //! Temporary directories are shared with other users and jobs. A file is therefore only removed if
 //! the job knows its inode, a name is only taken if it is free, and a directory that belonged to
 //! the user at the checkpoint is only used if it still does.
@@ -77,11 +80,122 @@ impl Catalog {
         }
     }
 
-    /// If the job has left `file` on this host, returns whether it is unchanged since.
+    /// Returns whether `file`, which has the status `now`, is unmodified since the job abandoned it
+    /// on this host. Returns `None` if it is not an abandoned copy.
     pub(super) fn compare_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
         let copies = self.abandoned.get(file)?;
         let (_, time) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
         Some(now.modified <= Some(*time) || now.kind() == libc::S_IFDIR)
+    }
+
+    /// Iterates over the scratch directories. Each precedes its subdirectories.
+    fn scratch_directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
+        self.entries
+            .iter()
+            .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)
+    }
+
+    /// Warns of scratch directories that another user may have planted: they are in a
+    /// world-writable directory, are not the inode from the checkpoint, and do not belong to this
+    /// user. This is no error, because the owner may be root, which a user namespace does not
+    /// reveal.
+    pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
+        let known = self.scratch_directories().map(|(location, _)| location);
+        let mut foreign = Vec::new();
+        for location in BTreeSet::from_iter(known.chain(&self.scratch_space.named)) {
+            let path = root.resolve(location);
+            let Some(now) = Status::at(&path) else {
+                continue;
+            };
+            let then = self.entries.get(location);
+            let is_known = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
+            // A directory such as `/tmp` is meant to be shared.
+            let is_sticky = now.mode & libc::S_ISVTX != 0;
+            let has_public_parent = || {
+                Status::at(&path.join("..")).is_some_and(|parent| parent.mode & libc::S_IWOTH != 0)
+            };
+            if !is_known && !is_sticky && has_public_parent() && !is_own(&path) {
+                foreign.push(root.describe(location));
+            }
+        }
+        if let Some(directory) = name_first(&foreign) {
+            host.warn(format!(
+                "{directory} belongs to another user, who can read and replace the program's \
+                 scratch files; unless that user is root, choose another TMPDIR"
+            ));
+        }
+    }
+
+    /// Records that a restore has abandoned, re-created or rolled back `files`, both in the list of
+    /// files and durably in the undo log, so that another restore from the same checkpoint knows
+    /// it. `make_record` builds the record for each batch of files.
+    pub(super) fn log_relocation(
+        &mut self,
+        context: &Context<'_>,
+        files: &[(Location, FileId)],
+        make_record: impl Fn(Vec<(Location, FileId)>) -> Relocation,
+    ) -> Result<()> {
+        for batch in files.chunks(BATCH_FILES) {
+            let relocation = make_record(batch.to_vec());
+            self.apply_relocation(&relocation);
+            context
+                .journal
+                .append(&Record::Note(Note::Relocated(relocation)));
+            context.journal.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Creates the checkpoint's scratch directories that this host lacks, and returns them. They
+    /// have mode 0700 until the caller has filled them.
+    fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
+        let root = context.root;
+        let mut created = Vec::new();
+        let mut in_use_again = Vec::new();
+        for (location, entry) in self.scratch_directories() {
+            let exists = entry.verify_directory(root, location)?;
+            if !exists {
+                create_or_mount_directory(root, location)?;
+                created.push(location.clone());
+            }
+        }
+        // A directory that the job has once left behind is deleted as an outdated copy when it is
+        // found. Log its present inode as re-created, so that the one in use is spared.
+        for (location, _) in self.scratch_directories() {
+            if self.abandoned.contains_key(location) {
+                let now = Status::at(&root.resolve(location)).unwrap_or_default();
+                in_use_again.push((location.clone(), now.id));
+            }
+        }
+        self.log_relocation(context, &in_use_again, Relocation::Recreated)?;
+        Ok(created)
+    }
+
+    /// Gives each listed file the identity that it has after the restore, and makes the next
+    /// checkpoint examine and store it again.
+    fn refresh_identities(&mut self, files: &Files) {
+        for (file, entry) in &mut self.entries {
+            let now = Status::at(&files.root.resolve(file)).unwrap_or_default();
+            // A database that has changed while the job was down has other writers.
+            let is_database = entry.uses_locks;
+            if is_database && now.modified != entry.status.modified {
+                files.recorder.state().other_writers.mark_contended(now.id);
+            }
+            entry.status.id = now.id;
+            entry.stored = None;
+            entry.is_touched = true;
+        }
+    }
+
+    /// Informs the recorder of the files that were in `TMPDIR` at the job's start (staged) and are
+    /// now missing, so that it stops the job if the program looks for one.
+    fn note_lost_staged_files(&mut self, files: &Files, policy: &Policy) {
+        let staged = &mut self.unlisted;
+        if policy.on_conflict != OnConflict::Stop {
+            // With `--on-conflict`, the user accepts the loss, so forget the missing files.
+            staged.take_missing(&files.root);
+        }
+        files.recorder.state().lost_staged_files = staged.clone().take_missing(&files.root);
     }
 }
 
@@ -173,19 +287,11 @@ impl Entry {
 }
 
 impl Recovery {
-    /// Iterates over the scratch directories. Each precedes its subdirectories.
-    fn directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
-        self.catalog
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)
-    }
-
     /// Checks before a rollback that no other user has planted one of the checkpoint's scratch
     /// directories. Also creates the missing ones that the program has not made itself, such as
     /// `TMPDIR`. The others are re-created after the rollback.
     pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
-        for (location, entry) in self.directories() {
+        for (location, entry) in self.catalog.scratch_directories() {
             // The job has renamed or deleted it after the checkpoint, which the rollback must undo
             // first.
             if self.is_renamed_or_deleted(location) {
@@ -200,57 +306,6 @@ impl Recovery {
         Ok(())
     }
 
-    /// Warns of scratch directories that another user may have planted: they are in a
-    /// world-writable directory, are not the inode from the checkpoint, and do not belong to this
-    /// user. This is no error, because the owner may be root, which a user namespace does not
-    /// reveal.
-    pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
-        let known = self.directories().map(|(location, _)| location);
-        let mut foreign = Vec::new();
-        for location in BTreeSet::from_iter(known.chain(&self.catalog.scratch_space.named)) {
-            let path = root.resolve(location);
-            let Some(now) = Status::at(&path) else {
-                continue;
-            };
-            let then = self.catalog.entries.get(location);
-            let is_known = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
-            // A directory such as `/tmp` is meant to be shared.
-            let is_sticky = now.mode & libc::S_ISVTX != 0;
-            let has_public_parent = || {
-                Status::at(&path.join("..")).is_some_and(|parent| parent.mode & libc::S_IWOTH != 0)
-            };
-            if !is_known && !is_sticky && has_public_parent() && !is_own(&path) {
-                foreign.push(root.describe(location));
-            }
-        }
-        if let Some(directory) = name_first(&foreign) {
-            host.warn(format!(
-                "{directory} belongs to another user, who can read and replace the program's \
-                 scratch files; unless that user is root, choose another TMPDIR"
-            ));
-        }
-    }
-
-    /// Records that a restore has abandoned, re-created or rolled back `files`, both in the list of
-    /// files and durably in the undo log, so that another restore from the same checkpoint knows
-    /// it. `make_record` builds the record for each batch of files.
-    pub(super) fn log_relocation(
-        &mut self,
-        context: &Context<'_>,
-        files: &[(Location, FileId)],
-        make_record: impl Fn(Vec<(Location, FileId)>) -> Relocation,
-    ) -> Result<()> {
-        for batch in files.chunks(BATCH_FILES) {
-            let relocation = make_record(batch.to_vec());
-            self.catalog.apply_relocation(&relocation);
-            context
-                .journal
-                .append(&Record::Note(Note::Relocated(relocation)));
-            context.journal.sync()?;
-        }
-        Ok(())
-    }
-
     /// Re-creates the files and directories that are still missing after the rollback from the
     /// checkpoint, whose pages `source` fetches. Returns in-memory copies of the files that cannot
     /// be put in place, such as another host's system libraries, for the program to open instead.
@@ -260,7 +315,7 @@ impl Recovery {
         source: &mut LoadPages<'_>,
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let root = context.root;
-        let new_directories = self.recreate_directories(context)?;
+        let new_directories = self.catalog.recreate_directories(context)?;
         // Put back each SQLite write-ahead log that another process has merged and deleted.
         for MergedLog { log, backup, .. } in &self.merged_logs {
             let linked = fs::hard_link(backup, root.resolve(log));
@@ -287,31 +342,6 @@ impl Recovery {
         self.create_substitutes(root, source)
     }
 
-    /// Creates the checkpoint's scratch directories that this host lacks, and returns them. They
-    /// have mode 0700 until the caller has filled them.
-    fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
-        let root = context.root;
-        let mut created = Vec::new();
-        let mut in_use_again = Vec::new();
-        for (location, entry) in self.directories() {
-            let exists = entry.verify_directory(root, location)?;
-            if !exists {
-                create_or_mount_directory(root, location)?;
-                created.push(location.clone());
-            }
-        }
-        // A directory that the job has once left behind is deleted as an outdated copy when it is
-        // found. Log its present inode as re-created, so that the one in use is spared.
-        for (location, _) in self.directories() {
-            if self.catalog.abandoned.contains_key(location) {
-                let now = Status::at(&root.resolve(location)).unwrap_or_default();
-                in_use_again.push((location.clone(), now.id));
-            }
-        }
-        self.log_relocation(context, &in_use_again, Relocation::Recreated)?;
-        Ok(created)
-    }
-
     /// Loads the `substituted` files from the checkpoint into memfds. These are inputs, such as
     /// system libraries, that this host lacks or has in another version. The restored program gets
     /// the memfd instead of the file that it had open.
@@ -335,44 +365,17 @@ impl Recovery {
     /// the basis of the next checkpoint. `saved` is the unmodified list from the restored
     /// checkpoint.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
-        self.refresh_identities(files);
+        self.catalog.refresh_identities(files);
         if !self.merged_logs.is_empty() {
             // Another process has merged a write-ahead log into its database. A second rollback to
             // this checkpoint could no longer verify that database, so request a new checkpoint.
             files.recorder.state().other_writers.needs_checkpoint = true;
         }
-        self.note_lost_staged_files(files, policy);
+        self.catalog.note_lost_staged_files(files, policy);
         // The program must continue to see the old inode numbers of re-created files.
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
-    }
-
-    /// Gives each listed file the identity that it has after the restore, and makes the next
-    /// checkpoint examine and store it again.
-    fn refresh_identities(&mut self, files: &Files) {
-        for (file, entry) in &mut self.catalog.entries {
-            let now = Status::at(&files.root.resolve(file)).unwrap_or_default();
-            // A database that has changed while the job was down has other writers.
-            let is_database = entry.uses_locks;
-            if is_database && now.modified != entry.status.modified {
-                files.recorder.state().other_writers.mark_contended(now.id);
-            }
-            entry.status.id = now.id;
-            entry.stored = None;
-            entry.is_touched = true;
-        }
-    }
-
-    /// Informs the recorder of the files that were in `TMPDIR` at the job's start (staged) and are
-    /// now missing, so that it stops the job if the program looks for one.
-    fn note_lost_staged_files(&mut self, files: &Files, policy: &Policy) {
-        let staged = &mut self.catalog.unlisted;
-        if policy.on_conflict != OnConflict::Stop {
-            // With `--on-conflict`, the user accepts the loss, so forget the missing files.
-            staged.take_missing(&files.root);
-        }
-        files.recorder.state().lost_staged_files = staged.clone().take_missing(&files.root);
     }
 
     /// Returns one existing path of each listed file that has several hard links.
@@ -437,7 +440,8 @@ impl Recovery {
         let new_ids = self.write_drafts(context, source, drafts, &mut unsynced)?;
         self.warn_of_unshared_files(context);
         unsynced.sync()?;
-        self.log_relocation(context, &new_ids, Relocation::Recreated)?;
+        self.catalog
+            .log_relocation(context, &new_ids, Relocation::Recreated)?;
 
         for (file, draft) in self.missing.iter().zip(drafts) {
             // Unlike a rename, a link fails if another process has taken the name meanwhile.

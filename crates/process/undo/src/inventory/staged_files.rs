@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
+use super::{Catalog, Entry, Inventory, Recovery, Role, Status, Usage, is_own};
 use crate::access::readable_entries;
 use crate::error::{Error, Result};
 use crate::log::record::{Note, Record};
@@ -236,12 +236,27 @@ impl Inventory {
     }
 }
 
+impl Catalog {
+    /// Returns the program's temporary directories that have the same inode as at the checkpoint.
+    fn surviving_temporary_directories(&self, root: &Root) -> Vec<Location> {
+        let mut directories = self.scratch_space.named.clone();
+        directories.retain(|directory| {
+            let now = Status::at(&root.resolve(directory));
+            match (now, self.entries.get(directory)) {
+                (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
+                _ => false,
+            }
+        });
+        directories
+    }
+}
+
 impl Recovery {
     /// Drops the missing staged files that the restore cannot or should not re-create from the
     /// checkpoint's list. Staged files were in `TMPDIR` at the job's start, and may belong to other
     /// jobs. Only their names remain (`unlisted`), so that the job stops if it looks for one.
     pub(super) fn drop_lost_staged_files(&mut self, root: &Root) {
-        let surviving_directories = self.surviving_temporary_directories(root);
+        let surviving_directories = self.catalog.surviving_temporary_directories(root);
         // In reverse order, a directory is examined after its children.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let entry = &self.catalog.entries[&file];
@@ -269,18 +284,5 @@ impl Recovery {
                 self.catalog.unlisted.insert(&file);
             }
         }
-    }
-
-    /// Returns the program's temporary directories that have the same inode as at the checkpoint.
-    fn surviving_temporary_directories(&self, root: &Root) -> Vec<Location> {
-        let mut directories = self.catalog.scratch_space.named.clone();
-        directories.retain(|directory| {
-            let now = Status::at(&root.resolve(directory));
-            match (now, self.catalog.entries.get(directory)) {
-                (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
-                _ => false,
-            }
-        });
-        directories
     }
 }

@@ -1,4 +1,7 @@
 //! The contents of files in a checkpoint. They have addresses, and are stored like memory.
+//!
+//! Each stored file gets a range of *addresses*, at which the checkpoint holds its pages. A page is
+//! *dirty* if it may have changed since it was last stored.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

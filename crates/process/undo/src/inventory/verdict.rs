@@ -19,13 +19,14 @@ pub(super) enum Verdict {
     Refuse(&'static str),
 }
 
-pub(super) const OUTDATED: &str = "it has grown, and this may be an older copy of the job's --dir";
-const LOCKED: &str =
+pub(super) const GROWN_SINCE_OLD_COPY: &str =
+    "it has grown, and this may be an older copy of the job's --dir";
+const CHANGED_UNDER_LOCK: &str =
     "it has changed although the program held a lock on it, so continuing can corrupt it";
 const SHRUNK: &str = "it has shrunk since the checkpoint";
 const DIFFERENT: &str = "its contents have changed since the checkpoint";
-const CHANGED: &str = "another process has changed it";
-const TOUCHED: &str = "its timestamps have changed since the checkpoint";
+const OTHER_WRITER: &str = "another process has changed it";
+const OTHER_TIMESTAMPS: &str = "its timestamps have changed since the checkpoint";
 pub(super) const REFUSE_OTHER_FILE: Verdict = Verdict::Refuse("another file has taken its name");
 
 /// A file of the checkpoint, as it is before the rollback.
@@ -107,7 +108,7 @@ impl Comparison<'_> {
         }
         // If this is an old copy of a finished job, the larger file is its final result.
         if self.has_grown() && self.job_may_have_ended {
-            return Some(Verdict::Refuse(OUTDATED));
+            return Some(Verdict::Refuse(GROWN_SINCE_OLD_COPY));
         }
         if entry.is_closed_permanent_file() {
             return Some(self.judge_closed_file());
@@ -147,7 +148,7 @@ impl Comparison<'_> {
         // A program that held a lock relies on the whole file being unchanged.
         let differs = matches!(likeness, Likeness::OwnPartsEqual | Likeness::Different);
         if entry.lock != RangeLock::None && (differs || self.has_grown()) {
-            return Verdict::Refuse(LOCKED);
+            return Verdict::Refuse(CHANGED_UNDER_LOCK);
         }
         if entry.has_shrunk(present.status) {
             return Verdict::Refuse(SHRUNK);
@@ -192,7 +193,7 @@ impl Comparison<'_> {
         } else if times_show_no_other_writer(self.entry.status, self.present) {
             self.judge_equal_contents()
         } else {
-            Verdict::Refuse(TOUCHED)
+            Verdict::Refuse(OTHER_TIMESTAMPS)
         }
     }
 
@@ -204,7 +205,7 @@ impl Comparison<'_> {
         if may_have_other_writers && self.entry.checksums.covers_own(self.entry.status.size) {
             Verdict::Warn
         } else {
-            Verdict::Refuse(CHANGED)
+            Verdict::Refuse(OTHER_WRITER)
         }
     }
 }
@@ -284,14 +285,14 @@ mod tests {
         let cases: [(Variation, Likeness, Verdict); 12] = [
             (|_, _| {}, Different, Keep),
             (|_, now| now.modified = LATER, Equal, Keep),
-            (|_, now| now.modified = LATER, SamplesEqual, Refuse(TOUCHED)),
-            (|_, now| now.modified = LATER, OwnPartsEqual, Refuse(CHANGED)),
+            (|_, now| now.modified = LATER, SamplesEqual, Refuse(OTHER_TIMESTAMPS)),
+            (|_, now| now.modified = LATER, OwnPartsEqual, Refuse(OTHER_WRITER)),
             (|_, now| now.modified = LATER, Different, Refuse(DIFFERENT)),
             (|_, now| now.size = 50, Different, Refuse(SHRUNK)),
             (|_, now| now.size = 200, Equal, Warn),
             (|_, now| now.id.inode = 1, Equal, Keep),
             (|_, now| { now.id.inode = 1; now.modified = LATER }, SamplesEqual, REFUSE_OTHER_FILE),
-            (|then, now| { then.lock = RangeLock::Read; now.size = 200 }, Equal, Refuse(LOCKED)),
+            (|then, now| { then.lock = RangeLock::Read; now.size = 200 }, Equal, Refuse(CHANGED_UNDER_LOCK)),
             (|then, now| { then.usage = Usage::Closed; now.size = 50 }, Different, Warn),
             (|then, now| { then.access = libc::S_IWUSR; now.modified = LATER }, OwnPartsEqual, Warn),
         ];

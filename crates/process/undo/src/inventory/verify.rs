@@ -22,7 +22,8 @@ use crate::shared_paths::summarize;
 use crate::warnings::name_first;
 use crate::{FileId, Location, OnConflict, Policy, RangeSet, Root, Snapshot};
 
-const SEPARATED: &str = "it is missing, and writes to a copy would not reach its other hard links";
+const LOST_HARD_LINKS: &str =
+    "it is missing, and writes to a copy would not reach its other hard links";
 
 /// A file of the checkpoint, and the one that will have its name after the rollback.
 struct Examined<'a> {
@@ -49,7 +50,7 @@ struct Findings {
 /// The state of the inventory during a restore.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    pub(super) catalog: Catalog,
+    pub(crate) catalog: Catalog,
     /// The names that the program has renamed or deleted since the checkpoint.
     moved: BTreeSet<Location>,
     /// Whether the job has ended since the checkpoint, as far as the [`Marker`] shows.
@@ -61,6 +62,29 @@ pub(crate) struct Recovery {
     /// The output files to refill.
     pub(super) truncated: Vec<Location>,
     pub(super) merged_logs: Vec<MergedLog>,
+}
+
+impl Catalog {
+    /// Returns whether the job has written files below its working directory, so that it cannot
+    /// continue on a host that does not see that directory. Checks both the checkpoint's list of
+    /// files and the `changes` since the checkpoint. Temporary files do not count.
+    fn has_results_in_job_directory(&self, changes: &ChangeSet) -> bool {
+        // Locations below the working directory are the relative ones.
+        let is_result =
+            |file: &Location| file.path().is_relative() && !self.scratch_space.is_temporary(file);
+        let mut before_checkpoint = self.entries.iter();
+        let mut after_checkpoint = changes
+            .claimed()
+            .filter_map(|(id, _)| changes.old_location(id));
+        before_checkpoint.any(|(file, entry)| entry.is_written_by_job() && is_result(file))
+            || after_checkpoint.any(|file| is_result(&file))
+    }
+
+    pub(crate) fn is_created_by_job(&self, file: &Location) -> bool {
+        self.entries
+            .get(file)
+            .is_some_and(|it| it.role == Role::Created)
+    }
 }
 
 impl Recovery {
@@ -117,33 +141,17 @@ impl Recovery {
         }
         // An unrelated working directory only shares the path of the job's original one, as on
         // another host's own disk.
-        if root.is_unrelated && recovery.has_results_in_job_directory(changes) {
+        if root.is_unrelated && recovery.catalog.has_results_in_job_directory(changes) {
             let text = "this host does not see the directory in which the job has written files; \
                         if it was moved, resume the job from its new location, and otherwise put \
                         it on a file system that all hosts share";
             return Err(Error::Incompatible(text.to_owned()));
         }
 
-        recovery.merged_logs = recovery.find_merged_logs(root, changes);
+        recovery.merged_logs = recovery.catalog.find_merged_logs(root, changes);
         recovery.drop_lost_staged_files(root);
         recovery.prepare_directories(root)?;
         Ok(recovery)
-    }
-
-    /// Returns whether the job has written files below its working directory, so that it cannot
-    /// continue on a host that does not see that directory. Checks both the checkpoint's list of
-    /// files and the `changes` since the checkpoint. Temporary files do not count.
-    fn has_results_in_job_directory(&self, changes: &ChangeSet) -> bool {
-        // Locations below the working directory are the relative ones.
-        let is_result = |file: &Location| {
-            file.path().is_relative() && !self.catalog.scratch_space.is_temporary(file)
-        };
-        let mut before_checkpoint = self.catalog.entries.iter();
-        let mut after_checkpoint = changes
-            .claimed()
-            .filter_map(|(id, _)| changes.old_location(id));
-        before_checkpoint.any(|(file, entry)| entry.is_written_by_job() && is_result(file))
-            || after_checkpoint.any(|file| is_result(&file))
     }
 
     /// Returns whether the job has renamed or deleted `file`, or a directory above it, since the
@@ -152,7 +160,8 @@ impl Recovery {
         file.ancestors().any(|it| self.moved.contains(&it))
     }
 
-    /// Returns whether the inventory deals with the loss of `file`.
+    /// Returns whether the rollback can ignore that `file` is lost, because the restore handles it
+    /// separately: it is a scratch file, or the checkpoint has its contents and can re-create it.
     pub(crate) fn covers_loss_of(&self, root: &Root, file: &Location) -> bool {
         let is_stored = self
             .catalog
@@ -162,13 +171,6 @@ impl Recovery {
         let is_vacant =
             self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
         self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
-    }
-
-    pub(crate) fn is_created_by_job(&self, file: &Location) -> bool {
-        self.catalog
-            .entries
-            .get(file)
-            .is_some_and(|it| it.role == Role::Created)
     }
 
     /// Predicts, before the rollback, which file will have the name `file` afterwards. Returns
@@ -230,13 +232,13 @@ impl Recovery {
         open: &[&Location],
     ) -> Result<Vec<String>> {
         let root = context.root;
-        self.warn_of_foreign_directories(root, context.host);
+        self.catalog.warn_of_foreign_directories(root, context.host);
         let conflicts = self.check_outputs(context, scan)?;
         // Conflicting files would stay as they are, which is never safe for an open SQLite
         // database.
         if context.policy.on_conflict != OnConflict::RollBack {
             for kept in &plan.conflicting_paths {
-                self.check_write_ahead_log(root, kept)?;
+                self.catalog.check_write_ahead_log(root, kept)?;
             }
         }
         self.check_unlisted_objects_exist(root, open)?;
@@ -294,7 +296,9 @@ impl Recovery {
 
         let name = root.describe(file);
         if may_be_written && !links_may_be_backups {
-            findings.conflicts.push(format!("{name}: {SEPARATED}"));
+            findings
+                .conflicts
+                .push(format!("{name}: {LOST_HARD_LINKS}"));
         } else {
             findings.separated.push(name);
         }
@@ -376,7 +380,7 @@ impl Recovery {
                 root.describe(file)
             )));
         }
-        self.check_write_ahead_log(root, file)
+        self.catalog.check_write_ahead_log(root, file)
     }
 
     /// Warns of the differences from the checkpoint that do not stop the restore: lost hard links,
@@ -474,7 +478,7 @@ impl Recovery {
         let likeness = if entry.has_shrunk(present.status) {
             Likeness::Different
         } else {
-            compare(root, entry, present)?
+            compare_contents(root, entry, present)?
         };
         Ok(comparison.judge_contents(likeness))
     }
@@ -513,7 +517,11 @@ fn count_separated_links(files: &[Examined<'_>]) -> BTreeMap<FileId, u64> {
 
 /// Compares the checkpoint's checksums in `entry` with the contents that the `present` file will
 /// have after the rollback. The file is not changed: its saved old bytes are overlaid in memory.
-pub(super) fn compare(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<Likeness> {
+pub(super) fn compare_contents(
+    root: &Root,
+    entry: &Entry,
+    present: &Present<'_>,
+) -> Result<Likeness> {
     if present.status.kind() != libc::S_IFREG {
         return Ok(Likeness::Different);
     }

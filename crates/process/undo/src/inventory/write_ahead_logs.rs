@@ -57,6 +57,30 @@ impl Catalog {
             })
         })
     }
+
+    /// Called for a `file` that would stay as another process has left it. Fails if the program had
+    /// it open as an SQLite database in WAL mode, or as the log of one. The program's outdated log
+    /// would override the other process's pages, so not even `--on-conflict` permits that.
+    pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
+        let mut databases = self.open_databases();
+        let Some(open) = databases.find(|open| open.database == file || open.log == file) else {
+            return Ok(());
+        };
+        Err(Error::Incompatible(format!(
+            "cannot resume the program's connection to {}, because another process has that \
+             database open or has changed it, and continuing would corrupt it; close it or put it \
+             back as it was, or start over with a new --dir",
+            root.describe(open.database)
+        )))
+    }
+
+    /// Returns the logs that other processes have copied into their databases since the checkpoint.
+    pub(super) fn find_merged_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<MergedLog> {
+        let databases = self.open_databases();
+        databases
+            .filter_map(|it| it.find_merged_log(root, changes))
+            .collect()
+    }
 }
 
 impl OpenDatabase<'_> {
@@ -118,33 +142,9 @@ impl Files {
 }
 
 impl Recovery {
-    /// Called for a `file` that would stay as another process has left it. Fails if the program had
-    /// it open as an SQLite database in WAL mode, or as the log of one. The program's outdated log
-    /// would override the other process's pages, so not even `--on-conflict` permits that.
-    pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
-        let mut databases = self.catalog.open_databases();
-        let Some(open) = databases.find(|open| open.database == file || open.log == file) else {
-            return Ok(());
-        };
-        Err(Error::Incompatible(format!(
-            "cannot resume the program's connection to {}, because another process has that \
-             database open or has changed it, and continuing would corrupt it; close it or put it \
-             back as it was, or start over with a new --dir",
-            root.describe(open.database)
-        )))
-    }
-
     /// Returns whether `file` belongs to the database of a [`MergedLog`].
     pub(super) fn belongs_to_merged_database(&self, file: &Location) -> bool {
         let mut databases = self.merged_logs.iter().map(|it| it.database.path());
         databases.any(|it| crate::shared_paths::is_journal_of(file.path(), it))
-    }
-
-    /// Returns the logs that other processes have copied into their databases since the checkpoint.
-    pub(super) fn find_merged_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<MergedLog> {
-        let databases = self.catalog.open_databases();
-        databases
-            .filter_map(|it| it.find_merged_log(root, changes))
-            .collect()
     }
 }

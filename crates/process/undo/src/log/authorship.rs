@@ -1,5 +1,8 @@
 //! Decides from sizes and timestamps whether the job or another process has changed an object
 //! (invariant 3).
+//!
+//! An *unfinished change* is one that the log announces, but whose resulting size and times it does
+//! not have.
 
 use std::ops::Range;
 

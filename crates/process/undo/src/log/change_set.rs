@@ -3,6 +3,9 @@
 //!
 //! The recorder has the change set of the current epoch. A rollback builds one from all records
 //! since its checkpoint, in which the first claim of each object or name takes precedence.
+//!
+//! Each object has a *node*. Its *version* is its size and its times, and its *claim* is its state
+//! before the job's first change. The *occupant* of a directory entry is the object it refers to.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

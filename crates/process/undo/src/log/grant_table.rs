@@ -1,7 +1,8 @@
 //! The memory that the recorder shares with the program's threads, and with its own successor.
 //!
 //! It is a file in `/dev/shm`, so a rollback on the same host still finds it after all processes
-//! have been killed. The program maps only the first two parts.
+//! have been killed. The program maps only the first two parts. A *grant* lets its threads write
+//! one file on the *fast path*, without a request to the recorder. Each grant occupies a *slot*.
 //!
 //! ```text
 //!   │ header │ a hash table of grants │ a ring with the latest records of the journal │
@@ -25,7 +26,7 @@ use super::record::{Change, ChangeKind, Event, Head};
 use crate::access::{Inode, create_private, readable_entries};
 use crate::location::has_name_prefix;
 use crate::stat::{Time, Version};
-use crate::{BACKUP_PREFIX, FileId, Root, SharedWords, Stat};
+use crate::{BACKUP_PREFIX, FileId, Root, SharedWords, Stat, arch};
 
 const DIRECTORY: &str = "/dev/shm";
 /// Age at which the table of a job that no longer runs on this host is deleted.
@@ -224,7 +225,7 @@ impl GrantTable {
         let is_abandoned = |it| it != RECORDER && it % (1 << slot::PID_BITS) == pid as u64;
         for grant in self.occupied() {
             let lock = grant.word(slot::LOCK);
-            let _ = lock.fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
+            let _ = lock.fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(UNLOCKED));
         }
     }
 
@@ -262,8 +263,30 @@ impl GrantTable {
         slots.filter(move |slot| slot.belongs_to(id))
     }
 
+    /// Returns whether a thread has used the grant of file `id` since its changes were recorded.
+    pub(crate) fn has_unrecorded_changes(&self, id: FileId) -> bool {
+        self.slots_of(id).any(Slot::is_used)
+    }
+
+    /// Returns the index of the slot that file `id` can take at the least cost: preferably one
+    /// without unrecorded writes, then a disabled one, and otherwise a pseudorandom one.
+    pub(crate) fn cheapest_slot_for(&self, id: FileId) -> usize {
+        // Tuples compare field by field, and `false` is less than `true`.
+        let eviction_cost = |index: &usize| {
+            let grant = self.slot(*index);
+            let pseudorandom = arch::cycles().wrapping_mul(slot::HASH);
+            let has_unrecorded_writes = grant.is_used();
+            let is_enabled = grant.has_flag(slot::IS_ENABLED);
+            (has_unrecorded_writes, is_enabled, pseudorandom)
+        };
+        // There is always at least one candidate.
+        Self::candidates(id)
+            .min_by_key(eviction_cost)
+            .unwrap_or_default()
+    }
+
     /// Returns the indexes of the slots that file `id` can use.
-    pub(crate) fn candidates(id: FileId) -> Range<usize> {
+    fn candidates(id: FileId) -> Range<usize> {
         let first = (id.inode.wrapping_mul(slot::HASH) >> (64 - slot::HASH_BITS)) as usize;
         first..first + slot::PROBES
     }

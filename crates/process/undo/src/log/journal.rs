@@ -2,9 +2,13 @@
 //!
 //! A record is first copied to the ring of the [`GrantTable`], where it survives a kill. Threads
 //! that need durable records share one sync.
+//!
+//! A *lease* is a record of the period in which the job may change files. Under a *lazy* lease,
+//! changes may precede the sync of their records, and *grants* let the program's threads write on
+//! the *fast path*, without a request to the recorder.
 
 use std::sync::atomic::Ordering::{Acquire, Release};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,7 +20,7 @@ use super::record::{Lease, Record};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
 use crate::stat::{MILLISECOND, SECOND, Time, now};
-use crate::{Error, Host, Result, Root, arch, lock, random};
+use crate::{Durability, Error, Host, Result, Root, arch, lock, random};
 
 /// Raise the version when any type in a [`Record`] changes.
 const FORMAT: Format = Format::new("undo record", 7);
@@ -76,6 +80,10 @@ impl Queue {
         if self.lease.is_some() && self.lease_record_end <= bytes {
             self.durable_lease = self.lease;
         }
+    }
+
+    fn is_sync_required(&self) -> bool {
+        self.durable_end < self.required_end
     }
 
     fn check_not_failed(&self) -> Result<()> {
@@ -161,8 +169,7 @@ impl Journal {
     }
 
     /// Writes what a killed execution could not: its queued records, the fast-path writes that its
-    /// grants describe, and the end of its lease (the period in which it could change files).
-    /// Returns the new end of the log.
+    /// grants describe, and the end of its lease. Returns the new end of the log.
     fn complete_after_kill(&self) -> Result<u64> {
         for index in 0..slot::COUNT {
             let grant = self.table.slot(index);
@@ -220,10 +227,10 @@ impl Journal {
         let queue = lock(&self.queue);
         queue.check_not_failed()?;
         let required_end = queue.required_end;
-        let needs_sync = queue.durable_end < required_end;
+        let needs_sync = queue.is_sync_required();
         drop(queue);
         if needs_sync {
-            self.send_and_sync(required_end)?;
+            self.sync_up_to(required_end)?;
         }
         Ok(())
     }
@@ -235,8 +242,7 @@ impl Journal {
 
     /// Returns whether the next change must wait for a sync.
     pub(crate) fn is_sync_required(&self) -> bool {
-        let queue = lock(&self.queue);
-        queue.durable_end < queue.required_end
+        lock(&self.queue).is_sync_required()
     }
 
     /// Waits until the ring has space for a large record.
@@ -252,29 +258,40 @@ impl Journal {
 
     /// Makes all records durable, and returns the position that follows them.
     pub(crate) fn sync(&self) -> Result<u64> {
-        self.send_and_sync(self.len())
+        self.sync_up_to(self.len())
     }
 
     /// Passes all records to the host without a sync, and returns the position that follows them.
     pub(crate) fn send_queued(&self) -> Result<u64> {
-        self.send_and_sync(0)
+        let mut position = lock(&self.position);
+        let queue = lock(&self.queue);
+        queue.check_not_failed()?;
+        self.send(&mut position, queue, Durability::Deferred)
     }
 
-    /// Sends all queued records to the host, which stores the undo log, and ensures that the first
-    /// `durable_bytes` of this journal's records are durable. With zero, they are only sent.
-    ///
-    /// Returns the position of the log's next entry.
-    fn send_and_sync(&self, durable_bytes: u64) -> Result<u64> {
+    /// Ensures that the first `bytes` of this journal's records are durable, and returns the
+    /// position of the log's next entry.
+    fn sync_up_to(&self, bytes: u64) -> Result<u64> {
         // This lock serializes the writers, so that the threads that wait here share one sync.
         let mut position = lock(&self.position);
-        let mut queue = lock(&self.queue);
+        let queue = lock(&self.queue);
         queue.check_not_failed()?;
-        let is_sync_requested = durable_bytes > 0;
-        let needs_sync = queue.durable_end < durable_bytes;
-        if is_sync_requested && !needs_sync {
+        if queue.durable_end >= bytes {
             // Another thread's sync has covered these records.
             return Ok(*position);
         }
+        self.send(&mut position, queue, Durability::Immediate)
+    }
+
+    /// Empties and unlocks `queue`, and appends its records to the host's log with `durability`.
+    /// Advances `position`, the locked position of the log's next entry, and returns its new value.
+    fn send(
+        &self,
+        position: &mut u64,
+        mut queue: MutexGuard<'_, Queue>,
+        durability: Durability,
+    ) -> Result<u64> {
+        let needs_sync = durability == Durability::Immediate;
         let mut batches = std::mem::take(&mut queue.batches);
         let queue_end = queue.end;
         drop(queue);
@@ -297,8 +314,11 @@ impl Journal {
                 records: records.into(),
             })?;
             // A sync of the last batch covers the earlier ones too.
-            let syncs = needs_sync && batch_end == queue_end;
-            let appended = self.host.append(&entry, syncs);
+            let appended = if batch_end == queue_end {
+                self.host.append(&entry, durability)
+            } else {
+                self.host.append(&entry, Durability::Deferred)
+            };
             *position = appended.inspect_err(|error| self.fail(error))?;
         }
         if needs_sync {
@@ -329,6 +349,11 @@ impl Journal {
     /// Returns the latest lease, unless it has been released.
     pub(crate) fn lease(&self) -> Option<Lease> {
         lock(&self.queue).lease
+    }
+
+    /// Returns whether changes may precede the sync of their records (invariant 2).
+    pub(crate) fn is_lazy(&self) -> bool {
+        self.lease().is_some_and(|it| it.lazy_since.is_some())
     }
 
     /// Adds a lease. All changes before `lazy_since` must have their records.
@@ -362,8 +387,8 @@ impl Journal {
     }
 
     /// Waits until the job may start a change to a file. The records that require a sync must be
-    /// durable, and so must a lease (the logged period in which the job may change files) with
-    /// enough time left. Renews the lease if necessary, and extends the fast path's write grants.
+    /// durable, and so must a lease with enough time left. Renews the lease if necessary, and
+    /// extends the grants.
     pub(crate) fn wait_before_change(&self) -> Result<()> {
         loop {
             self.sync_if_required()?;

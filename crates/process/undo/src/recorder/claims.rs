@@ -1,5 +1,9 @@
 //! Adds objects to the change set, claims them before their first change (invariant 1), and
 //! notices the changes of other processes (invariant 3).
+//!
+//! The *change set* has a *node* for each file or directory that the job has touched in this
+//! *epoch*, the time since the last checkpoint. A *claim* records an object's original state. Its
+//! *version* is its size and its times.
 
 use std::fs::File;
 
@@ -23,8 +27,8 @@ const SKEW_MAX: Time = 60 * SECOND;
 const SKEW_TOLERANCE: Time = 2 * SECOND;
 
 impl Recorder {
-    /// Returns the node (the entry in this epoch's change set) of a file or directory that the
-    /// thread `caller` has open, and adds the node if the object is not known yet.
+    /// Returns the node of a file or directory that the thread `caller` has open, and adds the node
+    /// if the object is not known yet.
     ///
     /// Returns `None` if changes to the object need no undo records, because no rollback could
     /// reach it: it has no name, is a kernel file, or is visible only in a container.
@@ -95,6 +99,7 @@ impl Recorder {
         if name.as_ref().is_some_and(|it| state.changes.is_pending(it)) {
             return Err(Error::Busy);
         }
+        // Each record gives the object one name. The last one becomes its current location.
         if outside_link.is_some() {
             self.record(state, Record::Found(stat.id, stat.kind(), outside_link));
         }
@@ -222,7 +227,7 @@ impl Recorder {
         // That is acceptable unless a rollback needs this record to know what to restore, or to
         // tell the job's change from those of other writers.
         let has_other_writers = node.is_some_and(|it| it.sharing.is_contended);
-        let may_sync_later = self.is_lazy() && !is_first_of_its_kind && !has_other_writers;
+        let may_sync_later = self.journal.is_lazy() && !is_first_of_its_kind && !has_other_writers;
         if !may_sync_later {
             self.journal.require_sync();
         }
@@ -292,7 +297,7 @@ impl Recorder {
     pub(super) fn check_status_time(&self, stat: &Stat) {
         // Fast-path writes that are not recorded yet would explain the time too. They move from
         // shared memory to the change set, so checking in this order cannot miss them.
-        if self.has_unrecorded_changes(stat.id) {
+        if self.journal.table.has_unrecorded_changes(stat.id) {
             return;
         }
 
@@ -335,9 +340,9 @@ impl Recorder {
         let record_foreign_size = |size: u64| {
             self.record_event(stat.id, Event::Foreign(stat.version.with_size(size)));
         };
-        // Shrink the file, which withdraws the job's bytes from the offset where it expected them.
+        // Only the log changes. First withdraw the job's bytes from where it has expected them.
         record_foreign_size(append.intended.start);
-        // Grow it by the other process's bytes, and then by the job's.
+        // Then log the other process's bytes, and the job's after them.
         record_foreign_size(append.actual.start);
         self.record_own_append(stat.id, append.actual);
     }

@@ -7,7 +7,7 @@
 //!
 //! A file server reports an exceeded quota only when the data is flushed, which is too late to
 //! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
-//! flushes each write while backups exist.
+//! flushes each write while backups exist. (A *grant* lets the program write without a request.)
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,19 +20,19 @@ use std::time::{Duration, Instant};
 use rustix::fs::fstatvfs;
 
 use super::contents::Target;
+use super::write::WriteFailure;
 use super::{Recorder, State};
-use crate::Location;
-use crate::backup::BackupDirectory;
+use crate::backup::{BackupDirectory, Backups};
 use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::log::record::{Note, Record};
 use crate::nfs::FileSystem;
-use crate::{Error, Files, GrantTable, Operation, Outcome, Result, Write};
+use crate::{Error, Files, GrantTable, Location, Operation, Outcome, Result, Write};
 
 /// Maximum size of the records of one epoch. A checkpoint is attempted much earlier.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// Maximum number of objects that a forfeited epoch remembers.
-const FORFEITED_NODES_MAX: usize = 100_000;
+pub(crate) const FORFEITED_NODES_MAX: usize = 100_000;
 /// Number of written bytes between two checks of the free space.
 const CHECK_BYTES: u64 = 1 << 20;
 /// The least number of bytes that a call counts as.
@@ -49,13 +49,32 @@ const SHORTAGE_PERIOD: Duration = Duration::from_secs(60);
 const RELEASE_DELAY: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// The result of a request for a checkpoint that frees the backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reclaim {
+    /// The checkpoint was taken.
+    Checkpointed,
+    /// No checkpoint was possible.
+    CheckpointImpossible,
+}
+
+/// What must happen before a file operation, for the sake of disk space.
+enum Admission {
+    Proceed,
+    WaitForCheckpoint,
+    CheckFreeSpace,
+}
+
+/// What is known about the disk space, and about the attempts to free some.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     /// While changes wait for a checkpoint, the number of backup directories when it was requested.
     directories_at_request: Option<usize>,
     /// Whether a call has failed, and waits for that checkpoint.
     has_failed_call: bool,
+    /// When the changes have last stopped waiting for such a checkpoint.
     released_at: Option<Instant>,
+    /// Number of bytes that count as written since the latest check of the free space.
     unchecked_bytes: u64,
     /// Whether a request for a checkpoint has failed in this epoch.
     was_checkpoint_refused: bool,
@@ -78,6 +97,25 @@ impl Space {
             {
                 entry.insert(location);
             }
+        }
+    }
+
+    /// Counts a file operation that is about to write `new_bytes`, and decides what must precede
+    /// it. Free space is checked only once per `CHECK_BYTES` of writes, to keep most calls cheap.
+    fn admit(&mut self, new_bytes: u64) -> Admission {
+        // Every call counts, so that operations without data also lead to a check.
+        self.count_unchecked_bytes(CALL_BYTES);
+
+        let is_checkpoint_requested = self.directories_at_request.is_some();
+        let is_check_due = self.unchecked_bytes.saturating_add(new_bytes) >= CHECK_BYTES;
+        if is_checkpoint_requested {
+            Admission::WaitForCheckpoint
+        } else if is_check_due && !self.was_checkpoint_refused {
+            self.unchecked_bytes = 0;
+            Admission::CheckFreeSpace
+        } else {
+            // If no checkpoint was possible earlier in this epoch, a check could not help.
+            Admission::Proceed
         }
     }
 
@@ -123,6 +161,40 @@ impl Usage {
     }
 }
 
+/// How short of space the disks with backups are.
+#[derive(Debug, Default)]
+struct Shortage {
+    /// Whether the backups on some disk occupy more space or inodes than remain free.
+    needs_checkpoint: bool,
+    /// The nearly full disks. Writes to them get no grants, so that they can be retried.
+    tight_devices: BTreeSet<u64>,
+}
+
+impl Shortage {
+    /// Examines each disk that has `backups`, as if the program had written `new_bytes` more to it.
+    fn measure(backups: &Backups, new_bytes: u64) -> Self {
+        let mut directories = backups.all();
+        directories.sort_by_key(|it| it.device);
+        let mut shortage = Self::default();
+        for on_device in directories.chunk_by(|one, next| one.device == next.device) {
+            let Ok(disk) = fstatvfs(&on_device[0].handle) else {
+                continue;
+            };
+            let used = Usage::of(on_device);
+            let available = disk.f_bavail.saturating_mul(disk.f_frsize);
+            let free = available.saturating_sub(new_bytes);
+            // A file system without a limit reports a total of zero.
+            let lacks_blocks = disk.f_blocks > 0 && free < used.bytes;
+            let lacks_inodes = disk.f_files > 0 && disk.f_favail < used.inodes;
+            shortage.needs_checkpoint |= lacks_blocks || lacks_inodes;
+            if disk.f_blocks > 0 && free < ROOM_BYTES {
+                shortage.tight_devices.insert(on_device[0].device);
+            }
+        }
+        shortage
+    }
+}
+
 /// Returns whether `error` is `ENOSPC` or `EDQUOT`.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&error.kind())
@@ -147,8 +219,6 @@ pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
 impl Recorder {
     /// Returns whether `operation` must wait for a checkpoint, which frees disk space by releasing
     /// the backups of old file contents. Requests that checkpoint if space is short.
-    ///
-    /// Free space is examined only once per `CHECK_BYTES` of writes, to keep most calls cheap.
     pub(super) fn must_wait_for_space(&self, operation: &Operation) -> bool {
         let new_bytes = match operation {
             Operation::Write(write) => write.length,
@@ -156,73 +226,26 @@ impl Recorder {
             Operation::Map(file) => file.metadata().map_or(0, |it| it.len()),
             _ => 0,
         };
-        let mut state = self.state();
-        let space = &mut state.space;
-
-        // Every call counts, so that operations without data also lead to a check.
-        space.count_unchecked_bytes(CALL_BYTES);
-
-        let is_checkpoint_requested = space.directories_at_request.is_some();
-        if is_checkpoint_requested {
-            return true;
-        }
-
-        // If no checkpoint was possible earlier in this epoch, do not wait for another.
-        if space.was_checkpoint_refused {
-            return false;
-        }
-
-        let is_check_due = space.unchecked_bytes.saturating_add(new_bytes) >= CHECK_BYTES;
-        if !is_check_due {
-            return false;
-        }
-        space.unchecked_bytes = 0;
-        drop(state);
-        let is_short = self.is_short_of_space(new_bytes);
-        if is_short {
-            self.request_reclaim();
-        }
-        is_short
-    }
-
-    /// Returns whether, on some disk, the backups would occupy more space or inodes than remain
-    /// free after the program has written `new_bytes` bytes. A checkpoint should then release them.
-    ///
-    /// Also notes which disks with backups are nearly full. Writes to those get no fast path, so
-    /// that they can be retried if they fail.
-    fn is_short_of_space(&self, new_bytes: u64) -> bool {
-        let mut directories = self.backups.all();
-        directories.sort_by_key(|it| it.device);
-        let mut is_short = false;
-        let mut tight_devices = BTreeSet::new();
-        for on_device in directories.chunk_by(|one, next| one.device == next.device) {
-            let Ok(disk) = fstatvfs(&on_device[0].handle) else {
-                continue;
-            };
-            let backups = Usage::of(on_device);
-            let available = disk.f_bavail.saturating_mul(disk.f_frsize);
-            let free = available.saturating_sub(new_bytes);
-            // A file system without a limit reports a total of zero.
-            let lacks_blocks = disk.f_blocks > 0 && free < backups.bytes;
-            let lacks_inodes = disk.f_files > 0 && disk.f_favail < backups.inodes;
-            is_short |= lacks_blocks || lacks_inodes;
-            if disk.f_blocks > 0 && free < ROOM_BYTES {
-                tight_devices.insert(on_device[0].device);
+        let admission = self.state().space.admit(new_bytes);
+        match admission {
+            Admission::Proceed => false,
+            Admission::WaitForCheckpoint => true,
+            Admission::CheckFreeSpace => {
+                let shortage = Shortage::measure(&self.backups, new_bytes);
+                self.state().space.tight_devices = shortage.tight_devices;
+                if shortage.needs_checkpoint {
+                    self.request_reclaim();
+                }
+                shortage.needs_checkpoint
             }
         }
-        self.state().space.tight_devices = tight_devices;
-        is_short
-    }
-
-    pub(super) fn has_backups_on(&self, device: u64) -> bool {
-        self.backups.all().iter().any(|it| it.device == device)
     }
 
     /// Returns whether writes to `device` need requests, because backups could make them fail.
     pub(super) fn must_watch_writes(&self, device: u64, file_system: FileSystem) -> bool {
         let space = &self.state().space;
         let is_cautious = space.is_cautious && file_system == FileSystem::Caching;
-        (is_cautious || space.tight_devices.contains(&device)) && self.has_backups_on(device)
+        (is_cautious || space.tight_devices.contains(&device)) && self.backups.exist_on(device)
     }
 
     /// Returns whether releasing backups could help a call that has failed for lack of space.
@@ -245,18 +268,16 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
-    /// Decides whether the `result` of a write may be passed to the program. Returns a
-    /// `StorageFull` error if the write has run out of space, and Plurix can free some by releasing
-    /// backups of old file contents. The caller can then retry the write.
+    /// Checks whether a write with `result` has run out of space. Always succeeds unless Plurix can
+    /// free space by releasing backups of old file contents, since a retry would be useless.
     ///
-    /// NFS and SMB report a lack of space only when data is flushed. If there are backups to
-    /// release, this therefore flushes the write, and returns any error of that flush.
+    /// NFS and SMB report a lack of space only when data is flushed, so this flushes a write there.
     pub(super) fn check_write(
         &self,
         target: &Target<'_>,
         write: &Write,
         result: i64,
-    ) -> io::Result<()> {
+    ) -> Result<(), WriteFailure> {
         let length = write.length as i64;
         let may_fail_later = target.file_system == FileSystem::Caching;
         let has_surely_succeeded = result == length && !may_fail_later;
@@ -272,11 +293,11 @@ impl Recorder {
         };
         let is_short_write = !write.copies_from_descriptor && (0..length).contains(&result);
         if is_full_result(result) || (is_short_write && is_buffer_readable()) {
-            return Err(ErrorKind::StorageFull.into());
+            return Err(WriteFailure::OutOfSpace);
         }
         if may_fail_later {
             // Flush now. Closing `write.file` would flush too, but would discard the error.
-            write.file.sync_data()?;
+            write.file.sync_data().map_err(WriteFailure::Flush)?;
         }
         Ok(())
     }
@@ -330,10 +351,10 @@ impl Recorder {
     /// Lets changes to files continue after they have waited for the checkpoint that
     /// [`request_space`](crate::Host::request_space) asked for, in order to free the backups.
     ///
-    /// `has_checkpoint` is `false` if no checkpoint was possible. If a call of the program has
-    /// failed for lack of space, the backups are then deleted anyway. The job cannot roll back
-    /// until its next checkpoint in that case.
-    pub fn end_reclaim(&self, has_checkpoint: bool) -> Result<()> {
+    /// If no checkpoint was possible, but a call of the program has failed for lack of space, the
+    /// backups are deleted anyway. The job then cannot roll back until its next checkpoint.
+    pub fn end_reclaim(&self, reclaim: Reclaim) -> Result<()> {
+        let has_checkpoint = reclaim == Reclaim::Checkpointed;
         let mut state = self.state();
         // An earlier checkpoint may have freed some backup directories since the request.
         let directories_now = self.backups.all().len();
@@ -366,7 +387,7 @@ impl Recorder {
     /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
     /// If the epoch's log exceeds its limit, *forfeits* the epoch: gives up the ability to roll
     /// back until the next checkpoint.
-    pub(super) fn limit_epoch_size(&self) -> Result<()> {
+    pub(crate) fn limit_epoch_size(&self) -> Result<()> {
         // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
         let _housekeeping = crate::lock(&self.housekeeping);
         let mut state = self.state();

@@ -1,4 +1,7 @@
-//! The recorder's periodic work, and the end of an epoch.
+//! The recorder's periodic work, and the end of an *epoch*, the time between two checkpoints.
+//!
+//! A *lease* is a record of the period in which the job may change files. Under a *lazy* lease,
+//! *grants* let the program's threads write on the *fast path*, without a request to the recorder.
 //!
 //! ```text
 //!   no lease ── a request ──▶ ordinary lease ── frequent requests ──▶ lazy lease
@@ -62,7 +65,8 @@ impl Default for Load {
 
 impl Load {
     /// Counts a request that waits about `sync_time`. Returns whether requests have become so
-    /// frequent that changes should be lazy.
+    /// frequent that changes should be lazy. This is a leaky bucket: each request adds one, and one
+    /// leaks in `SYNC_SHARE` times the duration of a request.
     fn add_request(&mut self, sync_time: Duration) -> bool {
         let leak_period = SYNC_SHARE * sync_time.max(REQUEST_TIME);
         let leaked = self.changed_at.elapsed().div_duration_f64(leak_period);
@@ -90,21 +94,14 @@ impl Drop for Request<'_> {
 }
 
 impl Recorder {
-    /// Returns whether changes may precede the sync of their records (invariant 2).
-    pub(super) fn is_lazy(&self) -> bool {
-        self.journal
-            .lease()
-            .is_some_and(|it| it.lazy_since.is_some())
-    }
-
     /// Registers a file operation as in progress until the result is dropped, and ensures that the
-    /// log has a *lease*: a record of the period in which the job may change files.
+    /// log has a lease.
     ///
     /// Once operations are frequent, switches to a lazy lease, under which changes share periodic
     /// syncs instead of waiting for one each.
     pub(super) fn begin_request(&self) -> Request<'_> {
         let load = &mut self.state().load;
-        if !self.is_lazy() {
+        if !self.journal.is_lazy() {
             let becomes_lazy = load.add_request(self.journal.sync_time());
             if becomes_lazy || self.journal.lease().is_none() {
                 // A lazy lease has the time from which changes may precede their syncs.
@@ -132,9 +129,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Runs the background thread that syncs the log and renews the lease, which is the logged
-    /// period in which the job may change files. Returns only after an error, which makes all
-    /// further changes fail.
+    /// Runs the background thread that syncs the log and renews the lease. Returns only after an
+    /// error, which makes all further changes fail.
     fn run_flusher(&self) {
         loop {
             if let Err(error) = self.maintain_lease() {
@@ -153,7 +149,7 @@ impl Recorder {
     }
 
     /// Performs one iteration of the flusher thread: syncs the log if that is due, and extends the
-    /// lease (the period in which the job may change files) and the fast path's write grants.
+    /// lease and the grants.
     fn maintain_lease(&self) -> Result<()> {
         if self.journal.lease().is_none() {
             return Ok(());
@@ -180,8 +176,7 @@ impl Recorder {
     }
 
     /// Makes the records of all changes so far durable, including the writes that the fast path has
-    /// made under its grants. Also ends or renews the lease, which is the logged period in which
-    /// the job may change files.
+    /// made under its grants. Also ends the lease of an idle job, or else renews a lazy one.
     pub(crate) fn flush(&self) -> Result<()> {
         let housekeeping = lock(&self.housekeeping);
         let started_at = now();
@@ -192,7 +187,7 @@ impl Recorder {
             self.journal.suspend_grants();
         }
         // Fast-path writes are possible only under a lazy lease.
-        let has_fast_writes = self.is_lazy() && self.collect_grants()?;
+        let has_fast_writes = self.journal.is_lazy() && self.collect_grants()?;
 
         let mut state = self.state();
         let load = &mut state.load;
@@ -205,7 +200,7 @@ impl Recorder {
         let is_idle = seems_idle && load.active_requests == 0 && load.is_quiet();
         if is_idle {
             self.update_idle_lease(load);
-        } else if self.is_lazy() {
+        } else if self.journal.is_lazy() {
             // From now on, only changes after the start of this flush can lack durable records.
             self.journal.renew_lease(Some(started_at));
         }
@@ -217,12 +212,12 @@ impl Recorder {
         self.marker.refresh(&self.root, &self.journal)
     }
 
-    /// Ends the lease (the logged period in which the job may change files) of an idle job, so that
-    /// a rollback attributes later changes to other processes.
+    /// Ends the lease of an idle job, so that a rollback attributes later changes to other
+    /// processes. A job with writable mappings keeps an ordinary lease instead.
     fn update_idle_lease(&self, load: &Load) {
         if !load.has_mappings {
             self.journal.end_lease();
-        } else if self.is_lazy() {
+        } else if self.journal.is_lazy() {
             // Stores to a mapping can happen at any time, so keep a lease, but not a lazy one.
             self.journal.renew_lease(None);
         }
@@ -261,7 +256,7 @@ impl Recorder {
     /// Records the last writes of a program that has ended, and returns the files that must be
     /// synced to make its results durable. Fails if any writes or records may have been lost.
     pub(crate) fn finish(self: &Arc<Self>) -> Result<Unsynced> {
-        // Revoking the permissions for fast-path writes also records those writes.
+        // Revoking the grants also records the writes that were made under them.
         match self.revoke_grants() {
             // If the program has crashed, its descendants may still be writing. Do not wait.
             Err(crate::Error::Busy) => {}
@@ -360,7 +355,8 @@ impl Recorder {
         }
     }
 
-    /// Returns whether the job could continue after a file system's disk has lost power.
+    /// Returns whether changes on `file_system` must be synced. That is unnecessary only on a local
+    /// disk of a job that is not resumable, since such a job does not outlive a power failure.
     pub(super) fn needs_sync(&self, file_system: Option<FileSystem>) -> bool {
         self.host.is_resumable() || file_system != Some(FileSystem::Local)
     }

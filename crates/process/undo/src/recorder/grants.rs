@@ -1,4 +1,5 @@
-//! Lets the program's threads write without a request, under a lazy lease.
+//! The *fast path*, on which the program's threads write without a request to the recorder. It
+//! needs a *lazy lease*, a logged period in which changes may precede the sync of their records.
 //!
 //! A *grant* covers the bytes of one file that are new or already saved. It is a cache of the
 //! change set, so it can be evicted at any time, and issuing it needs no sync. A thread notes its
@@ -19,7 +20,7 @@ use crate::log::change_set::Node;
 use crate::log::grant_table::{RANGES_MAX, Slot, SlotGuard};
 use crate::log::record::Event;
 use crate::nfs::FileSystem;
-use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, arch, lock, procfs, slot};
+use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, lock, procfs, slot};
 
 /// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.
 const LOCK_TIMEOUT: Duration = Duration::from_micros(500);
@@ -121,14 +122,9 @@ impl Recorder {
         &self.journal.table
     }
 
-    /// Returns whether a thread has used the grant of file `id` since its changes were recorded.
-    pub(super) fn has_unrecorded_changes(&self, id: FileId) -> bool {
-        self.journal.table.slots_of(id).any(Slot::is_used)
-    }
-
     /// Returns whether files on `device` can get grants at present.
     pub(super) fn can_grant(&self, device: u64, file_system: FileSystem) -> bool {
-        self.is_lazy()
+        self.journal.is_lazy()
             && file_system != FileSystem::Virtual
             && !self.must_watch_writes(device, file_system)
     }
@@ -136,7 +132,7 @@ impl Recorder {
     /// Returns whether a file server could reject granted writes to `device` later, for lack of the
     /// space that backups occupy.
     pub(super) fn may_reject_writes_later(&self, device: u64, file_system: FileSystem) -> bool {
-        file_system == FileSystem::Caching && self.has_backups_on(device)
+        file_system == FileSystem::Caching && self.backups.exist_on(device)
     }
 
     /// Tries to issue a *grant* for `target`: an entry in shared memory that lets the program's
@@ -240,20 +236,7 @@ impl Recorder {
     /// use.
     fn allocate_slot(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
         let table = &self.journal.table;
-        // Tuples compare field by field, and `false` is less than `true`. The cheapest slot is thus
-        // one without unrecorded writes, then a disabled one, then a pseudorandom one.
-        let eviction_cost = |index: &usize| {
-            let grant = table.slot(*index);
-            let pseudorandom = arch::cycles().wrapping_mul(slot::HASH);
-            let has_unrecorded_writes = grant.is_used();
-            let is_enabled = grant.has_flag(slot::IS_ENABLED);
-            (has_unrecorded_writes, is_enabled, pseudorandom)
-        };
-
-        // The file's hash determines a few candidate slots. There is always at least one.
-        let index = GrantTable::candidates(id)
-            .min_by_key(eviction_cost)
-            .unwrap_or_default();
+        let index = table.cheapest_slot_for(id);
         let Some(guard) = table.slot(index).lock(Duration::ZERO) else {
             return Ok(None);
         };

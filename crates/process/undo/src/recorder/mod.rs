@@ -37,6 +37,9 @@ use crate::{
     Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Result, Root,
     Stat, lock,
 };
+#[cfg(test)]
+pub(crate) use disk_space::FORFEITED_NODES_MAX;
+pub use disk_space::Reclaim;
 use disk_space::is_full;
 use reservations::{Reservation, Reservations};
 

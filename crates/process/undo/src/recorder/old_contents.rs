@@ -3,6 +3,9 @@
 //! Small ranges go to the log, where they share the sync of their record. Others are appended to
 //! the file's backup. Stores to a mapping are not observed, so a mapped file is saved whole. Each
 //! further epoch links that backup, and adds only the modified pages.
+//!
+//! An *epoch* is the time between two checkpoints. A file's *before-image* lists the *extents*
+//! (byte ranges) that are saved so far, and where their bytes are.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +25,9 @@ use crate::backup::{BackupDirectory, BeforeImage, Extent, Source, copy_range};
 use crate::error::Context as _;
 use crate::log::record::Event;
 use crate::mutant::Mutant;
-use crate::{Caller, Location, Lock, PAGE_BYTES, RangeSet, Result, data_pages, procfs, random};
+use crate::{
+    Caller, Location, Lock, PAGE_BYTES, RangeSet, Result, Root, data_pages, procfs, random,
+};
 
 /// Maximum number of old bytes in one record.
 const INLINE_BYTES_MAX: u64 = 64 << 10;
@@ -387,7 +392,7 @@ impl Recorder {
         image: &BeforeImage,
         unchanged: &RangeSet,
     ) -> Result<()> {
-        let Some((old_backup, equal)) = self.find_reusable(target, image, unchanged) else {
+        let Some((old_backup, equal)) = find_reusable(&self.root, target, image, unchanged) else {
             return Ok(());
         };
 
@@ -410,41 +415,39 @@ impl Recorder {
         }
         self.record_extents(target, &extents)
     }
+}
 
-    /// Decides whether the backup file of `image`, the saved contents of `target` from an earlier
-    /// epoch, can serve this epoch too. If so, returns its location, and the ranges in which
-    /// `target` has not changed. The `unchanged` ranges are trusted without a comparison.
-    ///
-    /// Returns `None` if there is no backup file, it has grown too large, or the comparison fails.
-    fn find_reusable(
-        &self,
-        target: &Target<'_>,
-        image: &BeforeImage,
-        unchanged: &RangeSet,
-    ) -> Option<(Arc<Location>, RangeSet)> {
-        let size = target.stat.version.size;
-        let backup = image
-            .within(0..size)
-            .find_map(|extent| match extent.source {
-                Source::Backup(file, _) => Some(file),
-                Source::Hole | Source::Inline(_) => None,
-            })?;
-        let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
+/// Decides whether the backup file of `image`, the saved contents of `target` from an earlier
+/// epoch, can serve this epoch too. If so, returns its location, and the ranges in which
+/// `target` has not changed. The `unchanged` ranges are trusted without a comparison.
+///
+/// Returns `None` if there is no backup file, it has grown too large, or the comparison fails.
+fn find_reusable(
+    root: &Root,
+    target: &Target<'_>,
+    image: &BeforeImage,
+    unchanged: &RangeSet,
+) -> Option<(Arc<Location>, RangeSet)> {
+    let size = target.stat.version.size;
+    let backup = image
+        .within(0..size)
+        .find_map(|extent| match extent.source {
+            Source::Backup(file, _) => Some(file),
+            Source::Hole | Source::Inline(_) => None,
+        })?;
+    let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
 
-        let whole_file = RangeSet::from(0..size);
-        let possibly_changed = whole_file.difference(unchanged);
-        let changed = image
-            .differences(&self.root, &file, &possibly_changed)
-            .ok()?;
+    let whole_file = RangeSet::from(0..size);
+    let possibly_changed = whole_file.difference(unchanged);
+    let changed = image.differences(root, &file, &possibly_changed).ok()?;
 
-        // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new
-        // backup once it would exceed 1.5 times the size of the file.
-        let Ok(Some(backup_stat)) = self.root.stat(&backup) else {
-            return None;
-        };
-        if backup_stat.version.size + changed.len() > size * 3 / 2 {
-            return None;
-        }
-        Some((backup, whole_file.difference(&changed)))
+    // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new
+    // backup once it would exceed 1.5 times the size of the file.
+    let Ok(Some(backup_stat)) = root.stat(&backup) else {
+        return None;
+    };
+    if backup_stat.version.size + changed.len() > size * 3 / 2 {
+        return None;
     }
+    Some((backup, whole_file.difference(&changed)))
 }

@@ -2,6 +2,9 @@
 //!
 //! Once another process has built on a change, that change cannot be undone (the *output commit
 //! problem*). A lock announces such processes, so the changes under a lock ask for a checkpoint.
+//!
+//! An object is *contended* if another process has changed it recently. A *conflict* is a file that
+//! the job has changed since the last checkpoint, and another process has then changed or removed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -101,6 +104,29 @@ impl OtherWriters {
         nodes.skip(first).take(EXAMINED_FILES)
     }
 
+    /// Notes that the job writes the file with `stat` under `lock`.
+    fn on_locked_write(&mut self, stat: &Stat, lock: Lock) {
+        let locked = Locked {
+            lock,
+            version: stat.version,
+            seen_at: Instant::now(),
+        };
+        self.locked.insert(stat.id, locked);
+    }
+
+    /// Notes that the job has released its exclusive lock on `id`. If that is a lock file, and
+    /// `changes` has a changed file with data, the epoch should end early.
+    fn on_unlocked(&mut self, changes: &ChangeSet, id: FileId) {
+        // Libraries such as HDF5 lock an empty file and then write it. That is no lock file.
+        let is_lock_file = changes.get(id).is_none_or(|it| it.size() == 0);
+        // The job's redirected output does not count as data that the lock protects.
+        let is_changed_data =
+            |node: &Node| node.is_claimed_or_new() && node.size() > 0 && !node.sharing.is_output;
+        if is_lock_file && changes.iter().any(|(_, node)| is_changed_data(node)) {
+            self.needs_checkpoint = true;
+        }
+    }
+
     /// Returns the paths of the files that would make a rollback fail. These are the known
     /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
@@ -136,6 +162,19 @@ impl OtherWriters {
         }
         self.conflicts.clear();
         self.needs_checkpoint = false;
+    }
+}
+
+impl State {
+    /// Notes a conflict because the file `node` was not found at its recorded `location`, unless
+    /// the job itself may have moved it, or a rollback would delete it anyway.
+    fn on_file_missing(&mut self, node: NodeId, location: Location) {
+        let may_be_renaming = self.load.active_requests > 0;
+        let has_just_renamed = self.changes.location(node) != Some(location);
+        let is_deleted_by_rollback = self.changes[node].is_new();
+        if !may_be_renaming && !has_just_renamed && !is_deleted_by_rollback {
+            self.other_writers.conflicts.insert(node);
+        }
     }
 }
 
@@ -204,17 +243,12 @@ impl Recorder {
     /// Returns the kind of file lock under which the thread `caller` overwrites `target`, if any. A
     /// lock suggests that other processes use the file, so this also remembers and logs it.
     pub(super) fn note_lock(&self, caller: &mut dyn Caller, target: &Target<'_>) -> Option<Lock> {
-        let Stat { id, version, .. } = target.stat;
+        let id = target.stat.id;
         // Once a file was written under a lock, assume the same lock instead of querying it again.
         let known = self.state().other_writers.locked.get(&id).map(|it| it.lock);
         let lock = known.or_else(|| caller.lock())?;
         let state = &mut *self.state();
-        let locked = Locked {
-            lock,
-            version,
-            seen_at: Instant::now(),
-        };
-        state.other_writers.locked.insert(id, locked);
+        state.other_writers.on_locked_write(&target.stat, lock);
         self.record_sharing(state, id);
         Some(lock)
     }
@@ -226,14 +260,7 @@ impl Recorder {
     /// change.
     pub fn on_unlocked(&self, id: FileId) {
         let state = &mut *self.state();
-        // Libraries such as HDF5 lock an empty file and then write it. That is no lock file.
-        let is_lock_file = state.changes.get(id).is_none_or(|it| it.size() == 0);
-        // The job's redirected output does not count as data that the lock protects.
-        let is_changed_data =
-            |node: &Node| node.is_claimed_or_new() && node.size() > 0 && !node.sharing.is_output;
-        if is_lock_file && state.changes.iter().any(|(_, node)| is_changed_data(node)) {
-            state.other_writers.needs_checkpoint = true;
-        }
+        state.other_writers.on_unlocked(&state.changes, id);
     }
 
     /// Returns whether the job has committed a transaction that other processes may build on, and
@@ -264,7 +291,7 @@ impl Recorder {
         let state = &mut *self.state();
         // The log switches to lazy syncs when the job changes files frequently. Skip its new files
         // then, so that these checks do not compete with it for the file server.
-        let is_job_busy = self.is_lazy();
+        let is_job_busy = self.journal.is_lazy();
         let is_worth_examining = |node: &&Node| {
             let is_written_file = node.kind == libc::S_IFREG && node.access != Access::None;
             let is_being_written = node.unfinished_change.is_some();
@@ -299,20 +326,8 @@ impl Recorder {
         match self.root.stat(&location) {
             Ok(Some(stat)) if stat.id.inode == id.inode => self.check_for_other_writers(&stat),
             // The path is gone, or refers to another file.
-            Ok(_) => self.on_file_missing(node, location),
+            Ok(_) => self.state().on_file_missing(node, location),
             Err(_) => {}
-        }
-    }
-
-    /// Notes a conflict because the file `node` was not found at its recorded `location`, unless
-    /// the job itself may have moved it, or a rollback would delete it anyway.
-    fn on_file_missing(&self, node: NodeId, location: Location) {
-        let state = &mut *self.state();
-        let may_be_renaming = state.load.active_requests > 0;
-        let has_just_renamed = state.changes.location(node) != Some(location);
-        let is_deleted_by_rollback = state.changes[node].is_new();
-        if !may_be_renaming && !has_just_renamed && !is_deleted_by_rollback {
-            state.other_writers.conflicts.insert(node);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::io::Write as _;
 
 use super::Recorder;
 use crate::error::Context as _;
-use crate::{FileId, Location, Replay, Result};
+use crate::{Caller, FileId, LineOrder, Location, Replay, Result};
 
 /// The logs that still have bytes which the program has appended before a rollback.
 #[derive(Debug, Default)]
@@ -67,24 +67,25 @@ impl Recorder {
     /// others write to it too. The program then repeats appends that the file already has.
     ///
     /// Returns the bytes that are really new, or `None` if `bytes` must be written unfiltered.
-    /// The order of the repeated appends is reproducible only if the job `is_single_threaded`.
+    /// The order of the repeated appends is reproducible only if `caller` is the job's only thread.
     pub(super) fn drop_repeated(
         &self,
+        caller: &dyn Caller,
         id: FileId,
         bytes: &[u8],
-        is_single_threaded: bool,
     ) -> Option<Vec<u8>> {
         // Take the filter out, so that it runs without the lock of the state. The file is reserved,
         // so no other request looks for the filter meanwhile.
         let mut log = self.state().shared_logs.logs.remove(&id)?;
         let mut new = Vec::new();
+        let order = if caller.is_alone() {
+            LineOrder::Reproducible
+        } else {
+            LineOrder::Varying
+        };
 
         // If the program has diverged from its earlier output, discard the filter for good.
-        if log
-            .filter
-            .filter(bytes, is_single_threaded, &mut new)
-            .is_err()
-        {
+        if log.filter.filter(bytes, order, &mut new).is_err() {
             self.warn_of_different_appends(&log.location);
             return None;
         }

@@ -1,7 +1,9 @@
 //! Calls of the `write` family.
 //!
 //! A request determines where the bytes go ([`Pattern`]) and who writes them ([`Method`]). After
-//! the write, it tries to [grant](super::grants) further writes with the same pattern.
+//! the write, it tries to [grant](super::grants) further writes with the same pattern, which the
+//! program then makes without a request. If a write fails because backups have filled the disk, the
+//! program repeats it after a checkpoint, as far as that is safe.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
@@ -99,6 +101,69 @@ impl WritePlan {
     }
 }
 
+/// Why the result of a write cannot simply be passed to the program.
+#[derive(Debug)]
+pub(super) enum WriteFailure {
+    /// The result itself shows a lack of space: it is `ENOSPC`, `EDQUOT` or a short count.
+    OutOfSpace,
+    /// The flush after the write has failed. That has consumed the error that `close` would report.
+    Flush(io::Error),
+}
+
+/// What a failed write has done before its failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Nothing,
+    /// It has written bytes that a repetition would overwrite.
+    WrittenAtOffset,
+    /// It has appended bytes, and no other process seems to append to the file.
+    AppendedAlone,
+    /// It has appended bytes, but truncating them could remove those of another process too.
+    AppendedAmongOthers,
+    /// A call such as `splice` has consumed bytes from its source, which a repetition would skip.
+    Transferred,
+}
+
+/// How the program continues after a failed write.
+#[derive(Debug, PartialEq, Eq)]
+enum Reaction {
+    /// It repeats the call after a checkpoint has freed space.
+    Retry,
+    /// Like `Retry`, after the appended bytes have been removed, since they would appear twice.
+    TruncateAndRetry,
+    /// The call fails with this negated error number.
+    ReportError(i64),
+    /// The call returns its own result.
+    ReturnResult,
+}
+
+impl WriteFailure {
+    /// Decides how the program continues after a write has made `progress`, and then failed. The
+    /// error of a flush is reported only once, so it is either repaired by a retry or passed on.
+    fn reaction(&self, progress: Progress) -> Reaction {
+        let without_retry = match self {
+            Self::OutOfSpace => Reaction::ReturnResult,
+            Self::Flush(error) => Reaction::ReportError(error_result(error)),
+        };
+        match (self, progress) {
+            // A checkpoint helps only against a lack of space.
+            (Self::Flush(error), _) if !is_full(error) => without_retry,
+            // The rejected bytes are those of earlier calls, which a retry would not write again.
+            (Self::Flush(_), Progress::Nothing) => without_retry,
+            (_, Progress::Nothing | Progress::WrittenAtOffset) => Reaction::Retry,
+            (_, Progress::AppendedAlone) => Reaction::TruncateAndRetry,
+            (_, Progress::AppendedAmongOthers | Progress::Transferred) => without_retry,
+        }
+    }
+
+    fn into_error(self) -> io::Error {
+        match self {
+            Self::OutOfSpace => io::ErrorKind::StorageFull.into(),
+            Self::Flush(error) => error,
+        }
+    }
+}
+
 impl Recorder {
     /// Records and performs a call of the `write` family, after saving the bytes that it
     /// overwrites. Then tries to issue a grant, which lets the program make similar writes without
@@ -132,9 +197,9 @@ impl Recorder {
         // Find out whether backups have made the write run out of space. A write beyond the
         // program's `RLIMIT_FSIZE` is short for another reason.
         if plan.range.end <= write.size_limit
-            && let Err(error) = self.check_write(&target, write, result)
+            && let Err(failure) = self.check_write(&target, write, result)
             && let Some(outcome) =
-                self.on_write_error(&mut target, write, &plan, before.position, result, error)?
+                self.on_write_error(&mut target, write, &plan, before.position, result, failure)?
         {
             return Ok(outcome);
         }
@@ -157,8 +222,8 @@ impl Recorder {
         write.copies_from_descriptor && is_output && self.state().shared_logs.contains(id)
     }
 
-    /// Decides how the program continues after its `write` has returned `result`, and a check or a
-    /// flush has then found `error`. `old_position` is the file offset before the write.
+    /// Carries out the reaction to the `failure` of a `write` that has returned `result`.
+    /// `old_position` is the file offset before the write.
     ///
     /// Returns an outcome that reports the error, or `None` if the program gets `result` itself.
     /// Fails with a full-disk error to have the call retried after a checkpoint has freed space.
@@ -169,25 +234,51 @@ impl Recorder {
         plan: &WritePlan,
         old_position: u64,
         result: i64,
-        error: io::Error,
+        failure: WriteFailure,
     ) -> Result<Option<Outcome>> {
-        let report_error = Outcome::Return(error_result(&error));
-        if !is_full(&error) {
-            return Ok(Some(report_error));
+        match failure.reaction(self.classify_progress(target, write, plan, result)) {
+            Reaction::ReturnResult => return Ok(None),
+            Reaction::ReportError(error) => return Ok(Some(Outcome::Return(error))),
+            Reaction::TruncateAndRetry => {
+                let old_size = plan.range.start;
+                self.begin_change(target, ChangeKind::Undo, old_size)?;
+                write.file.set_len(old_size).context(INSPECT)?;
+                self.end_change(target);
+            }
+            Reaction::Retry => {}
         }
+        (&write.file)
+            .seek(SeekFrom::Start(old_position))
+            .context(INSPECT)?;
+        Err(failure.into_error()).context("write a file")
+    }
 
-        let can_retry = self.prepare_retry(target, write, plan, result)?;
-        if can_retry {
-            (&write.file)
-                .seek(SeekFrom::Start(old_position))
-                .context(INSPECT)?;
-            return Err(error).context("write a file");
+    /// Classifies what a `write` with `result` has done to `target`.
+    fn classify_progress(
+        &self,
+        target: &Target<'_>,
+        write: &Write,
+        plan: &WritePlan,
+        result: i64,
+    ) -> Progress {
+        if result <= 0 {
+            return Progress::Nothing;
         }
-
-        // If the write itself was complete, only the flush has failed. That has consumed the error
-        // that `close` would report, so the program must get it now.
-        let is_complete = result == write.length as i64;
-        Ok(is_complete.then_some(report_error))
+        if write.copies_from_descriptor {
+            return Progress::Transferred;
+        }
+        if plan.pattern != Pattern::Append {
+            return Progress::WrittenAtOffset;
+        }
+        let is_private = target
+            .node
+            .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
+        let has_foreign_bytes = target.stat.version.size > plan.range.start + result as u64;
+        if is_private && !has_foreign_bytes {
+            Progress::AppendedAlone
+        } else {
+            Progress::AppendedAmongOthers
+        }
     }
 
     /// Collects the state of the open file that a [`WritePlan`] for `write` depends on. `flags` are
@@ -222,9 +313,8 @@ impl Recorder {
         plan: &WritePlan,
     ) -> Result<i64> {
         if plan.method == Method::FilteredAppend {
-            let is_single_threaded = caller.is_alone();
-            // `emulate` passes the program's buffer in parts, and `append` records each part.
-            return write.emulate(|bytes| self.append(target, write, bytes, is_single_threaded));
+            // `emulate` passes the program's buffer in parts, each of which gets its own record.
+            return write.emulate(|bytes| self.append_filtered(&*caller, target, write, bytes));
         }
         let size = target.stat.version.size;
         self.save_old_contents(target, plan.range.clone())?;
@@ -249,57 +339,20 @@ impl Recorder {
         Ok(result)
     }
 
-    /// Prepares to repeat a write that has run out of space with `result`. Returns whether it can
-    /// be repeated safely. The bytes of a partial append are truncated, or they would appear twice.
-    fn prepare_retry(
-        &self,
-        target: &mut Target<'_>,
-        write: &Write,
-        plan: &WritePlan,
-        result: i64,
-    ) -> Result<bool> {
-        // A call that has written nothing can always be repeated.
-        if result <= 0 {
-            return Ok(true);
-        }
-        if write.copies_from_descriptor {
-            // A call such as `splice` has already consumed the bytes from its source.
-            return Ok(false);
-        }
-        if plan.pattern != Pattern::Append {
-            // The repetition overwrites the same bytes.
-            return Ok(true);
-        }
-
-        // Do not truncate a file to which another process may have appended as well.
-        let old_size = plan.range.start;
-        let is_private = target
-            .node
-            .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
-        let has_foreign_bytes = target.stat.version.size > old_size + result as u64;
-        if !is_private || has_foreign_bytes {
-            return Ok(false);
-        }
-        self.begin_change(target, ChangeKind::Undo, old_size)?;
-        write.file.set_len(old_size).context(INSPECT)?;
-        self.end_change(target);
-        Ok(true)
-    }
-
     /// Records and performs an append of `bytes` for the program, but drops those that the file
     /// still has from before a rollback.
     ///
     /// The inner result is the program's, in which the dropped bytes count as written.
-    fn append(
+    fn append_filtered(
         &self,
+        caller: &dyn Caller,
         target: &mut Target<'_>,
         write: &Write,
         bytes: &[u8],
-        is_single_threaded: bool,
     ) -> Result<io::Result<usize>> {
         let id = target.stat.id;
         let size = target.stat.version.size;
-        let without_repeated = self.drop_repeated(id, bytes, is_single_threaded);
+        let without_repeated = self.drop_repeated(caller, id, bytes);
         let new_bytes = without_repeated.as_deref().unwrap_or(bytes);
         if new_bytes.is_empty() {
             return Ok(Ok(bytes.len()));
@@ -368,7 +421,9 @@ fn requests_append(write: &Write, flags: OFlags) -> bool {
         || (flags.contains(OFlags::APPEND) && write.flags & RWF_NOAPPEND == 0)
 }
 
-/// Returns where `write` has just appended `count` bytes to a file that had `old_size` bytes.
+/// Returns where `write` has just appended `count` bytes to a file that had `old_size` bytes. The
+/// file offset shows that even if another process has appended first. Without it, assumes that
+/// none has.
 fn appended_range(write: &Write, old_size: u64, count: u64) -> Range<u64> {
     let position = match write.offset {
         None => (&write.file).stream_position().ok(),
@@ -402,6 +457,33 @@ mod tests {
 
     /// Changes a write of 10 bytes at the end of a file with 100 bytes.
     type Variation = fn(&mut Write, &mut OpenFile);
+
+    #[test]
+    fn a_failed_write_is_retried_only_if_safe_and_no_flush_error_is_dropped() {
+        use Reaction::{Retry, ReturnResult, TruncateAndRetry};
+        use libc::{EDQUOT, EIO, ENOSPC};
+
+        let flush = |errno: i32| WriteFailure::Flush(io::Error::from_raw_os_error(errno));
+        let report = |errno: i32| Reaction::ReportError(-i64::from(errno));
+        for full in [ENOSPC, EDQUOT] {
+            #[rustfmt::skip]
+            let cases = [
+                // The progress, and the reactions to a full disk in the write and in the flush.
+                (Progress::Nothing, Retry, report(full)),
+                (Progress::WrittenAtOffset, Retry, Retry),
+                (Progress::AppendedAlone, TruncateAndRetry, TruncateAndRetry),
+                (Progress::AppendedAmongOthers, ReturnResult, report(full)),
+                // A transfer that has moved bytes is never retried, whether it is short or not.
+                (Progress::Transferred, ReturnResult, report(full)),
+            ];
+            for (progress, after_write, after_flush) in cases {
+                let react = |failure: WriteFailure| failure.reaction(progress);
+                assert_eq!(react(WriteFailure::OutOfSpace), after_write, "{progress:?}");
+                assert_eq!(react(flush(full)), after_flush, "{progress:?}");
+                assert_eq!(react(flush(EIO)), report(EIO), "{progress:?}");
+            }
+        }
+    }
 
     #[test]
     fn writes_are_classified() {

@@ -89,6 +89,11 @@ impl Plan {
         planner.propagate_kept_entries();
         Ok(planner.plan)
     }
+
+    /// Returns whether the plan already keeps the directory entry, or sets it aside.
+    pub(super) fn keeps_or_sets_aside(&self, entry: &Place) -> bool {
+        self.kept_entries.contains(entry) || self.entries_to_set_aside.contains(entry)
+    }
 }
 
 impl Planner<'_> {
@@ -203,7 +208,7 @@ impl Planner<'_> {
         if author == Author::Job
             && changes[id].access == Access::Mapped
             && let Some(old_location) = changes.old_location(id)
-            && !self.recovery.is_created_by_job(&old_location)
+            && !self.recovery.catalog.is_created_by_job(&old_location)
         {
             return Author::Unknown;
         }

@@ -1,4 +1,7 @@
 //! Decides which directory entries a rollback leaves in place, and what must then stay with them.
+//!
+//! An *entry* (`Place`) is a name in a directory, and its *occupant* is the file or directory that
+//! has the name now. A `Foreign` occupant was put there by another process.
 
 use std::collections::BTreeSet;
 
@@ -121,7 +124,8 @@ impl Planner<'_> {
                 }
             }
         }
-        // Keep the contents of the objects that the kept entries refer to.
+        // Keep the contents of the objects at these entries. The entries that were kept earlier all
+        // have a `Foreign` occupant, and so do not match.
         for (entry, occupant) in &self.scan.entries {
             if let Occupant::Node(id) = occupant
                 && self.plan.kept_entries.contains(entry)
@@ -152,15 +156,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the plan already keeps the directory entry, or sets it aside.
-    fn has_plan_for(&self, entry: &Place) -> bool {
-        self.plan.kept_entries.contains(entry) || self.plan.entries_to_set_aside.contains(entry)
-    }
-
     /// Keeps the directory entry if `id`, the object that it refers to, must keep its present
     /// name. That is a conflict if another object had the name at the checkpoint and needs it back.
     fn keep_entry_if_object_stays(&mut self, entry: &Place, id: NodeId) {
-        if !self.plan.keeping_name.contains(&id) || self.has_plan_for(entry) {
+        if !self.plan.keeping_name.contains(&id) || self.plan.keeps_or_sets_aside(entry) {
             return;
         }
         let object_at_checkpoint = self.scan.changes.entry_state_at(entry).old;
@@ -177,7 +176,7 @@ impl Planner<'_> {
     fn keep_parent_if_entry_stays(&mut self, entry: &Place) {
         let parent = entry.directory;
         let existed_at_checkpoint = self.scan.changes.entry_state_at(entry).old.is_some();
-        let exists_afterwards = existed_at_checkpoint || self.has_plan_for(entry);
+        let exists_afterwards = existed_at_checkpoint || self.plan.keeps_or_sets_aside(entry);
         if exists_afterwards && self.scan.changes[parent].is_new() {
             let is_newly_kept = self.plan.keeping_name.insert(parent);
             if is_newly_kept {

@@ -289,7 +289,7 @@ fn undo_once(
     let mut log = read_log(context)?;
     let mut recovery = Recovery::new(context, &log)?;
     let changes = std::mem::take(&mut log.changes);
-    let mut scan = Scan::new(context.root, changes, &recovery, context.snapshot)?;
+    let mut scan = Scan::new(context.root, changes, &recovery.catalog, context.snapshot)?;
     let plan = Plan::new(context, &scan, &recovery)?;
     // Retry for a while, because the other process may close the file.
     if plan.has_file_in_use && started_at.elapsed() < IN_USE_TIMEOUT {
@@ -310,7 +310,7 @@ fn undo_once(
     for record in std::mem::take(&mut scan.inferred_records) {
         context.journal.append(&record);
     }
-    recovery.clean_up_scratch_copies(context, &scan)?;
+    recovery.catalog.clean_up_scratch_copies(context, &scan)?;
     // A node without an `id` is not a changed object, but only a directory on the path to one.
     let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
     if has_changes {

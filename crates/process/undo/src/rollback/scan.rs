@@ -2,6 +2,9 @@
 //!
 //! A power failure or an interrupted rollback can leave an object under any name that it has had
 //! (invariant 5). The scan also reconstructs the records that were lost with a host (invariant 2).
+//!
+//! An *object* is a file or directory, and a *node* is what the undo log records about it. An
+//! *entry* (`Place`) is a name in a directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -13,7 +16,7 @@ use super::identify::ExaminedEntry;
 use super::missing_backup;
 use crate::backup::{BackupName, keeping_time};
 use crate::error::Context as _;
-use crate::inventory::{Recovery, is_own};
+use crate::inventory::{Catalog, is_own};
 use crate::location::is_hidden_name;
 use crate::log::change_set::{Author, ChangeSet, NodeId, Place, location_by};
 use crate::log::record::{Event, Record, hash_name};
@@ -74,11 +77,11 @@ impl Scan {
     /// Finds out where the files and directories that the job has changed (`changes`) are now.
     /// After a crash or an interrupted rollback, each may be under any name that it has had, or in
     /// a backup directory. Also reconstructs lost records from what is on disk, and collects them
-    /// in `inferred_records`.
+    /// in `inferred_records`. `catalog` identifies outdated copies on this host, which are skipped.
     pub(super) fn new(
         root: &Root,
         changes: ChangeSet,
-        recovery: &Recovery,
+        catalog: &Catalog,
         snapshot: &Snapshot,
     ) -> Result<Self> {
         let mut scan = Self {
@@ -101,8 +104,8 @@ impl Scan {
 
         // Search the visible names first, and then the backups.
         scan.add_top_directories(root)?;
-        scan.visit_all(root, recovery)?;
-        scan.add_backups(root, recovery, backups)?;
+        scan.visit_all(root, catalog)?;
+        scan.add_backups(root, catalog, backups)?;
 
         delete_nfs_leftovers(root, snapshot);
         scan.record_copies();
@@ -123,7 +126,7 @@ impl Scan {
     fn add_backups(
         &mut self,
         root: &Root,
-        recovery: &Recovery,
+        catalog: &Catalog,
         backups: Vec<FoundBackup>,
     ) -> Result<()> {
         // The first inode that is found for an object wins, so the originals come first.
@@ -136,7 +139,7 @@ impl Scan {
             if is_winning_inode {
                 found.backups.push(backup.location);
             }
-            self.visit_all(root, recovery)?;
+            self.visit_all(root, catalog)?;
         }
         Ok(())
     }
@@ -217,6 +220,26 @@ impl Scan {
                 }
             }
         }
+    }
+
+    /// Returns whether `id` is a regular file that exists only in a backup directory.
+    pub(super) fn is_file_without_visible_name(&self, id: NodeId) -> bool {
+        let found = self.found.get(&id);
+        found.is_some_and(|found| found.visible_names.is_empty() && found.stat.is_file())
+    }
+
+    /// Returns the entries that `directory` had at the checkpoint, as far as the undo log mentions
+    /// them, each with the object that it referred to. Omits objects that the scan has not found.
+    pub(super) fn entries_at_checkpoint(&self, directory: NodeId) -> Vec<(Place, NodeId)> {
+        let mut entries = Vec::new();
+        for (name, logged) in &self.changes[directory].entries {
+            if let Some(id) = logged.old
+                && self.found.contains_key(&id)
+            {
+                entries.push((Place::new(directory, name.clone()), id));
+            }
+        }
+        entries
     }
 
     /// Returns the node of the existing file `id`.
@@ -329,16 +352,16 @@ impl Scan {
     }
 
     /// Visits the unvisited directories, and all that it finds in them.
-    fn visit_all(&mut self, root: &Root, recovery: &Recovery) -> Result<()> {
+    fn visit_all(&mut self, root: &Root, catalog: &Catalog) -> Result<()> {
         while let Some(directory) = self.unvisited.pop() {
-            self.visit(root, recovery, directory)?;
+            self.visit(root, catalog, directory)?;
         }
         Ok(())
     }
 
     /// Examines the entries of `directory` that the job has changed or may have created, and adds
     /// the existing ones to the scan.
-    fn visit(&mut self, root: &Root, recovery: &Recovery, directory: NodeId) -> Result<()> {
+    fn visit(&mut self, root: &Root, catalog: &Catalog, directory: NodeId) -> Result<()> {
         let Some(parent) = self.object_location(directory) else {
             return Ok(());
         };
@@ -360,7 +383,7 @@ impl Scan {
             }
             // A file that an earlier execution has left on this host is skipped, and deleted later.
             if let Some(stat) = stat(root, &location)?
-                && !recovery.is_outdated_copy(root, &location)
+                && !catalog.is_outdated_copy(root, &location)
             {
                 self.add_entry(root, Place::new(directory, name), &location, stat)?;
             }

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::{Call, Job};
-use crate::{PAGE_BYTES, SharedWords, Survey};
+use crate::{Epoch, PAGE_BYTES, SharedWords, Survey};
 
 #[test]
 fn sequential_and_scattered_overwrites_are_undone() {
@@ -40,7 +40,7 @@ fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
         let (mapping, mapped) = (map(&file), || [&name].into_iter());
         let foreign = (change == "mapped store").then(|| map(&open()));
         drop(files.checkpoint(mapped(), None).unwrap());
-        let mut survey = files.begin_survey(mapped(), true);
+        let mut survey = files.begin_survey(mapped(), Epoch::New);
         match change {
             "write" => file.write_all_at(&7_u64.to_ne_bytes(), 0).unwrap(),
             "unmapped store" => map(&open())[0].store(7, Relaxed),

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
-use crate::{Error, Host, Result, lock};
+use crate::{Durability, Error, Host, Result, lock};
 
 #[derive(Debug, Default)]
 pub(super) struct Log(Mutex<State>);
@@ -40,11 +40,11 @@ impl Log {
 }
 
 impl Host for Log {
-    fn append(&self, entry: &[u8], is_durable: bool) -> Result<u64> {
+    fn append(&self, entry: &[u8], durability: Durability) -> Result<u64> {
         self.crash_point()?;
         let mut state = self.state();
         state.entries.push(entry.to_vec());
-        if is_durable {
+        if durability == Durability::Immediate {
             (state.synced, state.syncs) = (state.entries.len(), state.syncs + 1);
         }
         Ok(state.entries.len() as u64)

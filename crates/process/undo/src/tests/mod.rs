@@ -15,7 +15,9 @@ use std::path::PathBuf;
 use libc::{O_APPEND, O_CREAT};
 use plurix_wire::envelope::FormatError;
 
-use crate::{Error, Files, Host as _, OnConflict};
+use crate::log::record::Record;
+use crate::recorder::FORFEITED_NODES_MAX;
+use crate::{Durability, Error, FileId, Files, Host as _, OnConflict};
 use calls::Call;
 use job::{Job, contains, tree};
 
@@ -30,7 +32,10 @@ fn records_and_markers_of_another_version_are_refused() {
     for name in ["undo record", "undo marker"] {
         let (mut job, bytes) = (Job::start(0), format!("plurix {name} 99\n"));
         match name {
-            "undo record" => _ = job.log.append(bytes.as_bytes(), true).unwrap(),
+            "undo record" => {
+                let appended = job.log.append(bytes.as_bytes(), Durability::Immediate);
+                appended.unwrap();
+            }
             _ => fs::write(job.work.join(job.root().history.marker().path()), bytes).unwrap(),
         }
         assert!(matches!(
@@ -182,6 +187,29 @@ fn new_files_and_deletions_need_no_sync_of_their_own() {
     job.lose_host();
     job.roll_back().unwrap();
     assert_eq!(tree(&job.work), before);
+}
+
+#[test]
+fn a_forfeited_epoch_that_has_dropped_its_changes_still_syncs_their_file_system() {
+    let mut job = Job::start(0);
+    job.run([Call::Open("b", 0), Call::Write(Some(0), 3, b'x')]);
+    let recorder = job.recorder();
+    let mut state = recorder.state();
+    state.changes.apply(Record::Forfeited);
+    for inode in 1..=FORFEITED_NODES_MAX as u64 {
+        let id = FileId::from_words([0, inode, 0]);
+        state.changes.apply(Record::Found(id, libc::S_IFREG, None));
+    }
+    drop(state);
+    recorder.limit_epoch_size().unwrap();
+
+    // Neither a listed change nor a backup leads to the file system now.
+    assert_eq!(recorder.state().changes.claimed().count(), 0);
+    assert!(recorder.backups.all().is_empty());
+    let device = job.work.metadata().unwrap().dev();
+    assert!(recorder.finish().unwrap().has_file_system(device));
+    let (_, unsynced, _) = recorder.end_epoch().unwrap();
+    assert!(unsynced.has_file_system(device));
 }
 
 #[test]

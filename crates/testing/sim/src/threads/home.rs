@@ -189,7 +189,8 @@ impl World {
         match call.pin {
             None if is_discard && cache.is_requested(call.range()) => call.due = Some(later),
             None if is_discard => {
-                let pages = Vec::from_iter(cache.shared(call.range()).map(|it| (it, call.claim)));
+                let pages =
+                    Vec::from_iter(cache.not_exclusive(call.range()).map(|it| (it, call.claim)));
                 (call.pin, call.due) = (Some(cache.pin(pages)), None);
                 self.home.memory.replaced.push(call.range());
                 self.execute(call.address, call.pages, call.claim)?;
@@ -199,7 +200,8 @@ impl World {
                 (call.pin, call.due) = (Some(cache.pin(pages)), may_cancel.then_some(later));
             }
             Some(pin)
-                if !call.is_pinned || (!is_discard && may_cancel && cache.is_awaited(pin)) =>
+                if !call.is_pinned
+                    || (!is_discard && may_cancel && cache.is_pin_contended(pin)) =>
             {
                 cache.unpin(pin);
                 (self.machine).cover(CoveragePoint::PinCancelled, !call.is_pinned);
@@ -251,7 +253,10 @@ impl World {
                 }
                 home.cache.freeze();
                 if is_gathering {
-                    let pages = home.cache.shared(0..u64::MAX).map(|it| (it, Claim::Write));
+                    let pages = home
+                        .cache
+                        .not_exclusive(0..u64::MAX)
+                        .map(|it| (it, Claim::Write));
                     home.phase = Phase::Gathering(home.cache.pin(Vec::from_iter(pages)));
                 } else {
                     home.phase = Phase::Freezing;

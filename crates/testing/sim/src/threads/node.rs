@@ -124,7 +124,7 @@ impl World {
             _ => {}
         }
         let machine = &mut self.machine;
-        it.cache.synchronize(machine)?;
+        it.cache.evict_outdated(machine)?;
         machine.hosts[node].logical_time = machine.tick();
         let mut reply = None;
         match message {

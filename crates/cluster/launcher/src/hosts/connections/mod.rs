@@ -7,8 +7,15 @@
 //!       │   ▼               │ closed                  │ closed
 //!       └─ Closed ◄─────────┴─────────────────────────┘       any state ──► Excluded
 //! ```
+//!
+//! A *link* is the remote shell that leads to a host's *agent*, which runs the job's processes
+//! there. The *layout* is the job's current list of hosts and page servers. An excluded host is
+//! contacted again after each change of the layout, unless it has been drained.
 
+mod host;
 mod shutdown;
+#[cfg(test)]
+mod tests;
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -26,92 +33,18 @@ use crate::error::{Context, Result, bail};
 use crate::event::{Event, Input, Level};
 use crate::job::{HostState, Job, Layout};
 use crate::member::Failure;
-use crate::protocol::{Reply, Request, StationList};
+use crate::protocol::{Reply, Request};
 use crate::random;
 use crate::threads::{Sink, sink};
+pub(crate) use host::{Host, State};
 pub(crate) use shutdown::FinalBackup;
 
 /// Lower bound for the time without a heartbeat after which a host is reported as lost.
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A remote shell that is silent for this long is killed.
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before the first reconnection attempt. It doubles up to [`LINK_TIMEOUT`].
-const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive reconnection attempts, which allows for a reboot.
 const RECONNECTS_MAX: u32 = 25;
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum State {
-    Connecting,
-    Up,
-    Silent,
-    #[default]
-    Closed,
-    /// Not used for the rest of this run.
-    Excluded,
-}
-
-/// One host. Times are on the [`Connections`]'s clock.
-#[derive(Default)]
-pub(crate) struct Host {
-    pub(crate) name: String,
-    pub(crate) state: State,
-    /// Why the host is not up.
-    pub(crate) problem: String,
-    /// The fully started job, if any, that the host's agent was running when the launcher
-    /// connected.
-    pub(crate) running_job: Option<Box<Job>>,
-    /// The answer to the latest request.
-    pub(crate) answer: Option<Reply>,
-    /// The agent's latest report of its stations.
-    pub(crate) stations: Option<StationList>,
-    /// Set once the agent has stopped its processes, after a drain or at the end of the run.
-    pub(crate) has_stopped: bool,
-    pub(crate) last_seen: Duration,
-    /// Set if the host cannot run stations.
-    is_retired: bool,
-    /// Set if the agent has announced that it will exit after a checkpoint.
-    is_leaving: bool,
-    link: Option<Link>,
-    /// Set until the link has delivered its last event.
-    is_link_open: bool,
-    requests: Option<Sink<Request>>,
-    reconnects: u32,
-}
-
-impl Host {
-    fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            problem: "the remote shell does not respond".to_owned(),
-            ..Self::default()
-        }
-    }
-
-    pub(crate) fn send(&self, request: Request) {
-        // A link that has closed or does not drain is detected by its missing heartbeats.
-        if let Some(send) = &self.requests {
-            send(request);
-        }
-    }
-
-    /// Returns the delay before the next reconnection, which doubles with each failed attempt.
-    fn reconnect_delay(&self) -> Duration {
-        LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << self.reconnects.min(16)))
-    }
-
-    /// Whether the host is up, and has not answered the latest request.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.state == State::Up && self.answer.is_none()
-    }
-
-    /// Stops using this host, and stops its agent if that is reachable.
-    pub(crate) fn exclude(&mut self, problem: String) {
-        self.send(Request::Stop);
-        self.state = State::Excluded;
-        self.problem = problem;
-    }
-}
 
 /// All hosts of a run.
 pub(crate) struct Connections {
@@ -222,6 +155,42 @@ impl Connections {
         Ok(())
     }
 
+    /// Returns the indices of the hosts that are up.
+    pub(crate) fn hosts_up(&self) -> Vec<usize> {
+        let is_up = |index: &usize| self.hosts[*index].state == State::Up;
+        (0..self.hosts.len()).filter(is_up).collect()
+    }
+
+    /// Whether more than half of all hosts are up.
+    pub(crate) fn is_majority_up(&self) -> bool {
+        2 * self.hosts_up().len() > self.hosts.len()
+    }
+
+    /// Returns the names of the hosts with these `indices`.
+    pub(crate) fn names(&self, indices: &[usize]) -> Vec<String> {
+        let name = |index: &usize| self.hosts[*index].name.clone();
+        indices.iter().map(name).collect()
+    }
+
+    /// Sends `request` to all hosts that are up, whose answers are then awaited. Returns their
+    /// indices.
+    pub(crate) fn send_all(&mut self, request: &Request) -> Vec<usize> {
+        let up = self.hosts_up();
+        for index in &up {
+            let host = &mut self.hosts[*index];
+            host.answer = None;
+            host.send(request.clone());
+        }
+        up
+    }
+
+    /// Excludes the hosts that are up, but have not answered the latest request.
+    pub(crate) fn exclude_unanswered(&mut self, problem: &str) {
+        for host in self.hosts.iter_mut().filter(|it| it.is_awaited()) {
+            host.exclude(problem.to_owned());
+        }
+    }
+
     fn is_local(&self) -> bool {
         self.config.shell == Shell::None
     }
@@ -234,11 +203,12 @@ impl Connections {
         }
     }
 
-    /// Handles the report that a process on host number `index` has received a stop signal. If the
-    /// host's agent `is_leaving` (the host is probably shutting down) and the other hosts keep a
-    /// quorum, the job continues without that host. Otherwise the whole run is asked to stop.
-    fn on_signaled(&mut self, index: usize, is_leaving: bool) {
-        self.hosts[index].is_leaving = is_leaving;
+    /// Handles the report that a process on host number `index` has received a stop signal. The
+    /// job continues without that host if its agent is leaving (the host is probably shutting
+    /// down), the other hosts keep a quorum, and the job is not being stopped anyway. Otherwise the
+    /// whole run is asked to stop.
+    fn on_signaled(&mut self, index: usize) {
+        let is_leaving = self.hosts[index].is_leaving;
         let remains = |name: &str| {
             let mut hosts = self.hosts.iter();
             hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
@@ -328,6 +298,7 @@ impl Connections {
             LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
                 host.send(Request::Stop);
             }
+            // Ignore all other messages of an excluded host.
             _ if host.state == State::Excluded => {}
             LinkEvent::Heartbeat => {}
             LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
@@ -375,7 +346,10 @@ impl Connections {
                 host.stations = Some(stations);
                 host.reconnects = 0;
             }
-            Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
+            Reply::Signaled { is_leaving } => {
+                host.is_leaving = is_leaving;
+                self.on_signaled(index);
+            }
             Reply::Stopped => {
                 host.has_stopped = true;
                 // A local agent has no remote shell whose end would still be reported.
@@ -400,15 +374,20 @@ impl Connections {
     }
 
     /// Handles the first message on a new connection to host number `index`, in which its agent
-    /// names the job that it runs, if any. Resets what an earlier connection has reported, and
-    /// sends the agent this launcher's job.
+    /// names the job that it runs, if any. Marks the host as up, and sends it this launcher's job.
+    /// A host that has failed is instead excluded again, unless it already runs that job.
     fn on_hello(&mut self, index: usize, running_job: Option<Box<Job>>) {
         let host = &mut self.hosts[index];
-        host.state = State::Up;
-        host.running_job = running_job;
-        host.is_retired = false;
-        host.is_leaving = false;
-        host.has_stopped = false;
+        let own_id = self.job.as_ref().map(|it| it.id);
+        let runs_own_job = running_job.as_ref().is_some_and(|it| Some(it.id) == own_id);
+        if host.has_failed && !runs_own_job {
+            // Do not stop the agent, because `plurix add-host` may be about to send it the job.
+            // That command then changes the layout again, which leads to another connection.
+            host.exclude_and_disconnect();
+            return;
+        }
+
+        host.mark_up(running_job);
         if host.reconnects > 0 {
             let text = format!("reconnected to host {}", host.name);
             self.pending.push(notice(text));
@@ -439,9 +418,10 @@ impl Connections {
     /// Fails if the remaining hosts have no quorum of the job's page servers.
     fn on_host_failed(&mut self, index: usize, problem: &Failure) -> Result<()> {
         self.mark_lost(index, State::Excluded, problem.to_string());
+        self.hosts[index].has_failed = true;
         let is_usable = |name: &str| {
             let host = self.hosts.iter().find(|it| it.name == name);
-            host.is_some_and(|it| it.state != State::Excluded)
+            host.is_some_and(|it| it.state != State::Excluded && !it.has_failed)
         };
         if let Some(job) = &self.job
             && !job.has_quorum(is_usable)
@@ -475,20 +455,15 @@ impl Connections {
             };
             let is_excluded = host.state == State::Excluded;
             if is_drained && !is_excluded {
-                // A drained agent exits automatically. Dropping `requests` closes the connection,
-                // in case the agent runs no job and so never learns of the drain.
-                host.state = State::Excluded;
-                host.requests = None;
+                // A drained agent exits automatically. Disconnect anyway, in case the agent runs no
+                // job and so never learns of the drain.
+                host.exclude_and_disconnect();
                 let text = format!("host {name} has been drained");
                 self.pending.push(notice(text));
             } else if !is_drained && is_excluded {
-                // The job includes a host that this launcher had excluded, so use it again.
-                host.reconnects = 0;
-                host.state = if host.is_link_open {
-                    State::Connecting
-                } else {
-                    State::Closed
-                };
+                // `plurix add-host` may have brought the host back, which the layout does not show
+                // for a lost or failed host. So connect, and let `on_hello` decide.
+                host.allow_reconnection();
             }
         }
     }

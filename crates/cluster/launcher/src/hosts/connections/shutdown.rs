@@ -1,4 +1,8 @@
 //! Stops the agents at the end of a run, and closes the links to them.
+//!
+//! An *agent* runs the job's processes on one host, and a *link* is the remote shell that leads to
+//! it. A launcher that has failed to attach to the job, or that another launcher has displaced, may
+//! not stop the job unless the user asks for that.
 
 use std::time::{Duration, Instant};
 

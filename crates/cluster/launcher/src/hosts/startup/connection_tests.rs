@@ -1,4 +1,8 @@
 //! Tests the connections between the hosts of a new cluster, to choose its page servers' addresses.
+//!
+//! A host is *prepared* once it has opened a test port. Its *endpoint* is that port with all of the
+//! host's IP addresses. A *voter* is a page server that replicates the heap, so every machine must
+//! reach it.
 
 use std::net::IpAddr;
 
@@ -20,7 +24,7 @@ impl Startup<'_, '_> {
         // The quick test may miss a slow address that all hosts reach, so repeat a failed test
         // thoroughly before excluding any host.
         for search in [Search::Quick, Search::Thorough] {
-            let recipients = self.send_all(&Request::Reach {
+            let recipients = self.run.remote.send_all(&Request::Reach {
                 endpoints: endpoints.clone(),
                 is_thorough: search == Search::Thorough,
             });

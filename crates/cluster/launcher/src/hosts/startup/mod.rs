@@ -10,6 +10,9 @@
 //! A new cluster needs all its page servers, so losing a host before the commit starts over
 //! without that host. To resume from a data directory, the most recent replica seeds a new
 //! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
+//!
+//! A *replica* is a page server's directory with the heap of an earlier run. A *shard store* is the
+//! part of a page server that holds shards (pieces) of checkpoints.
 
 mod connection_tests;
 mod plan;
@@ -77,11 +80,11 @@ pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
     let mut startup = Startup { run, lease_id };
     startup.connect()?;
     // Assume that unreachable hosts still run the job, so that no second copy of it is started.
-    if let Some(job) = startup.running_job(SilentHosts::MayRunJob) {
+    if let Some(job) = find_running_job(&startup.run.remote.hosts, SilentHosts::MayRunJob) {
         return startup.attach(job);
     }
     // Without a majority of the hosts, `launch` fails and explains why.
-    if startup.has_majority() {
+    if startup.run.remote.is_majority_up() {
         startup.reserve()?;
     }
     // Each unsuccessful attempt excludes a host, so this loop ends.
@@ -99,21 +102,6 @@ struct Startup<'a, 'b> {
 }
 
 impl Startup<'_, '_> {
-    fn hosts_up(&self) -> Vec<usize> {
-        let hosts = &self.run.remote.hosts;
-        let is_up = |index: &usize| hosts[*index].state == State::Up;
-        (0..hosts.len()).filter(is_up).collect()
-    }
-
-    fn has_majority(&self) -> bool {
-        2 * self.hosts_up().len() > self.run.remote.hosts.len()
-    }
-
-    fn names(&self, indices: &[usize]) -> Vec<String> {
-        let name = |index: &usize| self.run.remote.hosts[*index].name.clone();
-        indices.iter().map(name).collect()
-    }
-
     /// Waits until the agent on every host has answered, failed or timed out, or until the answers
     /// show a running job. Slow hosts get less time once a majority is up, because the job can
     /// start without them.
@@ -121,7 +109,7 @@ impl Startup<'_, '_> {
         let mut is_reported = false;
         loop {
             let now = self.run.poll(Duration::MAX)?;
-            let timeout = if self.has_majority() {
+            let timeout = if self.run.remote.is_majority_up() {
                 STRAGGLER_TIMEOUT
             } else {
                 ANSWER_TIMEOUT
@@ -130,7 +118,9 @@ impl Startup<'_, '_> {
             let awaited = hosts.filter(|it| it.state == State::Connecting);
             let awaited = awaited.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
-            if awaited.is_empty() || self.running_job(SilentHosts::DoNotCount).is_some() {
+            if awaited.is_empty()
+                || find_running_job(&self.run.remote.hosts, SilentHosts::DoNotCount).is_some()
+            {
                 return Ok(());
             }
             if now > REPORT_AFTER && !is_reported {
@@ -140,23 +130,6 @@ impl Startup<'_, '_> {
                 self.run.view.print(Level::Failures, text);
             }
         }
-    }
-
-    /// Returns a job that some host reports as running, if a quorum of its page servers may still
-    /// be alive. A page server counts if its host reports the job, if this run does not list its
-    /// host and so cannot know, or if its host is not up and `silent` is `MayRunJob`.
-    fn running_job(&self, silent: SilentHosts) -> Option<Job> {
-        let hosts = &self.run.remote.hosts;
-        let may_be_alive = |job: &Job, name: &str| {
-            let Some(host) = hosts.iter().find(|it| it.name == name) else {
-                return true;
-            };
-            let reports_job = host.running_job.as_ref().is_some_and(|it| it.id == job.id);
-            reports_job || (silent == SilentHosts::MayRunJob && host.state != State::Up)
-        };
-        let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
-        let job = reported.find(|job| job.has_quorum(|name| may_be_alive(job, name)));
-        job.cloned()
     }
 
     /// Becomes the launcher of a `job` that an earlier `plurix run` has started, and waits until
@@ -175,7 +148,23 @@ impl Startup<'_, '_> {
         self.run.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view.print(Level::Warnings, text);
+        self.warn_of_differences(&job);
 
+        self.run.remote.job = Some(job.clone());
+        // A host that has lost the job, for example in a reboot, starts its part again.
+        for index in self.run.remote.hosts_up() {
+            self.run.remote.send_job(index);
+        }
+        self.run.remote.follow_layout();
+        // Any status shows that there is a leader.
+        let required_hosts = [];
+        let cluster = self.await_cluster(&job, &required_hosts, |_| true)?;
+        Ok(cluster.expect("no host is required"))
+    }
+
+    /// Warns if this command's options differ from those of the running `job`, and about each
+    /// listed host that cannot be reached.
+    fn warn_of_differences(&self, job: &Job) {
         let running = &job.settings;
         let wanted = &self.run.config.settings;
         if job.homes.len() != self.run.config.stations as usize
@@ -190,16 +179,6 @@ impl Startup<'_, '_> {
             let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
             self.run.view.warning(text);
         }
-
-        self.run.remote.job = Some(job.clone());
-        // A host that has lost the job, for example in a reboot, starts its part again.
-        for index in self.hosts_up() {
-            self.run.remote.send_job(index);
-        }
-        self.run.remote.follow_layout();
-        // Any status shows that there is a leader, and no particular host is required.
-        let cluster = self.await_cluster(&job, &[], |_| true)?;
-        Ok(cluster.expect("no host is required"))
     }
 
     /// Has the agent on each host that is up acquire a [`Lease`](crate::directory_lease::Lease),
@@ -212,7 +191,7 @@ impl Startup<'_, '_> {
         };
         let dir = dir.into();
         let run = self.lease_id;
-        let recipients = self.send_all(&Request::Reserve { dir, run });
+        let recipients = self.run.remote.send_all(&Request::Reserve { dir, run });
         let started_at = self.run.remote.clock.now();
 
         // The messages about other runs that the agents are waiting for. Each is printed once.
@@ -225,7 +204,7 @@ impl Startup<'_, '_> {
                 if matches!(answer, Some(Reply::Reserved)) {
                     continue;
                 }
-                // Taking any other answer keeps the host awaited.
+                // A host is awaited while its `answer` is empty, so remove an interim answer.
                 match answer.take() {
                     Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
                     Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
@@ -243,7 +222,9 @@ impl Startup<'_, '_> {
             };
             is_complete = !recipients.iter().any(is_awaited) || waited > timeout;
         }
-        self.exclude_unanswered("its agent could not reserve --dir in time");
+        self.run
+            .remote
+            .exclude_unanswered("its agent could not reserve --dir in time");
         Ok(())
     }
 
@@ -257,7 +238,7 @@ impl Startup<'_, '_> {
         let Some(prepared) = self.prepare()? else {
             return Ok(None);
         };
-        let up = self.hosts_up();
+        let up = self.run.remote.hosts_up();
         let Some(addresses) = self.choose_servers(&prepared)? else {
             return Ok(None);
         };
@@ -281,7 +262,7 @@ impl Startup<'_, '_> {
     /// or `None` if a host was lost.
     fn prepare(&mut self) -> Result<Option<Vec<Prepared>>> {
         let dir = self.run.remote.dir.clone().map(OsString::from);
-        let recipients = self.send_all(&Request::Prepare { dir });
+        let recipients = self.run.remote.send_all(&Request::Prepare { dir });
         let Some(answers) = self.collect_answers(&recipients)? else {
             return Ok(None);
         };
@@ -342,10 +323,10 @@ impl Startup<'_, '_> {
         let lost = hosts.iter().filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
         let lost: Vec<_> = lost.collect();
-        let up = self.hosts_up().len();
+        let up = self.run.remote.hosts_up().len();
         let all = hosts.len();
         ensure!(
-            self.has_majority(),
+            self.run.remote.is_majority_up(),
             Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
             lost.join("; ")
         );
@@ -370,17 +351,6 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Sends a request to all hosts that are up, and returns those hosts.
-    fn send_all(&mut self, request: &Request) -> Vec<usize> {
-        let up = self.hosts_up();
-        for index in &up {
-            let host = &mut self.run.remote.hosts[*index];
-            host.answer = None;
-            host.send(request.clone());
-        }
-        up
-    }
-
     /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
     fn collect_answers(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
@@ -398,17 +368,12 @@ impl Startup<'_, '_> {
         while self.run.remote.hosts.iter().any(Host::is_awaited) {
             if self.run.poll(Duration::MAX)? > deadline {
                 let timeout = format_duration(ANSWER_TIMEOUT);
-                self.exclude_unanswered(&format!("its agent did not answer within {timeout}"));
+                self.run
+                    .remote
+                    .exclude_unanswered(&format!("its agent did not answer within {timeout}"));
             }
         }
         Ok(())
-    }
-
-    fn exclude_unanswered(&mut self, problem: &str) {
-        let hosts = self.run.remote.hosts.iter_mut();
-        for host in hosts.filter(|it| it.is_awaited()) {
-            host.exclude(problem.to_owned());
-        }
     }
 
     /// Waits until the leader's status satisfies `is_ready` and, for a new cluster, until all shard
@@ -434,6 +399,7 @@ impl Startup<'_, '_> {
         loop {
             let now = self.run.poll(Duration::MAX)?;
             let hosts = &self.run.remote.hosts;
+            // The run's stall detector keeps the latest status that the probe has obtained.
             let stall = &mut self.run.stall;
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
@@ -451,9 +417,11 @@ impl Startup<'_, '_> {
                 reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
             }
 
+            // A missing leader or station is the more specific reason.
             let reason = stall.fault(now).unwrap_or(reason);
-            // Pass a constant progress of 0, so that the stall detector only spaces the warnings.
-            if stall.take_report(now, 0).is_some() {
+            // The stall detector serves only as a timer here, so its progress count stays 0.
+            let is_warning_due = stall.take_report(now, 0).is_some();
+            if is_warning_due {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view.warning(text);
             }
@@ -463,6 +431,22 @@ impl Startup<'_, '_> {
             }
         }
     }
+}
+
+/// Returns a job that one of the `hosts` reports as running, if a quorum of its page servers may
+/// be alive. A page server counts if its host reports the job, if this run does not list its
+/// host and so cannot know, or if its host is not up and `silent` is `MayRunJob`.
+fn find_running_job(hosts: &[Host], silent: SilentHosts) -> Option<Job> {
+    let may_be_alive = |job: &Job, name: &str| {
+        let Some(host) = hosts.iter().find(|it| it.name == name) else {
+            return true;
+        };
+        let reports_job = host.running_job.as_ref().is_some_and(|it| it.id == job.id);
+        reports_job || (silent == SilentHosts::MayRunJob && host.state != State::Up)
+    };
+    let mut reported = hosts.iter().filter_map(|host| host.running_job.as_deref());
+    let job = reported.find(|job| job.has_quorum(|name| may_be_alive(job, name)));
+    job.cloned()
 }
 
 /// Returns a page server of a starting `job` whose shard store does not report to the leader yet. A

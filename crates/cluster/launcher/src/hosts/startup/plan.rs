@@ -1,5 +1,9 @@
 //! Decides which hosts of a new cluster run the page servers and the stations, and from which
 //! replica a job resumes.
+//!
+//! A *replica* is a page server's directory with the heap of an earlier run. A *voter* is a page
+//! server that replicates the heap with Raft, and a *shard* is a piece of a checkpoint. A host has
+//! three indices: among the launcher's connections, in the `prepared` list, and in the job.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -36,7 +40,8 @@ impl Startup<'_, '_> {
         let config = &self.run.config;
         // The seed is the replica of an earlier run from which the job resumes, if any.
         let seed = self.choose_seed(prepared, &addresses.voters)?;
-        let mut job = Job::new(random(), self.names(job_hosts), config.settings.clone());
+        let names = self.run.remote.names(job_hosts);
+        let mut job = Job::new(random(), names, config.settings.clone());
         job.dir = self.run.remote.dir.clone().map(OsString::from);
         job.lease = self.lease_id;
         job.is_resumed = seed.is_some();

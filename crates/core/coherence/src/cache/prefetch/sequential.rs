@@ -1,4 +1,8 @@
 //! Predicts faults on consecutive pages, in either direction.
+//!
+//! A *sweep* is a series of such faults (*misses*). The `Detector` remembers the recent misses, and
+//! each sweep's latest request as a `Stream`: `window` page numbers from `first` on, `stride`
+//! apart.
 
 use plurix_prefetch::{Detector, Stream};
 
@@ -49,12 +53,14 @@ fn continue_sweep(
     cached_below: u32,
 ) -> Option<Stream> {
     for skipped in 0..=i64::from(cached_below) {
+        // Look for a sweep whose next expected page is `skipped` pages below this one.
         let sweep_end = page - skipped;
         let Some((sweep, _)) = detector.stream(sweep_end, EXACT) else {
             continue;
         };
 
         // A single earlier miss is no evidence that the thread has passed the cached pages.
+        // The stride is 1 for an ascending sweep, and -1 for a descending one.
         let has_ascended_several_pages = sweep.stride * i64::from(sweep.window) > 1;
         if skipped == 0 || has_ascended_several_pages {
             let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);

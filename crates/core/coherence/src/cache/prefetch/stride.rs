@@ -1,4 +1,7 @@
 //! Predicts faults at a constant distance, as when a thread walks down a column of a matrix.
+//!
+//! The `Detector` remembers the recent faults (*misses*), and the latest request for each known
+//! pattern as a `Stream`: `window` addresses from `first` on, `stride` bytes apart.
 
 use plurix_prefetch::{Detector, Stream};
 

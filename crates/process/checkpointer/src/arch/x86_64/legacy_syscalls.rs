@@ -2,7 +2,13 @@
 
 use libc::*;
 
+use crate::distributed::syscall_buffers::{self, Buffer, POLLFD, TIMESPEC, writes};
 use crate::sys::ptrace::Syscall;
+
+/// The calls besides `openat` whose result is a descriptor for an existing path.
+pub(crate) const OPEN_CALLS: [c_long; 1] = [SYS_open];
+/// The calls besides `clone` and `clone3` that start a process.
+pub(crate) const FORK_CALLS: [c_long; 2] = [SYS_fork, SYS_vfork];
 
 /// Converts a legacy x86-64 system call to the equivalent that all architectures have, such as
 /// `open` to `openat`, so that callers need to handle only one form. Returns any other call as is.
@@ -34,6 +40,7 @@ pub(crate) fn to_portable(call: &Syscall) -> Syscall {
         SYS_rmdir => (SYS_unlinkat, &[CWD, first, AT_REMOVEDIR as u64]),
         SYS_rename => (SYS_renameat2, &[CWD, first, CWD, second]),
         SYS_renameat => (SYS_renameat2, &[first, second, third, fourth]),
+        SYS_pipe => (SYS_pipe2, &[first]),
         SYS_dup2 => (SYS_dup3, &[first, second]),
         SYS_signalfd => (SYS_signalfd4, &[first, second, third]),
         SYS_epoll_wait => (SYS_epoll_pwait, &[first, second, third, fourth]),
@@ -46,6 +53,20 @@ pub(crate) fn to_portable(call: &Syscall) -> Syscall {
     portable.arguments = [0; 6];
     portable.arguments[..arguments.len()].copy_from_slice(arguments);
     portable
+}
+
+/// Returns the memory that a legacy call accesses, if `to_portable` has no equivalent for the call.
+/// That memory must be fetched before the call is executed for a thread on another host. Returns
+/// `None` for a call that is not listed.
+pub(crate) fn buffers(number: c_long, arguments: [u64; 6]) -> Option<Vec<Buffer>> {
+    let [address, count, ..] = arguments;
+    Some(match number {
+        SYS_getpgrp | SYS_alarm | SYS_pause => vec![],
+        SYS_poll => vec![writes(address, count.saturating_mul(POLLFD))],
+        SYS_select => syscall_buffers::of_select(arguments),
+        SYS_time => vec![writes(address, TIMESPEC)],
+        _ => return None,
+    })
 }
 
 /// Returns the obstacle that a successful x86-specific `call` creates, if any. An obstacle is state

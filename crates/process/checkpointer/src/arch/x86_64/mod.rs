@@ -9,8 +9,7 @@ mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
 pub(crate) mod kernel_interfaces;
-pub(crate) mod legacy_delegation;
-mod legacy_syscalls;
+pub(crate) mod legacy_syscalls;
 pub(crate) mod optional_registers;
 mod registers;
 pub(crate) mod signal_frame;

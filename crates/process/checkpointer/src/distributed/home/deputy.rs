@@ -11,6 +11,11 @@
 //! ```
 //!
 //! **Invariant**: a deputy is resumed only inside the stub, because it lacks the program's memory.
+//!
+//! The *home* is the host of the original process, and the *nodes* run its threads. The *stub* is
+//! code that the tracer has injected into the process, at `RESERVED.start`. `tree` is the ordinary
+//! tracer of the job's processes, and `host` receives its notifications, such as warnings for the
+//! user. A *gather* moves all threads and pages back to the home.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +24,7 @@ use plurix_coherence::Futexes;
 use super::signals::{Disposition, STOP_SIGNALS};
 use super::syscall_delegation::{ACTION, Delegation, Stage};
 use super::{Home, NO_SIGNAL, Phase, StopReason, Thread};
-use crate::arch::{Context, stub};
+use crate::arch::stub;
 use crate::distributed::message::ToNode;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
@@ -63,13 +68,14 @@ impl Home {
         task.is_paused = false;
 
         // `timed_wait` lets the tracer resume an interrupted call with the rest of its timeout.
-        // Take it from the tracer, which would apply it to the sleep in the stub. If the call has
-        // no result yet, save it here until the call continues.
-        if let Some(thread) = self.threads.get_mut(&tid)
-            && let Some(timed_wait) = task.timed_wait.take()
-            && thread.result.is_none()
-        {
-            thread.timed_wait = Some(timed_wait);
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            // Always take it from the tracer, which would apply it to the sleep in the stub.
+            let timed_wait = task.timed_wait.take();
+
+            // Save it only if the call has no result yet, and so will continue.
+            if timed_wait.is_some() && thread.result.is_none() {
+                thread.timed_wait = timed_wait;
+            }
         }
         tree.tasks.resume(tid, NO_SIGNAL)
     }
@@ -137,7 +143,7 @@ impl Home {
             }
         }
 
-        // A stop signal from outside the job goes to the tracer's parent instead of the program.
+        // `intercept` diverts a stop signal from outside the job to the tracer's parent.
         let is_intercepted = crate::sys::stop_signals::intercept(&info);
         if is_intercepted || Disposition::of(tid, info.signal)? == Disposition::Ignored {
             return Ok(());
@@ -158,6 +164,7 @@ impl Home {
     /// signal has stopped at an arbitrary point. It stays stopped if its system call or a pause
     /// needs that. Otherwise, it is *parked*: it sleeps again.
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
+        // Keep the stop from making a blocking system call fail with `EINTR`.
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
 
@@ -194,7 +201,8 @@ impl Home {
             tree.events.wait_for(tid)?;
         }
 
-        let context = self.context_of_new_thread(parent, tid)?;
+        let clone_call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
+        let context = clone_call.context_of_new_thread(tid)?;
         let mut thread = Thread::new(self.placement.place(tid, self.peers.len()));
         if self.phase == Phase::Distributed {
             self.peers.send(
@@ -216,20 +224,6 @@ impl Home {
             self.request_gather(None);
         }
         self.park(tree, tid)
-    }
-
-    /// Returns the registers with which the program's new thread `tid` starts. It must continue
-    /// where the thread `parent` has called `clone`, and not in the injected stub that has executed
-    /// that call. Only its stack and TLS pointers therefore come from the kernel.
-    fn context_of_new_thread(&self, parent: Pid, tid: Pid) -> Result<Context> {
-        let call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
-        let mut context = call.inherited().ok_or(Error::Gone)?;
-        let from_kernel = ptrace::registers(tid).context(ACTION)?;
-        context.registers.set_stack_and_tls(&from_kernel);
-
-        // `clone` returns zero in the new thread.
-        context.registers.finish_syscall(0);
-        Ok(context)
     }
 
     /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.

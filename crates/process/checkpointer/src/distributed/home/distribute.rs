@@ -1,4 +1,10 @@
 //! Moves the threads from the home to the nodes.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
+//! system calls of its thread, which runs on a node. `tree` is the ordinary tracer of the job's
+//! processes, and `host` receives its notifications, such as warnings for the user. A `Batch` is a
+//! list of system calls that the tracer makes a stopped thread execute.
 
 use plurix_coherence::{Cache, MEMORY, Micros, NodeId};
 
@@ -6,9 +12,8 @@ use super::memory::{self, Memory};
 use super::placement::place_team;
 use super::{Home, Phase, Thread};
 use crate::arch::{Context, Registers, thread_abi};
-use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
-use crate::distributed::message::{Setup, ToNode};
+use crate::distributed::message::ToNode;
 use crate::distributed::openmp::Team;
 use crate::distributed::{IMMEDIATELY, REPORT_PERIOD_MIN, now};
 use crate::error::{Context as _, Error, Result};
@@ -34,8 +39,8 @@ impl Home {
     }
 
     /// Moves the threads of the most suitable process from this host (the *home*) to the nodes, if
-    /// that process has run here long enough, which is until `retry_at`. Otherwise, sets `check_at`
-    /// to the time at which the event loop calls this again.
+    /// that process has run here long enough, which is until `retry_at`. Otherwise, schedules the
+    /// next call.
     pub(super) fn try_to_distribute(
         &mut self,
         tree: &mut ProcessTree,
@@ -51,12 +56,11 @@ impl Home {
             let next_search =
                 self.spin_search
                     .run(tree, host, pid, self.peers.home().cpus.count())?;
-            let schedule = &mut self.schedule;
-            schedule.check_at = schedule.check_at.min(schedule.retry_at).min(next_search);
+            self.schedule.check_no_later_than(next_search);
             return Ok(());
         }
 
-        // Whenever the threads next run at home, the next check is due immediately.
+        // If the attempt fails, or the threads return later, the schedule is checked immediately.
         self.schedule.check_at = IMMEDIATELY;
         self.distribute(tree, host, pid)
     }
@@ -128,18 +132,7 @@ impl Home {
         self.cache = Cache::new(MEMORY, self.options.invalidation);
         self.enter(Phase::Paused);
 
-        let addresses = self.peers.take_new_addresses();
-        for id in self.peers.ids() {
-            let setup = Setup {
-                id,
-                nodes: self.peers.ids().end,
-                addresses: addresses.clone(),
-                cpus: Cpus::share(&self.peers.cpus(), id.into()),
-                vdso: vdso.clone(),
-                code: code.clone(),
-            };
-            self.peers.send(id, ToNode::Prepare(Box::new(setup)))?;
-        }
+        self.peers.send_setups(&vdso, &code)?;
         self.monitor
             .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
         self.broadcast_layout(regions)?;
@@ -151,7 +144,8 @@ impl Home {
         if self.phase == Phase::Paused {
             self.start_threads(tree)?;
         }
-        tree.resume_except((self.phase != Phase::Local).then_some(self.memory.pid))
+        tree.tasks
+            .resume_paused_except((self.phase != Phase::Local).then_some(self.memory.pid))
     }
 
     /// Starts the paused threads on the nodes, which begins a *round* that lasts until they stop
@@ -202,6 +196,7 @@ impl Home {
         tree.tasks.get(tid).resolve_restart(&mut context.registers);
         restart_futex_wait(&mut context.registers);
 
+        // A thread that has run on a node before keeps its state, but may change its node.
         let thread = self.threads.entry(tid).or_insert(Thread::new(node));
         thread.node = node;
 
@@ -244,7 +239,7 @@ fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     if crate::tracer::translation::translates_ids() {
         return Err(unsupported("has translated ids"));
     }
-    tree.check_running(pid)?;
+    tree.tasks.check_not_suspended(pid)?;
     memory::check_descriptors(pid)?;
 
     let process = tree.processes.by_id.get(&pid).ok_or(Error::Gone)?;

@@ -1,4 +1,11 @@
 //! The event loop that replaces the tracer's while the threads are distributed.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
+//! system calls of its thread, which runs on a node. `tree` is the ordinary tracer of the job's
+//! processes, and `host` receives its notifications, such as warnings for the user. A *gather*
+//! moves all threads and pages back to the home. `peers` has the connections to the nodes, and
+//! `cache` tracks which pages the original process has.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -8,7 +15,7 @@ use rustix::event::{PollFd, PollFlags};
 
 use super::syscall_delegation::Delegation;
 use super::{Home, Phase, StopReason};
-use crate::distributed::message::{Body, Envelope, StoppedThread, ToHome, ToNode};
+use crate::distributed::message::{Body, Envelope, ToHome, ToNode};
 use crate::distributed::node::Node;
 use crate::distributed::{
     HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, earliest, now, send_budget, wait,
@@ -43,7 +50,7 @@ impl Home {
     /// limit, if there is no other host to distribute them to.
     pub(crate) fn retry_delay(&self) -> Option<Duration> {
         // An overdue check is being held up by something else, such as a pause. A short delay then
-        // avoids a busy loop.
+        // avoids a busy loop. Its exact length is unimportant.
         let delay_if_overdue = REPORT_PERIOD_MIN;
         let until_check = self.schedule.check_at.checked_sub(now());
         let delay = until_check.unwrap_or(delay_if_overdue);
@@ -71,8 +78,8 @@ impl Home {
         self.run_until(tree, host, Some(wake), |home, tree| {
             Ok(home.must_stop_threads() || tree.has_ended())
         })?;
-        let is_woken_or_ended = !self.must_stop_threads();
-        if is_woken_or_ended {
+        if !self.must_stop_threads() {
+            // The loop has returned because `wake` is readable or the job has ended.
             return Ok(true);
         }
         self.stop_and_handle_reason(tree, host)?;
@@ -190,7 +197,7 @@ impl Home {
         if was_congested && send_budget(self.peers.connections()) > 0 {
             return Ok(Some(IMMEDIATELY));
         }
-        Ok(earliest(deadline, self.report_deadline()))
+        Ok(earliest(deadline, self.upload_report_deadline()))
     }
 
     /// Handles the `ptrace` events and the messages that are queued in this process, and advances
@@ -317,12 +324,14 @@ impl Home {
                 // move the thread to that data.
                 let is_moving = self.primary.on_cost(cost);
                 if is_moving {
-                    // The transfers that its node has just learned to predict will not repeat.
                     self.needs_new_placement = true;
+                    // The transfers that its node has just learned to predict will not repeat.
                     self.peers.send(node, ToNode::Unlearn)?;
                 }
             }
-            ToHome::Owned(owned) => _ = self.snapshot.owners.insert(node, owned),
+            ToHome::Owned(owned) => {
+                self.snapshot.owners.insert(node, owned);
+            }
             ToHome::Saved(number, pages) => self.snapshot.on_saved(number, pages),
             ToHome::Uploaded {
                 snapshot,
@@ -350,7 +359,9 @@ impl Home {
                 peer.team = team;
                 self.ended_waits.extend(ended_waits);
                 for stopped in threads {
-                    self.on_thread_stopped(stopped);
+                    if let Some(thread) = self.threads.get_mut(&stopped.id) {
+                        thread.on_stopped(stopped);
+                    }
                 }
                 self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
             }
@@ -392,24 +403,5 @@ impl Home {
             .entry(tid)
             .and_modify(|it| it.fault_signal = fault);
         self.request_stop(stop_reason);
-    }
-
-    /// Stores the registers and the futex wait of a thread that its node has stopped and sent home.
-    /// They are loaded into its *deputy*, the original thread, once that has stopped too.
-    fn on_thread_stopped(&mut self, stopped: StoppedThread) {
-        let Some(thread) = self.threads.get_mut(&stopped.id) else {
-            return;
-        };
-
-        // `thread.result` is a copy of the result of the deputy's latest system call. Keep it only
-        // if the thread stopped before receiving it. Futex waits do not involve the deputy.
-        let is_in_futex_wait = stopped.waiter.is_some();
-        let awaits_deputy = stopped.awaits_result && !is_in_futex_wait;
-        if !awaits_deputy {
-            thread.result = None;
-        }
-        thread.waiter = stopped.waiter;
-        thread.deadline = stopped.timeout.map(|it| now().saturating_add(it));
-        thread.context = Some(stopped.context);
     }
 }

@@ -1,4 +1,12 @@
 //! Moves the threads from the nodes back to the home, with or without their pages.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
+//! system calls of its thread, which runs on a node. A *gather* moves all threads and pages back to
+//! the home. The *stub* is code that the tracer has injected into the process, at `RESERVED.start`.
+//! `tree` is the ordinary tracer of the job's processes, and `host` receives its notifications,
+//! such as warnings for the user. `cache` tracks which pages the original process has, and a *pin*
+//! brings pages into that process and keeps them there.
 
 use std::sync::atomic::Ordering;
 
@@ -6,6 +14,7 @@ use plurix_coherence::{Cache, Claim};
 
 use super::deputy::Deputies;
 use super::primary_thread::Primary;
+use super::signals::Handling;
 use super::spin_yield::SpinSearch;
 use super::{ALL_SIGNALS, Home, NO_SIGNAL, Phase, StopReason, signals};
 use crate::arch::stub;
@@ -15,7 +24,7 @@ use crate::distributed::openmp::Team;
 use crate::distributed::{Record, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
-use crate::sys::ptrace::{self, ERESTARTSYS};
+use crate::sys::ptrace;
 use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
 
 const ACTION: &str = "move a thread";
@@ -61,21 +70,19 @@ impl Home {
             return Ok(());
         }
 
-        if let Some(StopReason::Gather(reason)) = self.stop_reason.take() {
-            let is_forced_by_program = reason.is_some();
-            self.gather_and_warn(tree, host, reason)?;
-            if is_forced_by_program {
-                // A recording of memory accesses, if any, will lack those that follow on this host.
-                Record::mark_gap()?;
+        let (warning, is_forced_by_program) = match self.stop_reason.take() {
+            Some(StopReason::Gather(warning)) => {
+                let is_forced = warning.is_some();
+                (warning, is_forced)
             }
-        } else {
-            let is_delivered_in_place = self.deliver_signals(tree, host, start)?;
-            if is_delivered_in_place {
-                return Ok(());
-            }
-
-            // The signals force a gather, which also leaves a gap in a recording.
-            self.gather_and_warn(tree, host, None)?;
+            Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
+                Handling::Done => return Ok(()),
+                Handling::NeedsGather => (None, true),
+            },
+        };
+        self.gather_and_warn(tree, host, warning)?;
+        if is_forced_by_program {
+            // If page accesses are being recorded, those that follow on this host will be missing.
             Record::mark_gap()?;
         }
         self.schedule.on_gathered(now() - start);
@@ -150,13 +157,8 @@ impl Home {
     /// Merges the stopped nodes' copies of the OpenMP team's barrier state into the original
     /// process, based on the copy of the node that has run the team's primary thread.
     fn merge_team_state(&mut self) -> Result<()> {
-        let copies = Vec::from_iter(self.peers.iter_mut().map(|it| std::mem::take(&mut it.team)));
-        let primary_node = self.primary.node;
-
-        // A planned move of the primary thread takes effect when the threads start again.
-        if let Some(target) = self.primary.target.take() {
-            self.primary.node = target;
-        }
+        let copies = self.peers.take_teams();
+        let primary_node = self.primary.end_round();
         let home_cpus = self.peers.home().cpus.count();
         Team::merge(&copies, primary_node, self.memory.pid, home_cpus)
     }
@@ -174,25 +176,15 @@ impl Home {
     }
 
     /// Writes the registers that thread `tid` had on its node into its stopped *deputy*, the
-    /// original thread on this host. If the thread was in a system call, the registers get either
-    /// that call's result, or an error code that makes the call restart.
+    /// original thread on this host. A system call that the deputy has not finished is cancelled,
+    /// and restarts when the thread continues. A partial `write` returns its count instead.
     fn load_deputy(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let restart_code = self.cancel_call(tid)?;
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        let mut context = thread.context.take().ok_or(Error::Gone)?;
-        let registers = &mut context.registers;
-        if let Some(result) = thread.result.take() {
-            registers.finish_syscall(result);
-        } else if thread.waiter.is_some() {
-            // The thread was in a futex wait on its node, which it repeats.
-            registers.set_result(-ERESTARTSYS);
-        } else if let Some(code) = restart_code {
-            // The deputy was interrupted while it executed the call.
-            registers.set_result(code);
-        }
+        let context = thread.take_context(restart_code).ok_or(Error::Gone)?;
 
         // The tracer must know the original call if the kernel continues it with `restart_syscall`.
-        tree.tasks.get(tid).note_interruption(*registers);
+        tree.tasks.get(tid).note_interruption(context.registers);
         context.write(tid)
     }
 
@@ -205,12 +197,12 @@ impl Home {
             "running threads would take their pages back"
         );
 
-        // Stop handing out pages.
+        // Stop answering the nodes' requests for pages.
         self.cache.freeze();
 
         // Pinning pages for writing takes them from the nodes, and keeps them here. The pin is
         // never released, because the caller discards the whole cache.
-        let on_nodes = Vec::from_iter(self.cache.shared(0..u64::MAX));
+        let on_nodes = Vec::from_iter(self.cache.not_exclusive(0..u64::MAX));
         let claims = on_nodes.into_iter().map(|pages| (pages, Claim::Write));
         let pin = self.cache.pin(claims);
         self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
@@ -251,14 +243,7 @@ impl Home {
         if tree.has_ended() {
             return Ok(());
         }
-        for peer in self.peers.iter_mut() {
-            // The node's messages are ignored until it has confirmed.
-            peer.unconfirmed_clears += 1;
-            peer.report.resident = 0;
-            peer.report.available = 0;
-        }
-        let round = self.round;
-        self.peers.broadcast(|| ToNode::Clear(round))?;
+        self.peers.request_clear(self.round)?;
 
         // The event loop does not run in `Phase::Local`, so deliver the message now, both to node 0
         // in this process and to the remote nodes.

@@ -1,4 +1,8 @@
 //! Restores a process that is larger than its home, by passing its pages on to the nodes.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. `peers` has the nodes' latest reports. Each node leaves
+//! `RESERVE_BYTES` of its host's memory free.
 
 use plurix_coherence::{NodeId, Pages};
 
@@ -68,7 +72,7 @@ impl Home {
 
             let node = reserve_on_emptiest_node(&mut free_bytes, step.len())?;
             for pages in step.iter().flat_map(Pages::covering) {
-                self.cache.give(pages, node);
+                self.cache.give_away(pages, node);
             }
 
             // Wait until the pages have been sent, and then free them with injected `madvise`

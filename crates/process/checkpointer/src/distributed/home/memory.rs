@@ -1,4 +1,8 @@
 //! The process's own address space, which owns all pages until a node needs them.
+//!
+//! The *nodes* run the program's threads, and cache its pages. `Pages` is a set of pages within a
+//! 64-page *block*, and a `u64` *mask* has one bit for each page of a block. A `Batch` is a list of
+//! system calls that the tracer makes a stopped thread execute.
 
 use std::fs::File;
 use std::ops::Range;
@@ -68,10 +72,10 @@ impl Memory {
     /// remain for the next call.
     pub(super) fn take_madvise_calls(&mut self, cache: &Cache) -> Batch {
         let evicted = std::mem::take(&mut self.evicted);
-        let pages = evicted
+        let evicted_pages = evicted
             .iter()
             .flat_map(|range| range.step_by(PAGE_BYTES as usize));
-        let absent = pages.filter(|page| !cache.permits(*page, Access::Read));
+        let absent = evicted_pages.filter(|page| !cache.permits(*page, Access::Read));
         let absent = RangeSet::from_iter(absent.map(|page| page..page + PAGE_BYTES));
 
         let mut batch = Batch::default();

@@ -37,25 +37,24 @@ mod snapshot;
 mod spin_yield;
 mod syscall_delegation;
 mod syscall_plan;
+mod thread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use plurix_coherence::{Cache, Micros, NodeId, Outcome, Waiter};
+use plurix_coherence::{Cache, Micros, Outcome, Waiter};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::layout::Region;
 use super::message::ToNode;
 use super::node::Node;
 use super::{Invalidation, Offer};
-use crate::arch::Context;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs::Vma;
 use crate::sys::Pid;
-use crate::sys::abi::SignalInfo;
-use crate::tracer::{Events, Host, TimedWait, Tracee};
+use crate::tracer::{Events, Host, Tracee};
 use crate::{CpuFeatures, Image};
 use deputy::Deputies;
 pub(crate) use large_restore::Unloaded;
@@ -69,6 +68,7 @@ pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
 use spin_yield::SpinSearch;
 use syscall_delegation::Calls;
+use thread::Thread;
 
 /// The signal number with which a thread is resumed without delivering a signal.
 const NO_SIGNAL: i32 = 0;
@@ -136,42 +136,6 @@ enum StopReason {
     Signal,
     /// The threads are gathered, with a reason to show to the user.
     Gather(Option<String>),
-}
-
-/// A distributed thread.
-#[derive(Debug)]
-struct Thread {
-    node: NodeId,
-    /// The result of its latest system call, unless the node is known to have received it.
-    result: Option<i64>,
-    /// The futex wait in which it has last stopped, and the deadline of that wait.
-    waiter: Option<Waiter>,
-    deadline: Option<Micros>,
-    /// The state of an interrupted call with a timeout, while the deputy is parked.
-    timed_wait: Option<TimedWait>,
-    /// Its registers, once its node has stopped it.
-    context: Option<Context>,
-    /// The signals that its deputy has received, and the one that its instruction has raised. They
-    /// are delivered once the threads have stopped.
-    signals: Vec<SignalInfo>,
-    fault_signal: Option<SignalInfo>,
-}
-
-impl Thread {
-    /// Creates the state of a thread that is about to start on `node`, without a system call, a
-    /// futex wait or a signal in progress.
-    fn new(node: NodeId) -> Self {
-        Self {
-            node,
-            result: None,
-            waiter: None,
-            deadline: None,
-            timed_wait: None,
-            context: None,
-            signals: Vec::new(),
-            fault_signal: None,
-        }
-    }
 }
 
 /// Distributes the threads of a [`ProcessTree`](crate::ProcessTree) over this host and those that

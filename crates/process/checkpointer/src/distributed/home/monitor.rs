@@ -1,4 +1,9 @@
 //! Evaluates the reports of the nodes, and reacts if the threads mostly communicate.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *gather* moves all threads and pages back to the home. The
+//! *balance* estimates, for one measurement window after another, whether the home alone would be
+//! faster.
 
 use std::sync::atomic::Ordering;
 
@@ -46,8 +51,27 @@ impl Monitor {
 
     /// Starts measuring a round, whose OpenMP team has these `members`.
     pub(super) fn on_round(&mut self, peers: &Peers, members: &[Pid]) {
-        self.balance.start_window(now(), totals(peers));
+        self.discard_window(peers);
         self.balance.is_learning = !members.is_empty();
+    }
+
+    /// Returns whether the balance's measurement window is over. It spans two report periods, so
+    /// that every node has reported in it.
+    fn is_window_over(&self) -> bool {
+        now() >= self.balance.start() + 2 * self.report_period
+    }
+
+    /// Starts the balance's next window, without counting the current one.
+    fn discard_window(&mut self, peers: &Peers) {
+        self.balance.start_window(now(), totals(peers));
+    }
+
+    /// Counts the balance's current window, and starts the next. If the threads should now be
+    /// gathered, returns how long they should stay at home.
+    fn evaluate_window(&mut self, peers: &Peers) -> Option<Micros> {
+        let home_cpus = Cpus::capacity(&peers.cpus());
+        let pages = peers.resident_bytes() / PAGE_BYTES;
+        self.balance.update(now(), totals(peers), home_cpus, pages)
     }
 
     /// Passes on what the nodes have reported, at most once per `REPORT_PERIOD_MIN`.
@@ -202,10 +226,8 @@ impl Home {
     /// alone (the [`Balance`]). If this host would be faster, requests that the threads are
     /// *gathered*, which moves them here with all pages. Also adapts how often the nodes report.
     pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
-        // A measurement window spans two report periods, so that every node has reported in it.
-        let window_end = self.monitor.balance.start() + 2 * self.monitor.report_period;
         let is_running = self.phase == Phase::Distributed && self.stop_reason.is_none();
-        if now() < window_end || !is_running {
+        if !self.monitor.is_window_over() || !is_running {
             return Ok(());
         }
 
@@ -220,18 +242,13 @@ impl Home {
             self.monitor.set_report_period(&mut self.peers, period)?;
         }
 
-        let totals = totals(&self.peers);
-
         // The estimate is too optimistic about this host during a checkpoint, which would slow it
-        // down too, and if threads would spin here without yielding. Discard such a window.
-        let is_misleading = || self.snapshot.is_active() || self.would_spin_at_home();
-        if !may_gather || is_misleading() {
-            self.monitor.balance.start_window(now(), totals);
+        // down too, and if threads would spin here without yielding.
+        if !may_gather || self.snapshot.is_active() || self.would_spin_at_home() {
+            self.monitor.discard_window(&self.peers);
             return Ok(());
         }
-        let cpus = Cpus::capacity(&self.peers.cpus());
-        let pages = self.peers.resident_bytes() / PAGE_BYTES;
-        if let Some(time_at_home) = self.monitor.balance.update(now(), totals, cpus, pages) {
+        if let Some(time_at_home) = self.monitor.evaluate_window(&self.peers) {
             self.schedule.retry_at = now() + time_at_home;
             self.request_gather(None);
 

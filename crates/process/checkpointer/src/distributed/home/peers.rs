@@ -6,10 +6,11 @@ use plurix_coherence::NodeId;
 use plurix_net::{Connection, NetError};
 
 use crate::distributed::affinity::Cpus;
-use crate::distributed::message::{Report, ToHome, ToNode};
+use crate::distributed::message::{Report, Setup, ToHome, ToNode};
 use crate::distributed::openmp::Team;
 use crate::distributed::{HOME_NODE, Link, PageProfile, receive};
 use crate::error::{Error, Result};
+use crate::image::Vdso;
 
 /// The nodes. They can be accessed as a slice, whose indices are their ids.
 #[derive(Debug)]
@@ -104,7 +105,7 @@ impl Peers {
     }
 
     /// Returns the addresses of the nodes if they have changed since the last call.
-    pub(super) fn take_new_addresses(&mut self) -> Option<Vec<String>> {
+    fn take_new_addresses(&mut self) -> Option<Vec<String>> {
         let addresses = Vec::from_iter(self.nodes.iter().map(|it| it.address.clone()));
         if addresses == self.addresses {
             return None;
@@ -137,6 +138,40 @@ impl Peers {
     /// Queues a `message` for every node, including node 0.
     pub(super) fn broadcast(&mut self, message: impl Fn() -> ToNode) -> Result<()> {
         self.ids().try_for_each(|node| self.send(node, message()))
+    }
+
+    /// Asks all nodes to discard their threads and pages, and the messages up to `round`. Each
+    /// node's messages are ignored until it has confirmed that.
+    pub(super) fn request_clear(&mut self, round: u64) -> Result<()> {
+        for peer in &mut self.nodes {
+            peer.unconfirmed_clears += 1;
+            peer.report.resident = 0;
+            peer.report.available = 0;
+        }
+        self.broadcast(|| ToNode::Clear(round))
+    }
+
+    /// Sends each node its id, the CPUs that it may use, and the program's `vdso` with its `code`.
+    /// If the set of nodes has changed, they also get each other's addresses.
+    pub(super) fn send_setups(&mut self, vdso: &Vdso, code: &[u8]) -> Result<()> {
+        let addresses = self.take_new_addresses();
+        for id in self.ids() {
+            let setup = Setup {
+                id,
+                nodes: self.ids().end,
+                addresses: addresses.clone(),
+                cpus: Cpus::share(&self.cpus(), id.into()),
+                vdso: vdso.clone(),
+                code: code.to_vec(),
+            };
+            self.send(id, ToNode::Prepare(Box::new(setup)))?;
+        }
+        Ok(())
+    }
+
+    /// Removes each stopped node's copy of the OpenMP team.
+    pub(super) fn take_teams(&mut self) -> Vec<Team> {
+        Vec::from_iter(self.nodes.iter_mut().map(|it| std::mem::take(&mut it.team)))
     }
 
     /// Removes the queued messages for node 0.

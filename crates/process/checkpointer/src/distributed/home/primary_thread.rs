@@ -22,7 +22,7 @@ const BACKOFF: u64 = 4;
 pub(super) struct Primary {
     /// The node that runs the thread, and the one that should run it in the next round.
     pub(super) node: NodeId,
-    pub(super) target: Option<NodeId>,
+    target: Option<NodeId>,
     /// The current serial section, its moves, and each node's reports since the latest move.
     phase: Phase,
     moves: u32,
@@ -67,6 +67,14 @@ impl Primary {
         };
         self.target = (target != self.node).then_some(target);
         self.target.is_some()
+    }
+
+    /// Returns the node that has run the thread until the threads stopped. A planned move takes
+    /// effect from their next start on.
+    pub(super) fn end_round(&mut self) -> NodeId {
+        let previous = self.node;
+        self.node = self.target.take().unwrap_or(previous);
+        previous
     }
 
     /// Returns how many reports of fetched data it takes until OpenMP's primary thread moves to

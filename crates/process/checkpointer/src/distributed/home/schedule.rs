@@ -1,4 +1,7 @@
 //! Decides when threads that run at home are distributed, and those of which process.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. Each node leaves `RESERVE_BYTES` of its host's memory free.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -99,7 +102,7 @@ impl Schedule {
     /// much longer than moving its data would take.
     fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
         let since = match self.waiting {
-            Some((waiting, since)) if waiting == pid => since,
+            Some((waiting_pid, since)) if waiting_pid == pid => since,
             _ => now(),
         };
         self.waiting = Some((pid, since));
@@ -116,6 +119,11 @@ impl Schedule {
         let data_pages = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES;
         let delay = (data_pages * DELAY_PER_PAGE).min(DELAY_MAX);
         (since + delay).saturating_sub(now())
+    }
+
+    /// Brings the next check forward to `time`, or to `retry_at` if that is earlier.
+    pub(super) fn check_no_later_than(&mut self, time: Micros) {
+        self.check_at = self.check_at.min(self.retry_at).min(time);
     }
 
     /// Keeps the threads at home for a while, after gathering them has taken `duration`.

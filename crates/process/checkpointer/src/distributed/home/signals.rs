@@ -3,6 +3,13 @@
 //! The threads stop as for a checkpoint, so that each deputy has its thread's registers. With the
 //! signal frame pinned, the kernel writes that frame, or reads it for `rt_sigreturn`. The deputy
 //! stops again before it executes an instruction of the program, and the thread moves back.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
+//! system calls of its thread, which runs on a node. Such a delivery is *in place*. The alternative
+//! is a *gather*, which moves all threads and pages to the home. The *stub* is code that the tracer
+//! has injected into the process, at `RESERVED.start`. A `Batch` is a list of system calls that the
+//! tracer makes a stopped thread execute.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -63,8 +70,24 @@ struct Pending {
     disposition: Disposition,
     /// Whether the thread blocks it, apart from a call such as `sigsuspend` that has unblocked it.
     is_blocked: bool,
-    /// Whether it follows the previous delivery closely.
+}
+
+/// What decides in one pause whether the threads are gathered for their signals.
+#[derive(Debug, Clone, Copy)]
+struct Conditions {
+    /// Whether the home has enough memory for all pages.
+    fits_at_home: bool,
+    /// Whether this pause follows the previous delivery closely.
     is_frequent: bool,
+}
+
+/// The result of an attempt to deliver signals in place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Handling {
+    /// The threads can continue on their nodes.
+    Done,
+    /// The caller must gather the threads, which then receive their remaining signals at home.
+    NeedsGather,
 }
 
 /// What the home does about a [`Pending`] signal.
@@ -82,13 +105,12 @@ enum Delivery {
 impl Pending {
     /// Chooses how to deliver this signal to a distributed program: *in place*, which leaves the
     /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
-    /// `fits_at_home` is whether that host has enough memory for a gather.
     ///
     /// Only a signal with a handler works well in place, so any other gathers if that is possible.
-    fn classify(self, fits_at_home: bool) -> Delivery {
+    fn classify(self, conditions: Conditions) -> Delivery {
         match self.disposition {
             // Each delivery in place stops all nodes, which is too slow for frequent signals.
-            Disposition::Handled if fits_at_home && self.is_frequent => {
+            Disposition::Handled if conditions.fits_at_home && conditions.is_frequent => {
                 Delivery::GatherWhileFrequent
             }
             // A call such as `sigsuspend` has unblocked the signal only for its own duration.
@@ -96,7 +118,7 @@ impl Pending {
             _ if self.is_blocked => Delivery::Gather,
             Disposition::Handled => Delivery::InPlace,
             // The default action may be a core dump, which needs all memory.
-            _ if fits_at_home => Delivery::Gather,
+            _ if conditions.fits_at_home => Delivery::Gather,
             // The process could be stopped only at home, where it does not fit.
             Disposition::Stops => Delivery::Discard,
             Disposition::Ignored | Disposition::Terminates => Delivery::InPlace,
@@ -130,56 +152,54 @@ impl Home {
     /// Lets the paused threads enter their signal handlers, or return from them, while the
     /// program's pages stay on the nodes. `paused_at` is when this pause has begun.
     ///
-    /// Returns `false` if the threads must instead be *gathered* (moved to this host with all
-    /// pages), or if that is faster. The caller then does so.
+    /// Stops at the first thread for which a gather is necessary, or faster.
     pub(super) fn deliver_signals(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         paused_at: Micros,
-    ) -> Result<bool> {
-        let fits_at_home = self.fits_at_home();
-        let is_frequent = paused_at < self.next_delivery_at;
+    ) -> Result<Handling> {
+        let conditions = Conditions {
+            fits_at_home: self.fits_at_home(),
+            is_frequent: paused_at < self.next_delivery_at,
+        };
         for tid in Vec::from_iter(self.threads.keys().copied()) {
-            let is_done = self.deliver_to_thread(tree, host, tid, fits_at_home, is_frequent)?;
-            if !is_done {
-                return Ok(false);
+            if self.deliver_to_thread(tree, host, tid, conditions)? == Handling::NeedsGather {
+                return Ok(Handling::NeedsGather);
             }
         }
 
         // A signal before this time counts as frequent, and makes the threads move here. That
         // bounds the share of the time that is spent in these pauses.
         self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
-        Ok(true)
+        Ok(Handling::Done)
     }
 
     /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
     /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
-    ///
-    /// Returns `false` if all threads and pages should first move to this host (a *gather*). That
-    /// depends on whether the program `fits_at_home`, and on whether signals are frequent.
     fn deliver_to_thread(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         tid: Pid,
-        fits_at_home: bool,
-        is_frequent: bool,
-    ) -> Result<bool> {
+        conditions: Conditions,
+    ) -> Result<Handling> {
         let tracee = self.deputy(tid);
         let registers = ptrace::registers(tid).context(ACTION)?;
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
 
-        // After a gather, a faulting instruction is repeated, and raises the kernel's exact signal.
-        if thread.fault_signal.is_some() && fits_at_home {
-            return Ok(false);
+        // Prefer a gather for a signal such as SIGSEGV. The faulting instruction is then repeated
+        // at home, where the kernel raises the signal with all of its details.
+        if thread.fault_signal.is_some() && conditions.fits_at_home {
+            return Ok(Handling::NeedsGather);
         }
 
         // A handler that has interrupted the vDSO returns to code that differs between hosts.
         if tree.tasks.get(tid).is_in_vdso_signal() {
-            return Ok(false);
+            return Ok(Handling::NeedsGather);
         }
 
+        // A signal that an instruction has raised goes before all others.
         if let Some(fault) = thread.fault_signal.take() {
             thread.signals.insert(0, fault);
         }
@@ -189,9 +209,8 @@ impl Home {
             let pending = Pending {
                 disposition,
                 is_blocked: blocked_signals & mask_of(info.signal) != 0,
-                is_frequent,
             };
-            return self.deliver_first_signal(tree, host, tid, pending.classify(fits_at_home));
+            return self.deliver_first_signal(tree, host, tid, pending.classify(conditions));
         }
 
         let is_leaving_handler =
@@ -201,28 +220,27 @@ impl Home {
             let frame = signal_frame::read_by_sigreturn(&registers);
             self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
         }
-        Ok(true)
+        Ok(Handling::Done)
     }
 
     /// Carries out the chosen `delivery` for the first pending signal of the paused thread `tid`.
     ///
-    /// Returns `false`, without delivering anything, if the threads must first be *gathered*: moved
-    /// to this host with all pages. Otherwise, the signal is delivered or discarded while the pages
-    /// stay on the nodes.
+    /// If that requires a gather, leaves it to the caller, and delivers nothing. Otherwise, the
+    /// signal is delivered or discarded while the pages stay on the nodes.
     fn deliver_first_signal(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         tid: Pid,
         delivery: Delivery,
-    ) -> Result<bool> {
+    ) -> Result<Handling> {
         match delivery {
-            Delivery::Gather => return Ok(false),
+            Delivery::Gather => return Ok(Handling::NeedsGather),
             Delivery::GatherWhileFrequent => {
                 let text = "the program's threads return to one station while it handles frequent \
                             signals";
                 self.warn(host, text.to_owned());
-                return Ok(false);
+                return Ok(Handling::NeedsGather);
             }
             Delivery::InPlace | Delivery::Discard => {}
         }
@@ -247,7 +265,7 @@ impl Home {
         // Make the other signals pending again. The original thread reports them once it is
         // resumed, and each is then delivered in a pause of its own.
         queue(tree, tracee, &signals)?;
-        Ok(true)
+        Ok(Handling::Done)
     }
 
     /// Makes the kernel deliver the signal `info` to the paused thread `tracee`, so that its
@@ -340,7 +358,7 @@ fn inject_signal(
     ptrace::set_registers(tid, registers).context(ACTION)?;
     ptrace::set_signal_mask(tid, mask).context(ACTION)?;
     ptrace::set_signal_info(tid, info).context(ACTION)?;
-    stop_after(tree, tid, info.signal)?;
+    resume_and_stop_in_kernel(tree, tid, info.signal)?;
     Ok(others)
 }
 
@@ -373,13 +391,13 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
             arch::return_from_handler(&mut tree.events, tracee, &layouts)?;
         }
         if ptrace::syscall(tid).context(ACTION)?.has_returned() {
-            return stop_after(tree, tid, NO_SIGNAL);
+            return resume_and_stop_in_kernel(tree, tid, NO_SIGNAL);
         }
     }
 }
 
 /// Resumes a thread with `signal`, and stops it before it returns to user mode.
-fn stop_after(tree: &mut ProcessTree, tid: Pid, signal: i32) -> Result<()> {
+fn resume_and_stop_in_kernel(tree: &mut ProcessTree, tid: Pid, signal: i32) -> Result<()> {
     ptrace::interrupt(tid).context(ACTION)?;
     ptrace::resume(tid, signal).context(ACTION)?;
     tree.events.wait_for(tid).map(drop)
@@ -389,7 +407,7 @@ fn stop_after(tree: &mut ProcessTree, tid: Pid, signal: i32) -> Result<()> {
 mod tests {
     use super::Delivery::*;
     use super::Disposition::*;
-    use super::Pending;
+    use super::{Conditions, Pending};
 
     #[test]
     fn only_occasional_handlers_run_in_place_while_the_process_fits_at_home() {
@@ -408,10 +426,15 @@ mod tests {
             let pending = Pending {
                 disposition,
                 is_blocked,
-                is_frequent,
             };
-            assert_eq!(pending.classify(true), with_room, "{pending:?}");
-            assert_eq!(pending.classify(false), without_room, "{pending:?}");
+            for (fits_at_home, expected) in [(true, with_room), (false, without_room)] {
+                let conditions = Conditions {
+                    fits_at_home,
+                    is_frequent,
+                };
+                let delivery = pending.classify(conditions);
+                assert_eq!(delivery, expected, "{pending:?} {conditions:?}");
+            }
         }
     }
 }

@@ -5,6 +5,11 @@
 //!   node 0:        Saved ──► checkpoint thread ──► SendSaved ──► Saved ...
 //!   other nodes:   Upload(orders) ──► uploader ──► shard stores, and Uploaded(reports) ──► home
 //! ```
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! threads, and is itself node 0. A *snapshot* is a copy-on-write copy of the nodes' pages. Each
+//! other node has an *uploader*, which stores its part. The checkpoint sends it *orders*, and gets
+//! *reports* back. Both are opaque here.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -50,12 +55,39 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Starts a snapshot of this many `nodes`, of which all but node 0 upload their pages.
-    fn begin(&mut self, nodes: usize) {
+    /// Starts a snapshot. `shares` has an entry for each node: the pages that it saves, and the
+    /// orders for its uploader. All nodes but node 0 upload their pages themselves.
+    fn begin(&mut self, peers: &mut Peers, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
         self.number += 1;
         self.blocks_to_request = WINDOW;
-        self.home_node_has_more = nodes > 0;
-        self.uploaders = nodes.saturating_sub(1);
+        self.home_node_has_more = !shares.is_empty();
+        self.uploaders = shares.len().saturating_sub(1);
+        for (node, (pages, orders)) in (0..).zip(shares) {
+            let pages = pages.iter().flat_map(Pages::covering).collect();
+            peers.send(node, ToNode::Save(self.number, pages))?;
+
+            // The event loop sends the orders when the connections have room.
+            self.orders
+                .extend(orders.into_iter().map(|order| (node, order)));
+        }
+
+        // Ask node 0 for its first pages.
+        self.request_pages(peers)
+    }
+
+    /// Returns the addresses of the pages that the frozen nodes own, and of the modified ones.
+    fn remote_pages(&self) -> RemotePages {
+        // Each entry has the owned pages of one block, and the mask of those that may have changed
+        // since the last checkpoint.
+        let mut owned = Vec::from_iter(self.owners.values().flat_map(|it| &it.pages));
+        owned.sort_by_key(|it| it.pages.block);
+        let modified = owned
+            .iter()
+            .flat_map(|it| it.pages.with(it.modified).ranges());
+        RemotePages {
+            all: owned.iter().flat_map(|it| it.pages.ranges()).collect(),
+            modified: modified.collect(),
+        }
     }
 
     /// Returns whether a node still has pages of the snapshot to send.
@@ -155,8 +187,8 @@ impl Home {
                 home.snapshot.owners.len() == home.peers.len()
             })?;
 
-            // Each cache counts the transfers that it has sent minus those that it has received.
-            // Freezing this process's cache again only reads its count.
+            // Each cache counts the transfers that it has sent minus those that it has received, so
+            // the sum is the number in transit. Freezing this cache again only reads its count.
             let nodes_count: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
             let own_count = self.cache.freeze().in_transit;
             if nodes_count + own_count == 0 {
@@ -166,7 +198,7 @@ impl Home {
     }
 
     /// Returns when a paused job must check again whether its wait for reports is over.
-    pub(super) fn report_deadline(&self) -> Option<Micros> {
+    pub(super) fn upload_report_deadline(&self) -> Option<Micros> {
         (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
     }
 }
@@ -184,21 +216,8 @@ impl ProcessTree {
     ///
     /// The result is empty unless `pid` is the process whose threads are distributed.
     pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
-        let Some(home) = self.paused_home().filter(|home| home.memory.pid == pid) else {
-            return RemotePages::default();
-        };
-
-        // Each entry has the owned pages of one block, and the mask of those that may have changed
-        // since the last checkpoint.
-        let mut owned = Vec::from_iter(home.snapshot.owners.values().flat_map(|it| &it.pages));
-        owned.sort_by_key(|it| it.pages.block);
-        let modified = owned
-            .iter()
-            .flat_map(|it| it.pages.with(it.modified).ranges());
-        RemotePages {
-            all: owned.iter().flat_map(|it| it.pages.ranges()).collect(),
-            modified: modified.collect(),
-        }
+        let home = self.paused_home().filter(|home| home.memory.pid == pid);
+        home.map_or_else(RemotePages::default, |it| it.snapshot.remote_pages())
     }
 
     /// Returns the number of nodes that the threads are distributed over, or else 1.
@@ -235,21 +254,7 @@ impl ProcessTree {
     /// Node 0 runs in this process and has no uploader, so the caller must
     /// [read](Self::read_remote_snapshot) its pages.
     pub fn begin_remote_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
-        self.with_home(|home, _| {
-            home.snapshot.begin(shares.len());
-            for (node, (pages, orders)) in (0..).zip(shares) {
-                let pages = pages.iter().flat_map(Pages::covering).collect();
-                home.peers
-                    .send(node, ToNode::Save(home.snapshot.number, pages))?;
-                // The event loop sends the orders when the connections have room.
-                home.snapshot
-                    .orders
-                    .extend(orders.into_iter().map(|order| (node, order)));
-            }
-
-            // Ask node 0 for its first pages.
-            home.snapshot.request_pages(&mut home.peers)
-        })
+        self.with_home(|home, _| home.snapshot.begin(&mut home.peers, shares))
     }
 
     /// Returns the next pages of the checkpoint's snapshot on node 0, which runs in this process

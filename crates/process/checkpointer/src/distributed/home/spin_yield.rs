@@ -1,5 +1,10 @@
 //! Makes the [spin loops](crate::arch::spin_loop) of a program yield while its threads share
 //! the cores of the home.
+//!
+//! The *home* is the host of the original process. A spinning thread there may occupy the core that
+//! the thread it waits for needs. `tree` is the ordinary tracer of the job's processes, and `host`
+//! receives its notifications, such as warnings for the user. A `Batch` is a list of system calls
+//! that the tracer makes a stopped thread execute.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -96,7 +101,7 @@ fn pause_and_patch(
     // Patching injects a system call. If the program has its own seccomp filter, that call could
     // kill the process, so `check_obstacles` fails.
     tree.check_obstacles()?;
-    tree.check_running(pid)?;
+    tree.tasks.check_not_suspended(pid)?;
     tree.pause_locally(host)?;
     // The program may have installed such a filter before it was paused.
     tree.check_obstacles()?;

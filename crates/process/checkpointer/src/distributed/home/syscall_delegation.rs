@@ -20,15 +20,20 @@
 //! 2. A call starts `Executing` only when all of its buffers are pinned.
 //! 3. The result of an `Updating` call is withheld until every node has the new mappings, and none
 //!    has a copy of a replaced page.
+//!
+//! A *deputy* is a thread of the original process. It executes the system calls of its thread,
+//! which runs on a node. It makes them from an injected *stub*. A call's *plan* lists its buffers,
+//! and a *pin* brings their pages from the nodes and keeps them here. A *gather* moves all threads
+//! and pages back to the home.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use plurix_coherence::{Claim, Micros, Pages, PinId};
+use plurix_coherence::{Cache, Claim, Micros, Pages, PinId};
 
 use super::syscall_plan::{self, Plan};
 use super::{Home, NO_SIGNAL, Phase, StopReason, memory};
-use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_delegation, stub};
+use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_syscalls, stub};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::syscall_buffers::Buffer;
@@ -101,9 +106,44 @@ impl Delegation {
         self.call.registers.syscall_number()
     }
 
-    /// Returns the registers that a thread inherits if this call creates it.
-    pub(super) fn inherited(&self) -> Option<Context> {
-        self.call.inherited.clone()
+    /// Returns the registers of the thread `tid` that this `clone` call has created. It must
+    /// continue where the program has made the call, and not in the injected stub that has executed
+    /// it. Only its stack and TLS pointers therefore come from the kernel.
+    pub(super) fn context_of_new_thread(&self, tid: Pid) -> Result<Context> {
+        let mut context = self.call.inherited.clone().ok_or(Error::Gone)?;
+        let from_kernel = ptrace::registers(tid).context(ACTION)?;
+        context.registers.set_stack_and_tls(&from_kernel);
+
+        // `clone` returns zero in the new thread.
+        context.registers.finish_syscall(0);
+        Ok(context)
+    }
+
+    /// Starts to pin the call's buffers in `cache`. Parts that `layout` does not map are skipped.
+    fn pin_buffers(&mut self, cache: &mut Cache, layout: &Layout) {
+        let claims = self.plan.buffers.iter().flat_map(|buffer| {
+            layout
+                .within(buffer.range.clone())
+                .flat_map(Pages::covering)
+                .map(|pages| (pages, buffer.claim))
+        });
+        let pin = cache.pin(claims);
+        self.replace_pin(cache, Some(pin));
+        self.stage = Stage::Pinning;
+    }
+
+    /// Makes `pin` the call's pin, and releases the previous one.
+    fn replace_pin(&mut self, cache: &mut Cache, pin: Option<PinId>) {
+        if let Some(previous) = std::mem::replace(&mut self.pin, pin) {
+            cache.unpin(previous);
+        }
+    }
+
+    /// Returns whether this call, with its `result`, has opened `/proc/*/mem` in process `pid`.
+    fn has_opened_proc_mem(&self, pid: Pid, result: i64) -> bool {
+        let number = self.number();
+        let is_open = number == libc::SYS_openat || legacy_syscalls::OPEN_CALLS.contains(&number);
+        is_open && memory::is_memory_file(format!("/proc/{pid}/fd/{result}").as_ref())
     }
 
     /// If the deputy has started an `exit` call, returns the address of the thread id that the
@@ -122,7 +162,7 @@ impl Delegation {
     /// interrupted it. Changes the saved call to write the remaining bytes, so that the program
     /// does not notice the interruption, and returns `true`. Returns `false` for any other call or
     /// result.
-    fn continue_write(&mut self, result: i64) -> bool {
+    fn skip_written_bytes(&mut self, result: i64) -> bool {
         let [_, buffer, length, ..] = self.call.registers.arguments();
         let is_short_count = (1..length as i64).contains(&result);
         if self.number() != libc::SYS_write || !is_short_count {
@@ -216,7 +256,9 @@ impl Home {
         let delegation = &self.calls.by_tid[&tid];
         let may_start = self.may_start(&delegation.call);
         let is_pinned = delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin));
-        let delays_node = delegation.pin.is_some_and(|pin| self.cache.is_awaited(pin));
+        let delays_node = delegation
+            .pin
+            .is_some_and(|pin| self.cache.is_pin_contended(pin));
         let have_nodes_mapped = self.unconfirmed_maps == 0;
 
         match delegation.stage() {
@@ -227,7 +269,9 @@ impl Home {
                     self.prepare_call(tree, tid)?;
                 }
             }
+            // The threads are being stopped, so the call must not retain pages.
             Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
+            // The pages have arrived. This executes the call, or finds further buffers.
             Stage::Pinning if is_pinned => self.prepare_call(tree, tid)?,
             Stage::Executing { since } if delays_node => {
                 // A node needs one of the call's pages. A call that runs this long probably blocks,
@@ -261,7 +305,7 @@ impl Home {
     /// further buffers, so that repeats until the plan no longer changes.
     fn prepare_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         // Without a plan, the threads are about to be stopped, and the call is handled then.
-        let Some(plan) = self.plan_call(tree, tid)? else {
+        let Some(plan) = self.plan_call_or_request_stop(tree, tid)? else {
             return Ok(());
         };
         if let Some(result) = plan.result {
@@ -291,26 +335,7 @@ impl Home {
         if is_pinned {
             return self.execute_call(tree, tid);
         }
-        self.pin_buffers(tid)
-    }
-
-    /// Starts to *pin* the buffers of the system call of thread `tid`, which fetches their pages
-    /// from the nodes and keeps them here. Parts that are not mapped are skipped.
-    fn pin_buffers(&mut self, tid: Pid) -> Result<()> {
-        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-        let claims = delegation.plan.buffers.iter().flat_map(|buffer| {
-            let mapped = self.memory.layout.within(buffer.range.clone());
-            mapped
-                .flat_map(Pages::covering)
-                .map(|pages| (pages, buffer.claim))
-        });
-        let pin = self.cache.pin(claims);
-
-        // An earlier pin has covered only the buffers that were known by then.
-        if let Some(previous) = delegation.pin.replace(pin) {
-            self.cache.unpin(previous);
-        }
-        delegation.stage = Stage::Pinning;
+        delegation.pin_buffers(&mut self.cache, &self.memory.layout);
 
         // The event loop must run again before it sleeps, to send the requests for the pages.
         self.has_work = true;
@@ -322,15 +347,20 @@ impl Home {
     ///
     /// Returns `None` for a call that cannot be executed while the threads run on the nodes. They
     /// are then asked to stop, and the call is handled afterwards.
-    fn plan_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Plan>> {
+    fn plan_call_or_request_stop(
+        &mut self,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<Option<Plan>> {
         let delegation = &self.calls.by_tid[&tid];
         let registers = delegation.call.registers;
         let number = delegation.number();
 
         // If the buffers of an earlier plan have arrived, the pointers in them can be followed now.
-        let is_pinned = delegation.stage == Stage::Pinning;
+        let memory = (delegation.stage == Stage::Pinning).then_some(self.deputy(tid));
         let plan = match number {
             libc::SYS_exit_group => {
+                // The process is ended once all threads have stopped.
                 self.exiting = Some(tid);
                 self.request_gather(None);
                 return Ok(None);
@@ -340,12 +370,8 @@ impl Home {
                 self.request_stop(StopReason::Signal);
                 return Ok(None);
             }
-            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), is_pinned)?,
-            _ => syscall_plan::plan(
-                number,
-                registers.arguments(),
-                is_pinned.then_some(self.deputy(tid)),
-            ),
+            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), memory)?,
+            _ => syscall_plan::plan(number, registers.arguments(), memory),
         };
         let Some(mut plan) = plan else {
             // The threads and all pages move to this host, where the call is repeated.
@@ -406,9 +432,7 @@ impl Home {
         };
         delegation.stage = Stage::Waiting { until };
         delegation.plan = Plan::default();
-        if let Some(pin) = delegation.pin.take() {
-            self.cache.unpin(pin);
-        }
+        delegation.replace_pin(&mut self.cache, None);
         self.has_work = true;
     }
 
@@ -435,9 +459,9 @@ impl Home {
 
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
 
-        // `continue_write` changes a partial `write` into a call for its remaining bytes.
+        // A partial `write` is changed into a call for its remaining bytes.
         let has_begun = address == RETURN;
-        let is_partial_write = has_begun && delegation.continue_write(registers.result());
+        let is_partial_write = has_begun && delegation.skip_written_bytes(registers.result());
         let is_unfinished = !has_begun || is_partial_write || registers.is_restarting();
         if is_unfinished {
             // Release the call's pages for a while, and then continue it.
@@ -472,11 +496,7 @@ impl Home {
                 .set_caller(result as u64, delegation.call.registers);
         }
 
-        let number = delegation.number();
-        let is_open = number == libc::SYS_openat || legacy_delegation::OPEN_CALLS.contains(&number);
-        let descriptor = || format!("/proc/{}/fd/{result}", self.memory.pid);
-        let has_opened_proc_mem = is_open && memory::is_memory_file(descriptor().as_ref());
-        if has_opened_proc_mem {
+        if delegation.has_opened_proc_mem(self.memory.pid, result) {
             // Accesses through `/proc/PID/mem` would miss the pages on the nodes, so all threads
             // and pages must move to this host.
             self.request_gather(None);
@@ -502,24 +522,14 @@ impl Home {
         let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
         let changes = self.memory.layout.changes(&layout);
 
-        // A mere change of protection keeps the contents, unlike mapping and unmapping.
-        let remapped = changes.iter().filter(|change| {
-            let is_unmapped_now = change.protection.is_none();
-            let was_unmapped = self.memory.layout.find(change.range.start).is_none();
-            is_unmapped_now || was_unmapped
-        });
-        let outdated = remapped
-            .map(|change| change.range.clone())
-            .chain(delegation.replaced(result));
+        let remapped = self.memory.layout.mapped_or_unmapped_by(&changes);
+        let outdated = remapped.into_iter().chain(delegation.replaced(result));
 
         // A pin with `Claim::Discard` takes the pages from the nodes without their old contents.
-        let pages = Vec::from_iter(outdated.flat_map(|range| self.cache.shared(range)));
-        let pin = self
-            .cache
-            .pin(pages.into_iter().map(|it| (it, Claim::Discard)));
-        if let Some(previous) = delegation.pin.replace(pin) {
-            self.cache.unpin(previous);
-        }
+        let on_nodes = Vec::from_iter(outdated.flat_map(|range| self.cache.not_exclusive(range)));
+        let claims = on_nodes.into_iter().map(|it| (it, Claim::Discard));
+        let pin = self.cache.pin(claims);
+        delegation.replace_pin(&mut self.cache, Some(pin));
 
         delegation.stage = Stage::Updating { result };
         self.memory.layout = layout;

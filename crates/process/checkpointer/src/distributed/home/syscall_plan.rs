@@ -1,6 +1,11 @@
 //! The memory that each system call accesses. A deputy executes only the calls that are listed.
 //!
 //! The arguments of a call are named `a` to `e`, in the order of its manual page.
+//!
+//! That memory may be on the *nodes*, which run the threads, and must be fetched before the
+//! *deputy*, the original thread, executes a call. `reads` and `writes` take an address and a
+//! length, and describe what the kernel does. Constants such as `PATH` and `TIMESPEC` are sizes in
+//! bytes. `memory` is the deputy, once the buffers that are known so far can be read through it.
 
 use std::ops::Range;
 
@@ -10,7 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::syscall_delegation::ACTION;
 use crate::PAGE_BYTES;
-use crate::arch::legacy_delegation;
+use crate::arch::legacy_syscalls;
 use crate::arch::thread_abi::{CLONE_TID_ARGUMENTS, SIGACTION_BYTES};
 use crate::distributed::syscall_buffers::{
     self, Buffer, EPOLL_EVENT, INT, PATH, POLLFD, STAT, TIMESPEC, reads, writes,
@@ -18,6 +23,7 @@ use crate::distributed::syscall_buffers::{
 use crate::error::Result;
 use crate::memory::whole_pages;
 use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
 use crate::tracer::{Batch, ProcessTree, Tracee};
 
 // The sizes of buffers in bytes.
@@ -84,9 +90,11 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) 
     ) {
         return mapping_plan(number, arguments);
     }
-    let buffers = file_buffers(number, arguments, memory)
+    // A legacy call, such as `open`, accesses the same memory as its portable form.
+    let portable = legacy_syscalls::to_portable(&Syscall::new(number, arguments));
+    let buffers = file_buffers(portable.number, portable.arguments, memory)
         .or_else(|| thread_buffers(number, arguments, memory))
-        .or_else(|| legacy_delegation::buffers(number, arguments))?;
+        .or_else(|| legacy_syscalls::buffers(number, arguments))?;
     Some(Plan {
         buffers,
         ..Plan::default()
@@ -97,6 +105,8 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) 
 /// buffers to fetch from the nodes, and the pages whose contents it replaces. Returns `None` if the
 /// nodes cannot mirror its effect, as for a shared mapping.
 fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
+    // The third argument is `advice` only for `madvise`, and the fourth is `flags` only for `mmap`
+    // and `mremap`.
     let [address, length, advice, flags, ..] = arguments;
     let flags = flags as c_int;
     // Ranges that are newly mapped or unmapped are found by comparing the mappings afterwards, so
@@ -128,14 +138,14 @@ fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
 
 /// Returns the memory that the kernel accesses when the thread `tracee` calls `exit`: the thread id
 /// that it clears, which must be the first buffer, and the head of the thread's list of robust
-/// mutexes. `is_pinned` is whether those buffers have been fetched, and can be read.
+/// mutexes. That list is examined only if `memory` is given.
 ///
 /// Returns `None` if the thread can exit only while all pages are on this host. That applies to the
 /// main thread, and to one that holds a robust mutex, whose list the kernel would walk.
 pub(super) fn exit_plan(
     tree: &mut ProcessTree,
     tracee: Tracee,
-    is_pinned: bool,
+    memory: Option<Tracee>,
 ) -> Result<Option<Plan>> {
     // Ask the kernel for both addresses, with injected calls.
     let mut batch = Batch::default();
@@ -152,7 +162,7 @@ pub(super) fn exit_plan(
     let head: u64 = batch.get(list);
 
     // The head of an empty list points to itself.
-    let holds_mutex = is_pinned && tracee.read::<u64>(head).is_ok_and(|first| first != head);
+    let holds_mutex = read::<u64>(memory, head).is_some_and(|first| first != head);
     if tracee.tid == tracee.pid || holds_mutex {
         return Ok(None);
     }
@@ -204,9 +214,9 @@ fn file_buffers(
         SYS_readv | SYS_preadv | SYS_preadv2 => vector(writes),
         SYS_writev | SYS_pwritev | SYS_pwritev2 => vector(reads),
         SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
-        SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat => {
-            vec![reads(b, PATH)]
-        }
+        SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat
+        | SYS_fchownat => vec![reads(b, PATH)],
+        SYS_symlinkat => vec![reads(a, PATH), reads(c, PATH)],
         SYS_renameat2 | SYS_linkat => vec![reads(b, PATH), reads(d, PATH)],
         SYS_statfs => vec![reads(a, PATH), writes(b, STAT)],
         SYS_fstat | SYS_fstatfs => vec![writes(b, STAT)],
@@ -233,6 +243,7 @@ fn file_buffers(
         ],
         // A call with a signal mask, which is the last argument, is not delegated.
         SYS_pselect6 if arguments[5] == 0 => syscall_buffers::of_select(arguments),
+        SYS_epoll_pwait if e == 0 => vec![writes(b, c.saturating_mul(EPOLL_EVENT))],
         SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],
         _ => return None,
     })
@@ -250,6 +261,7 @@ fn thread_buffers(
     memory: Option<Tracee>,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, ..] = arguments;
+    // Whether `clone` with these flags creates an ordinary thread, as `pthread_create` does.
     let is_thread = |flags: u64| flags & !(THREAD_OPTIONS as u64) == THREAD as u64;
     Some(match number {
         SYS_getpid
@@ -305,6 +317,7 @@ fn thread_buffers(
         SYS_getrusage => vec![writes(b, RUSAGE)],
         SYS_times => vec![writes(a, size_of::<tms>() as u64)],
         SYS_getrlimit => vec![writes(b, RLIMIT)],
+        // Only a query, which has no new limit, is delegated.
         SYS_prlimit64 if c == 0 => vec![writes(d, RLIMIT)],
         SYS_sched_getaffinity => vec![writes(c, b)],
         SYS_sched_setaffinity => vec![reads(c, b)],
@@ -322,7 +335,7 @@ fn thread_buffers(
 pub(super) fn describe(number: c_long) -> String {
     match number {
         SYS_clone | SYS_clone3 => "starts a child process",
-        _ if legacy_delegation::FORK_CALLS.contains(&number) => "starts a child process",
+        _ if legacy_syscalls::FORK_CALLS.contains(&number) => "starts a child process",
         SYS_execve | SYS_execveat => "executes another program",
         SYS_mmap => "maps memory with MAP_SHARED or MAP_GROWSDOWN",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",

@@ -179,7 +179,7 @@ impl Recorder {
             self.mapped.insert(page, access);
             match self.hidden.remove(&page) {
                 Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
-                // The page is already mapped for reading.
+                // The page is already mapped for reading, so only the write protection is lifted.
                 None => shadow.set_access(page..page + PAGE_BYTES, access)?,
             }
         }
@@ -290,7 +290,7 @@ impl Node {
             return Ok(());
         }
 
-        // Reporting also records the CPU time, which belongs to the phase that ends.
+        // `report` also appends the threads' CPU time to the recording, for the phase that ends.
         self.report();
         let result = self
             .shadow

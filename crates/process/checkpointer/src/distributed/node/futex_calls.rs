@@ -1,4 +1,9 @@
 //! Executes `futex(2)` calls with the wait queues of the nodes.
+//!
+//! The kernel's queues do not span hosts, so the nodes emulate them. The *preloaded library*
+//! (`preload.c`) replaces the program's barriers, and uses special futex calls to talk to its node.
+//! The *shadow process* is the local process in which a node runs the program's threads. The
+//! `cache` decides which of its pages are present.
 
 use libc::*;
 use plurix_coherence::{Access, Claim, Fault, Futex, FutexCommand, Micros, Outcome, Pages};
@@ -85,11 +90,10 @@ impl Node {
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
-            // This is no Linux operation. The preloaded library uses it to wait for `value`
-            // threads.
+            // This is no Linux operation. The preloaded library uses it to wait at a barrier.
             FUTEX_BARRIER => {
-                self.futexes
-                    .arrive(thread, address, value as u32 as usize, now());
+                let thread_count = value as u32 as usize;
+                self.futexes.arrive(thread, address, thread_count, now());
                 return Ok(Step::Wait);
             }
             _ => return Ok(Step::Unsupported),
@@ -154,7 +158,7 @@ impl Node {
             &[address]
         };
         for &address in accessed {
-            if let Some(step) = self.step_unless_readable(tid, address) {
+            if let Some(step) = self.fail_or_fetch_unless_readable(tid, address) {
                 return Ok(step);
             }
         }
@@ -169,7 +173,7 @@ impl Node {
         if self.shadow.peek::<u32>(address)? != expected as u32 {
             return Ok(Step::fail(EAGAIN));
         }
-        let timeout = nanoseconds.map(|it| self.remaining_time(it, operation as i32));
+        let timeout = nanoseconds.map(|it| remaining_time(it, operation as i32, self.clock_shift));
 
         // A wait that is repeated after a checkpoint keeps its deadline. Otherwise, a relative
         // timeout would start again each time.
@@ -187,7 +191,7 @@ impl Node {
     /// Returns `None` if this node can read `address`, an argument of a futex call of thread `tid`.
     /// Otherwise, returns what that call does instead: it fails with `EFAULT` if the program may
     /// not read the address, and else first fetches the page.
-    fn step_unless_readable(&self, tid: Pid, address: u64) -> Option<Step> {
+    fn fail_or_fetch_unless_readable(&self, tid: Pid, address: u64) -> Option<Step> {
         if self.shadow.layout.protection(address).unwrap_or(PROT_NONE) == PROT_NONE {
             return Some(Step::fail(EFAULT));
         }
@@ -272,28 +276,26 @@ impl Node {
         }
         Ok(())
     }
+}
 
-    /// Converts the `timeout` of a futex wait with this `operation`, which is in nanoseconds and
-    /// may be absolute, to the remaining microseconds, rounded up.
-    fn remaining_time(&self, timeout: i128, operation: i32) -> Micros {
-        let nanoseconds = timeout - self.timeout_origin(operation);
-        u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
-    }
+/// Converts the `timeout` of a futex wait with this `operation`, which is in nanoseconds and
+/// may be absolute, to the remaining microseconds, rounded up.
+fn remaining_time(timeout: i128, operation: i32, clock_shift: i64) -> Micros {
+    let nanoseconds = timeout - timeout_origin(operation, clock_shift);
+    u64::try_from((nanoseconds.max(0) + 999) / 1000).unwrap_or(u64::MAX)
+}
 
-    /// Returns what to subtract from the timeout of a futex wait with this `operation` to get the
-    /// remaining time, in nanoseconds. For an absolute timeout, that is the present time on its
-    /// clock, as the program sees it.
-    fn timeout_origin(&self, operation: i32) -> i128 {
-        let (clock, shift) = match operation & !FUTEX_PRIVATE_FLAG {
-            // The program's monotonic clock is ahead of this host's by `clock_shift`.
-            FUTEX_WAIT_BITSET => (ClockId::Monotonic, self.clock_shift),
-            flagged if flagged == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => {
-                (ClockId::Realtime, 0)
-            }
-            // The timeout of `FUTEX_WAIT` is relative.
-            _ => return 0,
-        };
-        let time = clock_gettime(clock);
-        i128::from(time.tv_sec) * SECOND + i128::from(time.tv_nsec + shift)
-    }
+/// Returns what to subtract from the timeout of a futex wait with this `operation` to get the
+/// remaining time, in nanoseconds. For an absolute timeout, that is the present time on its
+/// clock, as the program sees it.
+fn timeout_origin(operation: i32, clock_shift: i64) -> i128 {
+    let (clock, shift) = match operation & !FUTEX_PRIVATE_FLAG {
+        // The program's monotonic clock is ahead of this host's by `clock_shift`.
+        FUTEX_WAIT_BITSET => (ClockId::Monotonic, clock_shift),
+        flagged if flagged == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => (ClockId::Realtime, 0),
+        // The timeout of `FUTEX_WAIT` is relative.
+        _ => return 0,
+    };
+    let time = clock_gettime(clock);
+    i128::from(time.tv_sec) * SECOND + i128::from(time.tv_nsec + shift)
 }

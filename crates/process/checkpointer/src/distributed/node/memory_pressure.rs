@@ -65,6 +65,8 @@ impl Capacity {
             measurement_period(self.available)
         };
         self.next_measurement_at = now + period;
+
+        // The less memory is left, the fewer pages may arrive until the next measurement.
         let allowed_growth = STEP_BYTES.max(self.available / 16);
         self.next_measurement_bytes = installed + allowed_growth;
 

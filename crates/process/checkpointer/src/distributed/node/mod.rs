@@ -4,6 +4,10 @@
 //! A [`Node`] does no network I/O. Its driver passes it messages, page faults and `ptrace` events,
 //! calls [`Node::advance`], and sends the messages that [`Node::poll`] returns. The module
 //! [`thread`] describes the states of a thread.
+//!
+//! The *home* is the host of the original process. The *shadow process* is the local process in
+//! which a node runs the program's threads. The `cache` keeps its pages coherent with those of the
+//! other nodes. A *round* lasts from starting the threads on the nodes until they stop again.
 
 mod access_recorder;
 mod fault_profiler;
@@ -19,7 +23,7 @@ mod spin_detection;
 mod stop;
 mod thread;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use plurix_coherence::{Access, Cache, Fault, Futexes, Invalidation, Micros, NodeId};
 use rustix::event::{PollFd, PollFlags};
@@ -68,8 +72,6 @@ pub(super) struct Node {
     snapshot: Option<u64>,
 
     threads: Threads,
-    /// Stopped threads of the shadow process that can be used again.
-    spare_threads: BTreeSet<Pid>,
     /// Set from [`ToNode::Stop`](super::message::ToNode::Stop) until it is answered.
     is_stopping: bool,
     /// Number of CPUs that no other node uses.
@@ -119,7 +121,6 @@ impl Node {
             capacity: Capacity::default(),
             snapshot: None,
             threads: Threads::default(),
-            spare_threads: BTreeSet::new(),
             is_stopping: false,
             exclusive_cpus: 0,
             thread_nice: None,
@@ -141,7 +142,7 @@ impl Node {
     pub(super) fn owns(&self, tid: Pid) -> bool {
         tid == shadow::PID
             || self.threads.by_tid.contains_key(&tid)
-            || self.spare_threads.contains(&tid)
+            || self.threads.spare.contains(&tid)
     }
 
     /// Returns how the companion waits. It spins only if that takes no CPU from a thread.
@@ -222,7 +223,7 @@ impl Node {
         if let Some(profiler) = &mut self.profiler {
             profiler.update(&self.shadow, &self.cache, now);
         }
-        deadline = earliest(deadline, self.sample(now)?);
+        deadline = earliest(deadline, self.sample_for_spin_loops(now)?);
         if self.is_stopping {
             let has_stopped = self.try_to_stop()?;
             if !has_stopped {
@@ -240,7 +241,8 @@ impl Node {
             self.examine_possible_spin_faults();
             self.send_cache_messages();
         }
-        if !self.possible_spin_faults.is_empty() {
+        let is_examination_postponed = !self.possible_spin_faults.is_empty();
+        if is_examination_postponed {
             return Ok(Some(now));
         }
         Ok(deadline)
@@ -262,7 +264,8 @@ impl Node {
             .cache
             .advance(&mut self.shadow, now, node_state, send_budget)?;
         self.send_cache_messages();
-        self.complete_barrier();
+        self.send_barrier_messages();
+        self.release_threads_at_barrier();
         Ok(earliest(futex_deadline, cache_deadline))
     }
 

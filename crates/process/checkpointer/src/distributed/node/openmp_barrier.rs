@@ -1,8 +1,13 @@
 //! Connects the node's copy of the [team](openmp) to the barrier among the nodes.
+//!
+//! The *team* is the set of OpenMP threads. They synchronize through an array of *words*
+//! (`shadow.team`) that each node shares with its threads, in which each thread has a *slot*. A
+//! *phase* is a count of barriers. The nodes' barrier runs over a tree of nodes.
 
 use std::sync::atomic::Ordering::SeqCst;
 
 use plurix_coherence::{Arrival, Barrier, Micros, NodeId, Phase};
+use plurix_undo::SharedWords;
 
 use super::thread::State;
 use super::{ACTION, Node};
@@ -25,6 +30,45 @@ pub(super) struct Member {
     /// The latest phases that the cache knows the node to have arrived at, and to be released.
     arrived: Phase,
     released: Phase,
+}
+
+impl Member {
+    /// Checks in the team's `words` whether all of this node's threads have arrived at a new phase.
+    /// If so, enters the barrier among the nodes, and returns that phase with its call site.
+    fn observe_arrival(&mut self, words: &SharedWords) -> Option<(Phase, u64)> {
+        // Each thread stores its phase in its slot. The slowest one decides.
+        let phase_of = |id: usize| words[openmp::slot(id, openmp::PHASE)].load(SeqCst);
+        let (phase, slowest) = self.threads.iter().map(|&id| (phase_of(id), id)).min()?;
+        if phase <= self.arrived {
+            return None;
+        }
+
+        // The call site is zero for the join at the end of a parallel region.
+        let site = words[openmp::slot(slowest, openmp::SITE)].load(SeqCst);
+        let arrival = if site == 0 {
+            Arrival::Join
+        } else {
+            Arrival::Barrier
+        };
+
+        // This shows the threads that the node has seen their arrival.
+        words[openmp::REPORTED].store(phase, SeqCst);
+        self.arrived = phase;
+        self.barrier.arrive(phase, arrival);
+        Some((phase, site))
+    }
+
+    /// Returns the barrier's next message, with its receiver. A message to a child in the tree also
+    /// has the team's `words` that describe the parallel region which the threads run next.
+    fn next_message(&mut self, words: &SharedWords) -> Option<(NodeId, Body)> {
+        let (node, phase) = self.barrier.poll()?;
+        let region = if self.barrier.parent() == Some(node) {
+            Vec::new()
+        } else {
+            Vec::from_iter(words[openmp::REGION].iter().map(|word| word.load(SeqCst)))
+        };
+        Some((node, Body::Barrier { phase, region }))
+    }
 }
 
 impl Node {
@@ -81,6 +125,7 @@ impl Node {
         words[openmp::MAY_SPIN].store(has_core_per_thread.into(), SeqCst);
         words[openmp::REPORTED].store(phase, SeqCst);
 
+        // For the cache, all nodes start out having arrived at `phase`.
         self.cache.on_release(&mut self.shadow, phase)?;
         self.member = Some(Member {
             barrier: Barrier::new(nodes, index, phase),
@@ -111,7 +156,7 @@ impl Node {
 
     /// Handles the system `call` of thread `tid` if it is the futex wait with which the preloaded
     /// OpenMP library waits at a barrier, and returns whether it is. The thread then stays stopped
-    /// until `complete_barrier` releases it.
+    /// until the barrier is complete.
     ///
     /// This is a fast path: such waits are frequent, and need neither the thread's registers nor a
     /// result.
@@ -152,27 +197,7 @@ impl Node {
             return Ok(());
         };
 
-        // Each thread stores its phase in the team's shared words. The slowest one decides.
-        let words = &self.shadow.team;
-        let phases = member
-            .threads
-            .iter()
-            .map(|id| (words[openmp::slot(*id, openmp::PHASE)].load(SeqCst), *id));
-        if let Some((phase, slowest)) = phases.min()
-            && phase > member.arrived
-        {
-            // The call site of the barrier, or zero for the join at the end of a parallel region.
-            let site = words[openmp::slot(slowest, openmp::SITE)].load(SeqCst);
-            let arrival = if site == 0 {
-                Arrival::Join
-            } else {
-                Arrival::Barrier
-            };
-
-            // This shows the threads that the node has seen their arrival.
-            words[openmp::REPORTED].store(phase, SeqCst);
-            member.arrived = phase;
-            member.barrier.arrive(phase, arrival);
+        if let Some((phase, site)) = member.observe_arrival(&self.shadow.team) {
             self.cache.on_arrival(phase, site);
         }
 
@@ -184,27 +209,13 @@ impl Node {
         Ok(())
     }
 
-    /// Queues this node's messages for the OpenMP barrier, which runs over a tree of nodes, and
-    /// releases the waiting threads once all nodes have arrived. The threads are only marked here,
-    /// and `resume_released` resumes them.
-    pub(super) fn complete_barrier(&mut self) {
+    /// Queues this node's messages to its neighbors in the barrier's tree of nodes.
+    pub(super) fn send_barrier_messages(&mut self) {
         while let Some(member) = &mut self.member
-            && let Some((node, phase)) = member.barrier.poll()
+            && let Some((node, message)) = member.next_message(&self.shadow.team)
         {
-            // Messages down the tree also describe the parallel region that the threads run next.
-            let is_to_parent = member.barrier.parent() == Some(node);
-            let region = if is_to_parent {
-                Vec::new()
-            } else {
-                self.shadow.team[openmp::REGION]
-                    .iter()
-                    .map(|word| word.load(SeqCst))
-                    .collect()
-            };
-            self.send_to_peer(node, Body::Barrier { phase, region });
+            self.send_to_peer(node, message);
         }
-        let completed = self.publish_completed_barriers();
-        self.release_threads(completed);
     }
 
     /// Raises the threads' shared count of completed barriers to that among the nodes, and returns
@@ -215,9 +226,10 @@ impl Node {
         among_nodes.max(previous)
     }
 
-    /// Ends the waits of the threads whose OpenMP barrier is among the `completed` ones so far. The
-    /// threads are only queued here, and `resume_released` resumes them.
-    fn release_threads(&mut self, completed: Phase) {
+    /// Ends the waits of the threads whose OpenMP barrier has been completed. The threads are only
+    /// queued here, and `resume_released` resumes them.
+    pub(super) fn release_threads_at_barrier(&mut self) {
+        let completed = self.publish_completed_barriers();
         for (tid, thread) in &mut self.threads.by_tid {
             // As in a futex wait, a thread sleeps while the count has the value that it has seen.
             if let State::Synchronizing(seen) = thread.state

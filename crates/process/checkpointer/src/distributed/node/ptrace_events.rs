@@ -1,4 +1,9 @@
 //! Starts a node's threads, and handles their `ptrace` stops and system calls.
+//!
+//! The *home* is the host of the original process. The *shadow process* is the local process in
+//! which a node runs the program's threads. A thread has an `id`, which the program knows, and a
+//! `tid` in that process. It runs under `PTRACE_SYSEMU`, so it stops at each system call without
+//! executing it.
 
 use plurix_coherence::Micros;
 
@@ -40,13 +45,13 @@ impl Node {
         mut context: Context,
         timeout: Option<Micros>,
     ) -> Result<()> {
-        let tid = match self.spare_threads.pop_first() {
+        let tid = match self.threads.spare.pop_first() {
             Some(tid) => tid,
             None => self.shadow.create_thread(events)?,
         };
-        let is_calling = context.registers.is_restarting();
+        let was_in_system_call = context.registers.is_restarting();
         let mut thread = Thread::new(id, tid, context.registers, self.accounted_at);
-        if is_calling {
+        if was_in_system_call {
             thread.deadline = timeout.map(|it| now().saturating_add(it));
         }
         self.threads.insert(tid, thread);
@@ -54,7 +59,7 @@ impl Node {
         // The node emulates or delegates the call, so this host's kernel must not restart it.
         context.registers.cancel_syscall();
         context.write(tid)?;
-        if is_calling {
+        if was_in_system_call {
             self.on_call(tid)
         } else {
             ptrace::resume_emulating(tid).context(ACTION)
@@ -106,7 +111,7 @@ impl Node {
                 }
                 self.on_call(tid)
             }
-            Stop::Signal(signal) => self.on_trap(tid, signal),
+            Stop::Signal(signal) => self.report_fault_signal(tid, signal),
             Stop::Interrupted => self.on_interrupted(tid),
             // These threads never exit or spawn on their own, so any other event means that their
             // process was killed.
@@ -118,12 +123,16 @@ impl Node {
     /// serves as a sample of whether the thread is in a spin loop.
     fn record_stop(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
-        let is_interrupted = stop == Stop::Interrupted;
-
-        // This compares with the previous registers, so it must precede storing the new ones.
-        let is_spinning = is_interrupted && self.is_spin_loop(tid, registers);
-        let spins_at = is_spinning.then_some(registers.instruction_pointer());
-        let is_statistics_sample = is_interrupted && self.count_sample(tid, spins_at);
+        let mut is_spinning = false;
+        let mut is_statistics_sample = false;
+        if stop == Stop::Interrupted {
+            // This compares with the previous registers, so it must precede storing the new ones.
+            is_spinning = self.is_spin_loop(tid, registers);
+            let spins_at = is_spinning.then_some(registers.instruction_pointer());
+            is_statistics_sample =
+                self.sampler
+                    .count_sample(&mut self.usage, &self.shadow, tid, spins_at);
+        }
 
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
@@ -140,7 +149,7 @@ impl Node {
 
     /// Reports a signal that an instruction has raised. The thread may repeat the instruction at
     /// home, where its signal handlers are.
-    fn on_trap(&mut self, tid: Pid, signal: i32) -> Result<()> {
+    fn report_fault_signal(&mut self, tid: Pid, signal: i32) -> Result<()> {
         let thread = self.threads.get(tid)?;
         if signal == libc::SIGTRAP {
             thread_abi::repeat_breakpoint(&mut thread.registers);
@@ -176,7 +185,7 @@ impl Node {
         let step = match registers.syscall_number() {
             libc::SYS_futex => self.futex(tid, id, registers.arguments())?,
             libc::SYS_sched_yield => Step::Return(0),
-            _ => Step::Delegate(self.describe_call(tid, registers)?),
+            _ => Step::Delegate(self.prepare_delegation(tid, registers)?),
         };
         let (state, message) = match step {
             Step::Return(result) => return self.finish_call(tid, result),
@@ -212,9 +221,9 @@ impl Node {
         self.run_futex_commands()
     }
 
-    /// Builds the request with which the original process executes the system call in `registers`
-    /// for this node's thread `tid`.
-    fn describe_call(&mut self, tid: Pid, registers: Registers) -> Result<Box<Call>> {
+    /// Returns the request with which the original process executes the system call in `registers`
+    /// for this node's thread `tid`. First queues the reports that must precede that request.
+    fn prepare_delegation(&mut self, tid: Pid, registers: Registers) -> Result<Box<Call>> {
         let number = registers.syscall_number();
 
         // These calls can return CPU times, which the original process knows only from the nodes'

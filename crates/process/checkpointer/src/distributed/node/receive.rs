@@ -1,4 +1,9 @@
 //! Handles the messages that a node receives from the home and from other nodes.
+//!
+//! The *home* is the host of the original process. The *shadow process* is the local process in
+//! which a node runs the program's threads. The `cache` keeps its pages coherent. A *round* lasts
+//! from starting the threads on the nodes until they stop again. A *snapshot* is a copy-on-write
+//! copy of the node's pages for a checkpoint.
 
 use plurix_coherence::{Cache, Futexes, Message, NodeId};
 use rustix::process::setpriority_process;
@@ -7,13 +12,13 @@ use super::access_recorder::Recorder;
 use super::fault_profiler::Profiler;
 use super::memory_pressure::{Capacity, RESERVE_BYTES};
 use super::thread::State;
-use super::{ACTION, Node, shadow};
+use super::{Node, shadow};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::{Body, Envelope, Setup, ToHome, ToNode};
 use crate::distributed::now;
 use crate::distributed::openmp::Team;
-use crate::error::{Context as _, Result};
-use crate::sys::{self, Pid, ptrace};
+use crate::error::Result;
+use crate::sys::{self, Pid};
 use crate::tracer::Events;
 
 impl Node {
@@ -29,7 +34,7 @@ impl Node {
         // The threads may still be reading pages whose invalidation was delayed. Evict those before
         // the threads learn anything newer from the home, such as the result of a system call.
         if !matches!(message, ToNode::Peer(_)) {
-            self.cache.synchronize(&mut self.shadow)?;
+            self.cache.evict_outdated(&mut self.shadow)?;
         }
         match message {
             ToNode::Peer(envelope) => self.on_envelope(envelope)?,
@@ -120,7 +125,7 @@ impl Node {
         let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
 
         // Threads that are created later inherit these settings from the main thread.
-        for tid in self.spare_threads.iter().copied().chain([shadow::PID]) {
+        for tid in self.threads.spare.iter().copied().chain([shadow::PID]) {
             cpus.bind(tid);
             // A failure only costs speed.
             let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
@@ -160,7 +165,7 @@ impl Node {
         if let Some(tid) = self.threads.find(id) {
             self.report();
             self.threads.by_tid.remove(&tid);
-            self.spare_threads.insert(tid);
+            self.threads.spare.insert(tid);
         }
     }
 
@@ -186,15 +191,7 @@ impl Node {
         // Threads that a barrier has released count as running, but are still stopped. Resume them,
         // so that they can be interrupted like the others.
         self.resume_released()?;
-        for (tid, thread) in std::mem::take(&mut self.threads.by_tid) {
-            if thread.state == State::Running {
-                ptrace::interrupt(tid).context(ACTION)?;
-                events.wait_for(tid)?;
-            }
-
-            // The stopped kernel thread is kept for reuse.
-            self.spare_threads.insert(tid);
-        }
+        self.threads.discard_all(events)?;
         self.shadow.clear()?;
 
         self.cache = Cache::default();
@@ -229,7 +226,7 @@ impl Node {
             }
             Body::Futex(message) if envelope.round == self.round => {
                 // A woken thread must not read pages whose invalidation was delayed.
-                self.cache.synchronize(&mut self.shadow)?;
+                self.cache.evict_outdated(&mut self.shadow)?;
                 self.futexes.receive(envelope.sender, message);
             }
             _ => {}
@@ -243,10 +240,9 @@ impl Node {
         // The message may change the value that a thread is spinning on, so the detection of spin
         // loops starts over.
         self.sampler.restart_search();
-        for thread in self.threads.by_tid.values_mut() {
-            thread.unchanged_since = None;
-        }
+        self.threads.forget_samples();
         if let Message::Supply(supply) = &message {
+            // This may make OpenMP's primary thread move to the sender.
             self.count_serial_supply(sender, supply.pages);
             self.usage.received_bytes += supply.contents.attachment().len() as u64;
             if let Some(profiler) = &mut self.profiler {

@@ -2,7 +2,6 @@
 
 use plurix_coherence::{Cache, Micros};
 
-use super::thread::{State, cpu_time};
 use super::{Node, RESERVE_BYTES, Record};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
@@ -63,26 +62,7 @@ impl Node {
         let now = now();
         let elapsed = now - self.accounted_at;
         self.accounted_at = now;
-        let usage = &mut self.usage;
-        for (tid, thread) in &self.threads.by_tid {
-            let total = match thread.state {
-                _ if self.cache.is_waiting(*tid) => &mut usage.faulting,
-                State::Running => &mut usage.running,
-                State::Synchronizing(_) => &mut usage.synchronizing,
-                // A `FUTEX_WAKE` for one waiter is probably an unlock.
-                _ if thread.wake_count() == Some(1) => &mut usage.locking,
-                _ if thread.registers.syscall_number() == libc::SYS_futex => {
-                    &mut usage.synchronizing
-                }
-                _ => &mut usage.calling,
-            };
-            *total += elapsed;
-
-            // Waits for pages that the node fetches for the first time are also counted separately.
-            if self.cache.has_cold_miss(*tid) {
-                usage.cold_misses += elapsed;
-            }
-        }
+        self.threads.add_time(&mut self.usage, &self.cache, elapsed);
         now
     }
 
@@ -98,12 +78,7 @@ impl Node {
     /// Sends this node's statistics to the coordinating host: how its threads have spent their
     /// time, the CPU time of each since the last report, and the state of its memory.
     pub(super) fn report(&mut self) {
-        let mut times = Vec::new();
-        for (tid, thread) in &mut self.threads.by_tid {
-            let total = cpu_time(*tid);
-            times.push((thread.id, total.saturating_sub(thread.cpu_time)));
-            thread.cpu_time = total;
-        }
+        let times = self.threads.take_cpu_times();
 
         // Spinning is not useful work, so its sampled share is deducted from the CPU time.
         let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();

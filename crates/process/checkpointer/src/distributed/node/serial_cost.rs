@@ -1,5 +1,8 @@
 //! Reports the transfers that an OpenMP team's primary thread causes between two regions, so that
 //! the home can move the thread to its pages.
+//!
+//! The *home* is the host of the original process. The *primary thread* is thread 0 of the team. It
+//! alone runs the *serial section* between two parallel regions.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;

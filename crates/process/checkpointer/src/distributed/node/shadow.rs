@@ -4,6 +4,9 @@
 //! address. The companion can therefore read and evict pages without running code in the process.
 //! A userfaultfd reports accesses to absent and write-protected pages. The threads never enter the
 //! kernel for a system call, so the kernel itself never accesses such a page.
+//!
+//! The *companion* is the process that runs this code. A `Batch` is a list of system calls that the
+//! tracer makes a stopped thread execute.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -156,7 +159,7 @@ impl Shadow {
             evicted_copies: None,
             recorder: None,
         };
-        shadow.unmap_all(events).map_err(with_remedy)?;
+        shadow.make_all_inaccessible(events).map_err(with_remedy)?;
         Ok(shadow)
     }
 
@@ -215,7 +218,7 @@ impl Shadow {
     ///
     /// All usable addresses map the in-memory file, at an offset equal to the address, but with
     /// `PROT_NONE`. Mirroring one of the program's mappings then only takes an `mprotect`.
-    fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
+    fn make_all_inaccessible(&mut self, events: &mut Events) -> Result<()> {
         let mut batch = Batch::default();
         for Range { start, end } in ADDRESSES {
             let flags = (MAP_SHARED | MAP_FIXED | MAP_NORESERVE) as u64;
@@ -241,13 +244,13 @@ impl Shadow {
         ADDRESSES.iter().try_for_each(register).context(ACTION)
     }
 
-    /// Prepares the process that runs this node's threads for a new program. Unmaps everything, and
-    /// then installs a copy of the program's `vdso`, with this `code`, at its original address.
+    /// Prepares the process that runs this node's threads for a new program. Removes the earlier
+    /// mappings, and installs the program's `vdso`, with this `code`, at its original address.
     ///
-    /// The copy's functions are redirected to this host's vDSO, because only that one matches this
+    /// That copy's functions are redirected to this host's vDSO, because only that one matches this
     /// host's kernel.
     pub(super) fn reset(&mut self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
-        self.unmap_all(events)?;
+        self.make_all_inaccessible(events)?;
         self.program_vdso = vdso.range.clone();
 
         // The program has no vDSO.

@@ -1,6 +1,9 @@
 //! Finds out whether threads are in spin loops, by sampling their registers. A node needs this to
 //! end a time slice, or a delayed invalidation, while it only waits for another node, and to
 //! measure how much its threads compute.
+//!
+//! Both keep pages on this node for the sake of its threads, which is useless if those only spin. A
+//! *sample* is a `ptrace` interrupt, after which the thread's registers are examined.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +15,7 @@ use super::{ACTION, Node};
 use crate::arch::Registers;
 use crate::arch::spin_loop::{Code, RADIUS, SpinLoop, has_spin_hint};
 use crate::distributed::earliest;
+use crate::distributed::profile::Usage;
 use crate::error::{Context as _, Result};
 use crate::sys::{Pid, ptrace};
 
@@ -51,12 +55,42 @@ impl Sampler {
         (cpu_time as f64 * (1.0 - self.spinning_share)) as Micros
     }
 
+    /// If thread `tid` was interrupted for one of the regular samples, adds that sample to the
+    /// node's statistics (`usage`), and returns `true`. Returns `false` for any other
+    /// interruption.
+    ///
+    /// `spins_at` is the address of the thread's instruction if it is in a spin loop.
+    pub(super) fn count_sample(
+        &mut self,
+        usage: &mut Usage,
+        shadow: &Shadow,
+        tid: Pid,
+        spins_at: Option<u64>,
+    ) -> bool {
+        if !self.sampled_for_statistics.remove(&tid) {
+            return false;
+        }
+        usage.samples += 1;
+        if let Some(instruction) = spins_at {
+            usage.spinning_samples += 1;
+
+            // A stubborn loop neither sleeps eventually, nor can it be patched to yield its core.
+            usage.stubborn_samples += u64::from(is_stubborn(shadow, instruction));
+        }
+
+        // Update the exponential moving average of the share of samples in spin loops.
+        let sample = f64::from(spins_at.is_some());
+        self.spinning_share += SAMPLE_WEIGHT * (sample - self.spinning_share);
+        true
+    }
+
     pub(super) fn restart_search(&mut self) {
         self.search = None;
     }
 
-    /// Interrupts the running threads frequently, to sample whether they only spin, while `cache`
-    /// delays other nodes' requests or invalidations for their sake. If they do spin, it stops.
+    /// Interrupts the running threads frequently while `cache` delays requests or invalidations for
+    /// their sake. If the samples show that they only spin, the cache ends that delay. Such a
+    /// series of samples is a *search*.
     ///
     /// Returns when the next sample is due, or `None` if no such samples are needed.
     fn sample_while_delaying(
@@ -90,7 +124,7 @@ impl Node {
     ///
     /// There are two schedules: frequent samples while the cache delays other nodes, and regular
     /// samples for the node's statistics.
-    pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
+    pub(super) fn sample_for_spin_loops(&mut self, now: Micros) -> Result<Option<Micros>> {
         let frequent_due = self
             .sampler
             .sample_while_delaying(&self.threads, &self.cache, now)?;
@@ -112,29 +146,6 @@ impl Node {
             self.sampler.statistics_due = now + period;
         }
         Ok(earliest(frequent_due, Some(self.sampler.statistics_due)))
-    }
-
-    /// If thread `tid` was interrupted for one of the regular samples, adds that sample to the
-    /// node's statistics on spin loops, and returns `true`. Returns `false` for any other
-    /// interruption.
-    ///
-    /// `spins_at` is the address of the thread's instruction if it is in a spin loop.
-    pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
-        if !self.sampler.sampled_for_statistics.remove(&tid) {
-            return false;
-        }
-        self.usage.samples += 1;
-        if let Some(instruction) = spins_at {
-            self.usage.spinning_samples += 1;
-
-            // A stubborn loop neither sleeps eventually, nor can it be patched to yield its core.
-            self.usage.stubborn_samples += u64::from(is_stubborn(&self.shadow, instruction));
-        }
-
-        // Update the exponential moving average of the share of samples in spin loops.
-        let sample = f64::from(spins_at.is_some());
-        self.sampler.spinning_share += SAMPLE_WEIGHT * (sample - self.sampler.spinning_share);
-        true
     }
 
     /// Reports to the cache which of the recent faults were in spin loops.

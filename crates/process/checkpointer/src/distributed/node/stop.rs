@@ -15,24 +15,8 @@ impl Node {
     /// stopped, and no futex request is unanswered, sends their registers to the original process
     /// and returns `true`. Until then, the caller retries.
     pub(super) fn try_to_stop(&mut self) -> Result<bool> {
-        let mut is_done = !self.futexes.is_busy();
-        for (tid, thread) in &self.threads.by_tid {
-            match thread.state {
-                State::Running => {
-                    // A thread that was last caught in the vDSO gets some time to leave it.
-                    if now() >= thread.runs_until {
-                        ptrace::interrupt(*tid).context(ACTION)?;
-                    }
-                    is_done = false;
-                }
-                // A thread cannot move from within the vDSO, whose code differs between hosts. This
-                // one must first get the result of its call, and return.
-                State::Calling if self.shadow.is_vdso(thread.registers.instruction_pointer()) => {
-                    is_done = false;
-                }
-                _ => {}
-            }
-        }
+        let are_threads_ready = self.threads.interrupt_for_stop(&self.shadow)?;
+        let is_done = are_threads_ready && !self.futexes.is_busy();
         if is_done {
             self.send_threads_home()?;
         }
@@ -72,7 +56,7 @@ impl Node {
             });
 
             // The stopped kernel thread is kept for reuse.
-            self.spare_threads.insert(tid);
+            self.threads.spare.insert(tid);
         }
 
         self.cache.forget_threads();

@@ -22,16 +22,20 @@
 //!
 //! [`ToNode::Stop`]: crate::distributed::message::ToNode::Stop
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plurix_coherence::{Cache, Micros, NodeState};
 
+use super::ACTION;
 use super::futex_calls::command_of;
+use super::shadow::Shadow;
 use crate::arch::Registers;
-use crate::error::{Error, Result};
+use crate::distributed::now;
+use crate::distributed::profile::Usage;
+use crate::error::{Context as _, Error, Result};
 use crate::procfs;
-use crate::sys::Pid;
-use crate::tracer::Backoff;
+use crate::sys::{Pid, ptrace};
+use crate::tracer::{Backoff, Events};
 
 /// A thread that uses this much CPU time without changing a register is in a spin loop.
 const UNCHANGED_NANOSECONDS: u64 = 30_000;
@@ -58,7 +62,7 @@ pub(super) struct Thread {
     /// The registers while the thread is stopped.
     pub(super) registers: Registers,
     /// The CPU time of the shadow thread at the last report, in nanoseconds.
-    pub(super) cpu_time: u64,
+    cpu_time: u64,
     /// The end of the futex wait that the thread is in, which may have begun before it was started.
     pub(super) deadline: Option<Micros>,
     /// Whether the home has a signal for the thread.
@@ -66,7 +70,7 @@ pub(super) struct Thread {
     /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
     pub(super) is_spinning: bool,
     /// The CPU time since which all samples have had the same registers.
-    pub(super) unchanged_since: Option<u64>,
+    unchanged_since: Option<u64>,
     pub(super) vdso_backoff: Backoff,
     /// Until when the thread may run to leave the vDSO.
     pub(super) runs_until: Micros,
@@ -77,7 +81,7 @@ pub(super) struct Thread {
 impl Thread {
     /// Creates the state of the program's thread `id`, which is starting on this node with these
     /// `registers`. `tid` is the local kernel thread that executes it.
-    pub(super) fn new(id: Pid, tid: Pid, registers: Registers, now: Micros) -> Self {
+    pub(super) fn new(id: Pid, tid: Pid, registers: Registers, started_at: Micros) -> Self {
         Self {
             id,
             state: State::Running,
@@ -91,12 +95,12 @@ impl Thread {
             unchanged_since: None,
             vdso_backoff: Backoff::default(),
             runs_until: 0,
-            stopped_at: now,
+            stopped_at: started_at,
         }
     }
 
     /// Returns the maximum number of waiters to wake, if the stopped thread is in `FUTEX_WAKE`.
-    pub(super) fn wake_count(&self) -> Option<i32> {
+    fn wake_count(&self) -> Option<i32> {
         let [_, operation, count, ..] = self.registers.arguments();
         let is_wake = self.registers.syscall_number() == libc::SYS_futex
             && command_of(operation) == libc::FUTEX_WAKE;
@@ -128,6 +132,8 @@ impl Thread {
 pub(super) struct Threads {
     /// The threads by their ids in the shadow process.
     pub(super) by_tid: BTreeMap<Pid, Thread>,
+    /// Stopped threads of the shadow process that can be used again.
+    pub(super) spare: BTreeSet<Pid>,
 }
 
 impl Threads {
@@ -162,6 +168,82 @@ impl Threads {
         self.unblocked(State::Running, cache)
     }
 
+    /// Adds `elapsed` to `usage` once for each thread, under what that thread is doing.
+    pub(super) fn add_time(&self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
+        for (tid, thread) in &self.by_tid {
+            let total = match thread.state {
+                _ if cache.is_waiting(*tid) => &mut usage.faulting,
+                State::Running => &mut usage.running,
+                State::Synchronizing(_) => &mut usage.synchronizing,
+                // A `FUTEX_WAKE` for one waiter is probably an unlock.
+                _ if thread.wake_count() == Some(1) => &mut usage.locking,
+                _ if thread.registers.syscall_number() == libc::SYS_futex => {
+                    &mut usage.synchronizing
+                }
+                _ => &mut usage.calling,
+            };
+            *total += elapsed;
+
+            // Waits for pages that the node fetches for the first time are also counted separately.
+            if cache.has_cold_miss(*tid) {
+                usage.cold_misses += elapsed;
+            }
+        }
+    }
+
+    /// Returns the `id` of each thread, with its CPU time since the last call in nanoseconds.
+    pub(super) fn take_cpu_times(&mut self) -> Vec<(Pid, u64)> {
+        let mut times = Vec::new();
+        for (tid, thread) in &mut self.by_tid {
+            let total = cpu_time(*tid);
+            times.push((thread.id, total.saturating_sub(thread.cpu_time)));
+            thread.cpu_time = total;
+        }
+        times
+    }
+
+    /// Forgets for how long the registers of each thread have been unchanged.
+    pub(super) fn forget_samples(&mut self) {
+        for thread in self.by_tid.values_mut() {
+            thread.unchanged_since = None;
+        }
+    }
+
+    /// Interrupts the running threads, without waiting for their stops. Returns whether all threads
+    /// are already stopped in a state in which they can leave the node.
+    pub(super) fn interrupt_for_stop(&self, shadow: &Shadow) -> Result<bool> {
+        let mut are_ready = true;
+        for (tid, thread) in &self.by_tid {
+            match thread.state {
+                State::Running => {
+                    // A thread that was last caught in the vDSO gets some time to leave it.
+                    if now() >= thread.runs_until {
+                        ptrace::interrupt(*tid).context(ACTION)?;
+                    }
+                    are_ready = false;
+                }
+                // This thread must first get the result of its call, and return from the vDSO.
+                State::Calling if shadow.is_vdso(thread.registers.instruction_pointer()) => {
+                    are_ready = false;
+                }
+                _ => {}
+            }
+        }
+        Ok(are_ready)
+    }
+
+    /// Discards the program's threads. Stops their shadow threads, and keeps those for reuse.
+    pub(super) fn discard_all(&mut self, events: &mut Events) -> Result<()> {
+        for (tid, thread) in std::mem::take(&mut self.by_tid) {
+            if thread.state == State::Running {
+                ptrace::interrupt(tid).context(ACTION)?;
+                events.wait_for(tid)?;
+            }
+            self.spare.insert(tid);
+        }
+        Ok(())
+    }
+
     /// Summarizes what this node's threads are doing: `Idle` if all are blocked or spinning,
     /// `Running` if more of them compute than wait for pages, and otherwise `Stalled`. The `cache`
     /// uses this to detect thrashing, and to decide how long to retain pages.
@@ -178,7 +260,7 @@ impl Threads {
 }
 
 /// Returns the CPU time of a thread in nanoseconds, or zero if it is unknown.
-pub(super) fn cpu_time(tid: Pid) -> u64 {
+fn cpu_time(tid: Pid) -> u64 {
     let text = procfs::read_text(tid, "schedstat").unwrap_or_default();
     let first_field = text.split(' ').next().unwrap_or_default();
     first_field.parse().unwrap_or(0)

@@ -253,7 +253,8 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
 /// Refuses the checkpoint for an address space that a restore could not lay out again.
 fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
     let mut maps = procfs::maps(process.pid)?;
-    // The tracer maps this range only while it needs it, so any mapping there is the program's.
+    // `OVERFLOW` is the part of `RESERVED` that the tracer maps only while it injects a large batch
+    // of system calls. So any mapping there is the program's.
     if maps.iter().any(|vma| vma.overlaps(&OVERFLOW)) {
         let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
         return unsupported(text);

@@ -396,11 +396,13 @@ impl<'a> Opener<'a> {
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
-        // Create the object, unless an earlier descriptor refers to it.
+        // Record `destination` as the latest descriptor of the object. Take the object from the
+        // previous such descriptor, or create it if there is none.
         let object_file = match self.objects.insert(description.object, destination) {
             Some(earlier) => earlier.duplicate().context(RESTORE)?,
             None => self.create_object(description, process)?,
         };
+        // That is some description of the right object. Get the one that replaces the saved one.
         let mut file = self.choose_description(index, object_file, flags, process)?;
 
         // The job's standard streams are opened outside it, and have their own rules.

@@ -63,8 +63,8 @@ impl Pipe {
 
 /// Returns the capacity and the contents of a pipe, without consuming them.
 fn peek(mut pipe: File) -> io::Result<Pipe> {
-    // A descriptor that cannot read must be reopened as a read end. A new reader could wake a
-    // process, so a write end is reopened only if there is data.
+    // An `O_PATH` descriptor or a write end cannot read, so it is reopened as a read end. A new
+    // reader could wake a process, so a write end is reopened only if there is data.
     let flags = fcntl_getfl(&pipe)?;
     if flags.contains(OFlags::PATH)
         || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)

@@ -67,7 +67,8 @@ impl Kind for Stream {
     }
 
     /// Saves which of the job's standard streams `file` is. Its offset is saved only if it lies
-    /// inside the file. Otherwise, a restore continues at the end, which other processes may move.
+    /// inside the file, and `O_APPEND` is off. Otherwise, a restore continues at the end, which
+    /// other processes may move.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let Some(index) = find(file, process) else {
             return file.refuse();

@@ -135,6 +135,7 @@ impl Hierarchy {
                 }
                 State::of_untraced(&stat)?
             };
+            // The planner gets the `Member`, and the image retains the `SavedProcess`.
             let member = Member {
                 parent,
                 group: stat.pgrp,
@@ -179,8 +180,8 @@ impl Hierarchy {
         terminals: &Terminals,
         ids: &Permutation,
     ) -> Result<()> {
-        // Record which new process replaces each saved id. In a PID namespace, the companion's id
-        // is always the same.
+        // `on_restored` records which new process replaces a saved id, and `restored_id` looks that
+        // up. In a PID namespace, the companion's id is always the same, and needs no record.
         on_restored(self.root, tree.id());
         if !sys::namespaces::is_isolated() {
             on_restored(self.companion, std::process::id() as Pid);
@@ -217,6 +218,7 @@ impl Hierarchy {
             if let State::Zombie { status, name } = &process.state {
                 make_zombie(&mut tree.events, pid, *status, name)?;
             } else {
+                // Register the process as a copy of the first one, and then set its real parent.
                 tree.processes.on_forked(restored_id(self.root), pid);
                 tree.processes.get(pid).parent = process.restored_parent();
             }

@@ -7,6 +7,9 @@
 //! posts changes to directories to the [`mailbox`]. All other calls continue at the original
 //! instruction, and stop as before.
 //!
+//! A *grant* is an entry of that table, which permits changing one file without a stop. `HANDLER`
+//! and `GRANTS` are the addresses of the handler and of the table in each process.
+//!
 //! **Invariant**: no stopped thread is inside the handler or holds one of its locks. Such a thread
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore
 //! never see the handler.

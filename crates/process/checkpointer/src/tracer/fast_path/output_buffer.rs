@@ -15,7 +15,7 @@ use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
-use crate::tracer::{Events, Host, Tasks};
+use crate::tracer::{Events, Host, Tasks, Writers};
 
 /// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
@@ -89,11 +89,11 @@ impl OutputBuffer {
     }
 
     /// Passes the output that the program has left in the shared buffer to `host`, and empties the
-    /// buffer. `is_alone` is set if the job has only one thread.
+    /// buffer.
     ///
     /// The tracer must poll an open buffer, so the buffer stays open past its deadline only while
     /// much output arrives. It is also closed if the host is congested.
-    fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
+    fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
         let is_past_deadline = self.delay() == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
         if !is_past_deadline && is_empty() {
@@ -103,7 +103,7 @@ impl OutputBuffer {
         // Deliver large amounts without the lock, so that the program can keep adding records.
         let had_much_output = self.has_much_output();
         while self.has_much_output() {
-            self.deliver(host, is_alone)?;
+            self.deliver(host, writers)?;
         }
 
         // Resetting the buffer needs the lock. If a thread holds it, a later drain does the reset.
@@ -111,7 +111,7 @@ impl OutputBuffer {
         let locked = self.words[LOCK].compare_exchange(0, LOCKED_BY_TRACER, Acquire, Relaxed);
         let has_lock = locked.is_ok();
         // An error is returned only at the end, after the lock has been released.
-        let delivered = self.deliver(host, is_alone);
+        let delivered = self.deliver(host, writers);
 
         let must_close = is_congested || (is_past_deadline && !had_much_output);
         if must_close {
@@ -141,7 +141,7 @@ impl OutputBuffer {
     /// Passes the records that the program has added to the shared buffer since the last call to
     /// `host`. Each record has a header with the stream (0 for standard output, 1 for standard
     /// error) and the length, followed by the bytes.
-    fn deliver(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
+    fn deliver(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
         let end = self.end() as usize;
         while (self.delivered_end as usize) < end {
             // If the header is truncated, these invalid values remain and fail the check below.
@@ -159,7 +159,7 @@ impl OutputBuffer {
             }
             self.words.read(start, &mut self.scratch[..length]);
             self.delivered_end = (start + length) as u64;
-            host.write_output(stream, &self.scratch[..length], is_alone)?;
+            host.write_output(stream, &self.scratch[..length], writers)?;
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Events {
         tasks: &Tasks,
     ) -> Result<()> {
         match &mut self.fast_path {
-            Some(fast_path) => fast_path.output.drain(host, tasks.by_id.len() == 1),
+            Some(fast_path) => fast_path.output.drain(host, tasks.writers()),
             None => Ok(()),
         }
     }

@@ -3,6 +3,10 @@
 //!
 //! The patched code and its trampolines are ordinary memory of the program, which forks and
 //! checkpoints copy.
+//!
+//! A *site* is the address of a `syscall` instruction. The *handler* is the code of the fast path,
+//! injected at the address `HANDLER`, which makes frequent calls without a ptrace stop. A process
+//! is *attached* once it has mapped the memory that the handler shares with the tracer.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -61,9 +65,9 @@ impl HotSites {
     /// Counts a ptrace stop of `process` for system call `call` at the address `site`, and returns
     /// the site's count. The caller patches the site once the count reaches [`STOPS_MIN`].
     ///
-    /// `learned` has the sites that have stopped often in any process. Later processes with the
-    /// same executable patch those immediately, because a short-lived one would otherwise exit
-    /// before it gains anything.
+    /// A site is *learned* once it has stopped `LEARNED_STOPS` times in any process. In later
+    /// processes with the same executable, its count starts at `STOPS_MIN`, because a short-lived
+    /// process would otherwise exit before it gains anything.
     fn count_stop(&mut self, process: &mut Process, call: c_long, site: u64) -> u64 {
         let key = || SiteKey {
             executable: process.executable.path.clone(),

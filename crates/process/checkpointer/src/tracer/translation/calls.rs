@@ -1,4 +1,7 @@
 //! Replaces the arguments of a system call, and restores them when it returns.
+//!
+//! A job that was restored without namespaces keeps its former, *visible* ids and clocks. The
+//! kernel executes each call with the *real* ones.
 
 use std::io;
 
@@ -9,7 +12,7 @@ use super::{clocks, ids, paths, shifts_clocks, translates_ids};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::reserved::{ARGUMENT_BYTES, ARGUMENTS};
-use crate::tracer::{ProcessTree, Tracee};
+use crate::tracer::{ProcessTree, Tasks, Tracee};
 
 const ACTION: &str = "translate a system call";
 
@@ -102,7 +105,7 @@ impl ProcessTree {
             tracee,
             original: call,
             real: call,
-            buffer: self.argument_buffer(tracee),
+            buffer: argument_buffer(&self.tasks, tracee),
         };
         if let Err(error) = self.convert_arguments(&mut translated) {
             let number = error.raw_os_error().unwrap_or(EFAULT);
@@ -113,20 +116,10 @@ impl ProcessTree {
         // Keeping the translation makes the thread stop again when the call returns, where its
         // arguments are restored and its results are converted back.
         let is_changed = translated.real.arguments != call.arguments;
-        let returns_id_or_time = ids::has_result(&call) || call.number == SYS_clock_gettime;
+        let returns_id_or_time = ids::outputs_id(&call) || call.number == SYS_clock_gettime;
         let needs_exit_stop = is_changed || returns_id_or_time;
         self.tasks.get(tracee.tid).translated = needs_exit_stop.then_some(translated);
         Ok(Translation::Execute(translated.real))
-    }
-
-    /// Returns the address of a buffer for one converted argument of `tracee`.
-    fn argument_buffer(&self, tracee: Tracee) -> u64 {
-        let in_progress = || self.tasks.iter().filter_map(|it| it.translated.as_ref());
-        let is_free = |buffer: &u64| in_progress().all(|call| call.buffer != *buffer);
-        let free = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
-        // The kernel copies an argument when the call starts, so a busy buffer can be reused.
-        let offset = tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
-        free.unwrap_or(ARGUMENTS.start + offset)
     }
 
     /// Derives the real arguments of `call` from the original ones.
@@ -139,4 +132,15 @@ impl ProcessTree {
         clocks::convert_deadline(call)?;
         ids::convert_arguments(call)
     }
+}
+
+/// Returns the address of a buffer, in the tracer's part of the process's memory, for one converted
+/// argument of `tracee`. Prefers a buffer that no call in progress uses.
+fn argument_buffer(tasks: &Tasks, tracee: Tracee) -> u64 {
+    let in_progress = || tasks.iter().filter_map(|it| it.translated.as_ref());
+    let is_free = |buffer: &u64| in_progress().all(|call| call.buffer != *buffer);
+    let free = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
+    // The kernel copies an argument when the call starts, so a busy buffer can be reused.
+    let offset = tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
+    free.unwrap_or(ARGUMENTS.start + offset)
 }

@@ -1,5 +1,8 @@
 //! The system calls that read a monotonic clock, or wait for one. The vDSO is
 //! [patched](crate::image::Vdso::shift_clocks) instead.
+//!
+//! A job that was restored without a time namespace continues its former monotonic clocks. They
+//! are ahead of the kernel's by a fixed *shift*, which may be negative.
 
 use std::io;
 

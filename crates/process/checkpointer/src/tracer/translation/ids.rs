@@ -1,4 +1,7 @@
-//! The arguments, results and signals that contain ids.
+//! Converts the process and thread ids in the arguments and results of calls, and in signals.
+//!
+//! A job that was restored without namespaces keeps its former, *visible* ids. `real` converts such
+//! an id to the kernel's, and `visible` converts it back.
 
 use std::io;
 
@@ -126,7 +129,7 @@ fn returns_id(call: &Syscall) -> bool {
 }
 
 /// Returns whether `call` returns an id, or writes one to memory.
-pub(super) fn has_result(call: &Syscall) -> bool {
+pub(super) fn outputs_id(call: &Syscall) -> bool {
     returns_id(call)
         || id_output_address(call)
             .or(siginfo_output_address(call))

@@ -1,4 +1,7 @@
-//! The ids in the paths of `/proc`.
+//! Converts the process and thread ids in the paths of `/proc`.
+//!
+//! A job that was restored without namespaces keeps its former, *visible* ids. `real` converts such
+//! an id to the kernel's, and `visible` converts it back.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;

@@ -1,4 +1,7 @@
 //! New objects and hard links.
+//!
+//! The *occupant* of a directory entry is the object that it refers to. A *grant* lets the program
+//! write a file on the *fast path*, without a request to the recorder.
 
 use std::fs::File;
 
@@ -86,8 +89,7 @@ impl Recorder {
         creation: Creation,
     ) -> Result<()> {
         let _reservation = self.reservations.reserve(created.id);
-        // The inode may be reused from a deleted file, whose permission for fast-path writes (its
-        // grant) must not apply to this one.
+        // The inode may be reused from a deleted file, whose grant must not apply to this one.
         let revoked_slot = self.revoke_grant(created.id);
         let version = match creation {
             // `open` creates an empty file, so any bytes in it are those of another process.
@@ -102,7 +104,7 @@ impl Recorder {
             .inventory_changes
             .on_changed(&self.scratch_space, &entry.location, Role::Created);
 
-        // Likewise, stop dropping appends that the deleted file still had from before a rollback.
+        // If the inode is reused, the filter for the deleted file's repeated appends must go too.
         state.shared_logs.forget(created.id);
         drop(state);
         self.record_occupant(entry, Some(created.id));
@@ -188,7 +190,8 @@ impl Recorder {
         self.proceed_unless_disk_full(result)
     }
 
-    /// Gives the unnamed file `id` its first name, which counts as its creation.
+    /// Gives the unnamed file `id` its first name, which counts as its creation. Remembers that
+    /// name, because `/proc` keeps showing the open file as deleted.
     fn link_unnamed(
         &self,
         caller: &mut dyn Caller,

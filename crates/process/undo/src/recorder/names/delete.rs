@@ -1,4 +1,7 @@
 //! Deletions, and the backups of the old objects that they remove.
+//!
+//! The *victim* is the object that loses a name. It is *old* if it predates the epoch (the time
+//! since the last checkpoint), so that a rollback must bring it back.
 
 use std::ffi::OsStr;
 use std::os::fd::AsFd as _;
@@ -12,9 +15,10 @@ use rustix::io::Errno;
 use super::{Occupant, ReservedEntry};
 use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
+use crate::log::change_set::ChangeSet;
 use crate::mutant::Mutant;
 use crate::recorder::{Recorder, is_full};
-use crate::{Caller, Entry, Location, Outcome, Result, Stat};
+use crate::{Caller, Entry, Location, Outcome, Result, Root, Stat};
 
 /// How a name is deleted if this process has the rights of the calling thread.
 enum Method<'a> {
@@ -46,6 +50,51 @@ impl<'a> Deletion<'a> {
             Some(backup) => Method::MoveToBackup(backup),
             None if self.is_directory => Method::LeaveToThread,
             None => Method::Unlink,
+        }
+    }
+}
+
+impl<'a> ReservedEntry<'a> {
+    /// Names the backup of `victim`, the object at this entry. The name includes the entry itself,
+    /// unless that is too long, or `changes` shows that the job has changed the entry before.
+    fn backup_name(&self, changes: &ChangeSet, victim: &Stat) -> BackupName<'a> {
+        let is_changed = changes.entry_state(self.parent_node, self.name).is_changed;
+        let fits = self.name.len() <= BackupName::NAME_BYTES_MAX;
+        BackupName {
+            id: victim.id,
+            origin: (!is_changed && fits).then_some((self.parent_stat.id, self.name)),
+        }
+    }
+
+    /// Creates `backup` in `directory` as a hard link to `victim`, the object at this entry. Makes
+    /// a copy instead if linking is impossible, as it is for directories.
+    ///
+    /// Fails with `EXDEV` if `directory` is on another mount, so that the caller tries another one.
+    fn link_or_copy(
+        &self,
+        root: &Root,
+        victim: &Stat,
+        directory: &BackupDirectory,
+        backup: &OsStr,
+    ) -> io::Result<()> {
+        let link_from =
+            |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
+        let linked = match link_from(self.parent.as_fd(), self.name.as_ref()) {
+            // The entry's descriptor may belong to a mount in the thread's container. The path
+            // under which this process sees the same file may be on the backup's mount.
+            Err(Errno::XDEV) if root.refers_to(&self.location, victim.id.inode) => {
+                link_from(CWD, &root.resolve(&self.location))
+            }
+            result => result,
+        };
+        match linked {
+            Ok(()) => Ok(()),
+            Err(Errno::XDEV) => Err(Errno::XDEV.into()),
+            Err(_) => {
+                // Without write access to the directory, the deletion will fail, so skip the copy.
+                accessat(self.parent, ".", Access::WRITE_OK, AtFlags::empty())?;
+                duplicate(&self.open()?, &directory.path(backup))
+            }
         }
     }
 }
@@ -208,20 +257,7 @@ impl Recorder {
         if !victim.is_directory() && other_names.iter().any(preserves_file) {
             return Ok(None);
         }
-        Ok(Some(self.backup_name(entry, victim)))
-    }
-
-    /// Names the backup of `victim`. That includes its origin if `entry` has not changed before.
-    fn backup_name<'a>(&self, entry: &ReservedEntry<'a>, victim: &Stat) -> BackupName<'a> {
-        let recorded = self
-            .state()
-            .changes
-            .entry_state(entry.parent_node, entry.name);
-        let fits = entry.name.len() <= BackupName::NAME_BYTES_MAX;
-        BackupName {
-            id: victim.id,
-            origin: (!recorded.is_changed && fits).then_some((entry.parent_stat.id, entry.name)),
-        }
+        Ok(Some(entry.backup_name(&self.state().changes, victim)))
     }
 
     /// Deletes `entry` by renaming its object `victim` to `backup` in a hidden backup
@@ -273,7 +309,7 @@ impl Recorder {
 
         // `?` passes on a failure of the undo log. `stored` is the result of the backup itself.
         let stored = self.store_backup(&entry.location, device, |directory| {
-            self.link_or_copy(entry, &victim, directory, &backup)?;
+            entry.link_or_copy(&self.root, &victim, directory, &backup)?;
             Ok(directory.clone())
         })?;
         let backup_directory = match stored {
@@ -302,38 +338,6 @@ impl Recorder {
             None => {}
         }
         Ok(result)
-    }
-
-    /// Creates `backup` in `directory` as a hard link to `victim`, the object at `entry`. Makes a
-    /// copy instead if linking is impossible, as it is for directories.
-    ///
-    /// Fails with `EXDEV` if `directory` is on another mount, so that the caller tries another one.
-    fn link_or_copy(
-        &self,
-        entry: &ReservedEntry<'_>,
-        victim: &Stat,
-        directory: &BackupDirectory,
-        backup: &OsStr,
-    ) -> io::Result<()> {
-        let link_from =
-            |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
-        let linked = match link_from(entry.parent.as_fd(), entry.name.as_ref()) {
-            // The entry's descriptor may belong to a mount in the thread's container. The path
-            // under which this process sees the same file may be on the backup's mount.
-            Err(Errno::XDEV) if self.root.refers_to(&entry.location, victim.id.inode) => {
-                link_from(CWD, &self.root.resolve(&entry.location))
-            }
-            result => result,
-        };
-        match linked {
-            Ok(()) => Ok(()),
-            Err(Errno::XDEV) => Err(Errno::XDEV.into()),
-            Err(_) => {
-                // Without write access to the directory, the deletion will fail, so skip the copy.
-                accessat(entry.parent, ".", Access::WRITE_OK, AtFlags::empty())?;
-                duplicate(&entry.open()?, &directory.path(backup))
-            }
-        }
     }
 
     /// Updates what outlasts the epoch after `victim` has lost `entry`.

@@ -228,7 +228,7 @@ impl Recorder {
         drop(state);
 
         // A listing helps only in lazy mode, where changes may precede the sync of their records.
-        if !is_already_logged && is_worth_listing && self.is_lazy() {
+        if !is_already_logged && is_worth_listing && self.journal.is_lazy() {
             self.record_listing(entry)?;
         }
         self.announce_entry_change(entry);

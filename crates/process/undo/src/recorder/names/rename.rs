@@ -1,4 +1,7 @@
 //! Renames and exchanges.
+//!
+//! The *occupant* of a directory entry is the object that it refers to. A *victim* is an occupant
+//! that a rename replaces. The *epoch* is the time since the last checkpoint.
 
 use std::fs;
 use std::sync::Arc;
@@ -209,7 +212,8 @@ impl Recorder {
         }
     }
 
-    /// Updates the locations that outlast the epoch.
+    /// Updates the paths that the recorder remembers beyond the epoch, after `moved` has been
+    /// renamed from `from` to `to`.
     fn on_renamed(&self, moved: &Stat, from: &Location, to: &Location) {
         let state = &mut *self.state();
         state

@@ -194,7 +194,7 @@ impl Rollback<'_> {
             if !visited.insert(directory) {
                 continue;
             }
-            for (entry, id) in self.entries_at_checkpoint(directory) {
+            for (entry, id) in self.scan.entries_at_checkpoint(directory) {
                 let is_directory = self.scan.found[&id].stat.is_directory();
                 if self.must_recreate_entry(id, &entry) {
                     self.recreate_entry(id, entry)?;
@@ -205,20 +205,6 @@ impl Rollback<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Returns the entries that `directory` had at the checkpoint, as far as the undo log mentions
-    /// them, each with the object that it referred to. Omits objects that the scan has not found.
-    fn entries_at_checkpoint(&self, directory: NodeId) -> Vec<(Place, NodeId)> {
-        let mut entries = Vec::new();
-        for (name, logged) in &self.scan.changes[directory].entries {
-            if let Some(id) = logged.old
-                && self.scan.found.contains_key(&id)
-            {
-                entries.push((Place::new(directory, name.clone()), id));
-            }
-        }
-        entries
     }
 
     /// Returns whether the rollback must re-create the directory entry, which referred to the

@@ -148,7 +148,7 @@ impl Rollback<'_> {
         let root = self.context.root;
         // These files exist only in a backup directory, and would be deleted with it.
         let mut nameless_files = self.plan.keeping_name.clone();
-        nameless_files.retain(|id| self.is_file_without_visible_name(*id));
+        nameless_files.retain(|id| self.scan.is_file_without_visible_name(*id));
         // The rollback deletes or overwrites bytes of an unknown author in these files.
         let mut doubtful_files = self.plan.to_salvage.clone();
         doubtful_files.retain(|id| !self.survives_unchanged(*id));
@@ -166,12 +166,6 @@ impl Rollback<'_> {
             result.context(format_args!("preserve {}", root.describe(&name)))?;
         }
         Ok(())
-    }
-
-    /// Returns whether `id` is a regular file that exists only in a backup directory.
-    fn is_file_without_visible_name(&self, id: NodeId) -> bool {
-        let found = self.scan.found.get(&id);
-        found.is_some_and(|found| found.visible_names.is_empty() && found.stat.is_file())
     }
 
     /// Returns whether the file `id` keeps both its present name and its present contents.

@@ -11,7 +11,7 @@ use rustix::net;
 
 use super::diag::{self, InetStatus, state};
 use super::options::{self, Override};
-use super::{Address, Class, Endpoint, Restorer, Transport};
+use super::{Address, Class, Endpoint, Restorer, Sockets, Transport};
 
 /// Maximum time to wait for a port that a process has. The failed job may still be exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,7 +52,7 @@ impl Restorer<'_> {
     /// needs, because clients find it by that address. If the port is still in use, for example by
     /// the failed original of the job, this retries for a limited time.
     pub(super) fn bind_exactly(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
-        let socket = self.open_inet(endpoint)?;
+        let socket = self.saved.open_inet(endpoint)?;
         let name = endpoint.name.inet();
         let was_bound = name.port() != 0 || !name.ip().is_unspecified();
         if !was_bound {
@@ -65,14 +65,14 @@ impl Restorer<'_> {
             ));
         }
 
-        // `IP_FREEBIND` permits an address that this host lacks. The other option keeps a saved
-        // port 0 unassigned. Dropping `options` resets both.
+        // `IP_FREEBIND` permits an address that this host lacks, and `IP_BIND_ADDRESS_NO_PORT`
+        // keeps a saved port 0 unassigned. Dropping `overrides` resets both.
         let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
-        let options = Override::new(&socket, &enabled);
+        let overrides = Override::new(&socket, &enabled);
         let start = Instant::now();
         while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
-            // Closed connections can block the port for minutes, and an exiting process only
-            // briefly.
+            // Try to free the port from closed connections. They can block it for minutes, and an
+            // exiting process only briefly.
             let has_closed_connections = end_time_wait(endpoint.class, name.port());
             let timeout = if has_closed_connections {
                 LINGER_TIMEOUT
@@ -82,12 +82,15 @@ impl Restorer<'_> {
             if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
                 return Err(error.into());
             }
+            // The delay grows with the time waited.
             std::thread::sleep((start.elapsed() / 4).min(EXIT_TIMEOUT));
         }
-        drop(options);
+        drop(overrides);
         Ok(socket)
     }
+}
 
+impl Sockets {
     /// Creates the unbound TCP or UDP socket for `endpoint`, with the options that it needs to
     /// share its port with the same sockets as before. A later step sets the saved values.
     pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
@@ -96,43 +99,19 @@ impl Restorer<'_> {
         for option in [SO_REUSEADDR, SO_REUSEPORT] {
             let id = (SOL_SOCKET, option);
             // A TCP listener shares its port with its restored connections.
-            let is_needed = endpoint.transport == Transport::Tcp && option == SO_REUSEADDR;
+            let is_always_needed = endpoint.transport == Transport::Tcp && option == SO_REUSEADDR;
             // Sockets share a port only if all of them have the option, so set it if any saved
             // socket on this port had it.
-            let shared_port_with_option = |(_, other): (_, &Endpoint)| {
+            let had_option_on_port = |(_, other): (_, &Endpoint)| {
                 other.name.inet().port() == endpoint.name.inet().port()
                     && other.options.changed.contains_key(&id)
             };
-            if is_needed
-                || self
-                    .saved
-                    .with_transport(endpoint.transport)
-                    .any(shared_port_with_option)
-            {
+            let mut sockets = self.with_transport(endpoint.transport);
+            if is_always_needed || sockets.any(had_option_on_port) {
                 options::set(&socket, id, 1)?;
             }
         }
         Ok(socket)
-    }
-
-    /// Records a warning for the user if the restored `socket` has another local address than the
-    /// saved `endpoint` that it replaces.
-    pub(super) fn warn_if_address_changed(
-        &mut self,
-        socket: &OwnedFd,
-        endpoint: &Endpoint,
-    ) -> io::Result<()> {
-        if Address::of(socket)? != endpoint.name {
-            let kind = match endpoint.transport {
-                Transport::Tcp => "connection",
-                _ => "socket",
-            };
-            self.warnings.insert(format!(
-                "the program's {kind} at {} has a new address, because the old one is unavailable",
-                endpoint.name
-            ));
-        }
-        Ok(())
     }
 }
 

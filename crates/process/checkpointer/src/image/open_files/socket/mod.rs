@@ -4,6 +4,10 @@
 //! restore uses only ordinary calls: it binds and connects new sockets, and sends the queued data
 //! again. A temporary *stand-in* replaces each peer that is not part of the job. A peer outside the
 //! job cannot be rolled back, so its stand-in resets the connection.
+//!
+//! An *endpoint* is the saved state of one socket, and its *name* is its local address. The
+//! *companion* is the process that runs this code and supervises the job. A *handle* is the
+//! companion's own descriptor of a socket.
 
 mod address;
 mod diag;
@@ -55,10 +59,13 @@ pub(super) struct Socket {
 }
 
 impl Kind for Socket {
+    /// Returns whether `file` is a socket. Refuses the checkpoint for a socket other than Unix,
+    /// TCP, UDP or netlink.
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
-        // An `O_PATH` descriptor of a socket's file has the same type.
+        // An `O_PATH` descriptor of a socket's file has the same type, but an absolute path.
         let is_socket = file.metadata.file_type().is_socket() && !file.path.is_absolute();
         if is_socket && let Ok(class) = file.duplicate().and_then(|it| Class::of(&it.into())) {
+            // Only the refusal of an unsupported class matters here.
             class.transport()?;
         }
         Ok(is_socket)
@@ -197,6 +204,33 @@ impl Endpoint {
         matches!(self.state, State::Listening { .. })
     }
 
+    /// Returns a warning for the user if the restored `socket` has another local address than this
+    /// saved one, which it replaces.
+    fn new_address_warning(&self, socket: &OwnedFd) -> io::Result<Option<String>> {
+        if Address::of(socket)? == self.name {
+            return Ok(None);
+        }
+        let kind = match self.transport {
+            Transport::Tcp => "connection",
+            _ => "socket",
+        };
+        Ok(Some(format!(
+            "the program's {kind} at {} has a new address, because the old one is unavailable",
+            self.name
+        )))
+    }
+
+    /// Repeats the saved `shutdown(2)` calls on the restored `socket`. Their errors are ignored,
+    /// because an unconnected socket reports one, but is shut down nevertheless.
+    fn restore_shutdown(&self, socket: &OwnedFd) {
+        if self.shutdown & RCV_SHUTDOWN != 0 {
+            let _ = net::shutdown(socket, Shutdown::Read);
+        }
+        if self.shutdown & SEND_SHUTDOWN != 0 {
+            let _ = net::shutdown(socket, Shutdown::Write);
+        }
+    }
+
     /// Returns the error for an address that this host cannot provide.
     fn cannot_bind(&self, error: io::Error) -> Error {
         Error::Incompatible(format!(
@@ -238,7 +272,7 @@ impl Sockets {
         // A queued message can carry further sockets, which extend the list during the loop.
         while let Some((inode, descriptor)) = collector.sockets.pop() {
             // A restore holds up to three descriptors for each socket: the socket, a temporary
-            // peer, and the socket's file.
+            // peer, and the socket's file. Files in queued messages are counted like sockets.
             if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
                 let text = "has too many sockets for the limit on open files (ulimit -Hn)";
                 return unsupported(text);
@@ -258,7 +292,9 @@ impl Sockets {
 
         sockets.capture_unix(&handles, process)?;
         sockets.capture_udp(&handles)?;
-        sockets.capture_netlink(&handles)?;
+        for (inode, endpoint) in sockets.with_transport(Transport::Netlink) {
+            netlink::check_restorable(endpoint, &handles[&inode])?;
+        }
         sockets.capture_tcp(&handles)?;
 
         // A restore cannot reconnect to a peer outside the job, and will warn about that.
@@ -385,13 +421,7 @@ impl<'a> Restorer<'a> {
                 .restore(socket, endpoint.class)
                 .context(RESTORE)?;
             self.warnings.extend(warnings);
-            // An unconnected socket reports an error, but is shut down nevertheless.
-            if endpoint.shutdown & RCV_SHUTDOWN != 0 {
-                let _ = net::shutdown(socket, Shutdown::Read);
-            }
-            if endpoint.shutdown & SEND_SHUTDOWN != 0 {
-                let _ = net::shutdown(socket, Shutdown::Write);
-            }
+            endpoint.restore_shutdown(socket);
         }
 
         // Close the companion's descriptors, and pass on the warnings about lost state.

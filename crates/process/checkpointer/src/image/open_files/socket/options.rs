@@ -63,7 +63,7 @@ const AFTER_BIND: [(c_int, &[c_int]); 6] = [
 pub(super) struct Options {
     pub(super) changed: BTreeMap<OptionId, Vec<u8>>,
     /// A classic BPF program.
-    pub(super) filter: Vec<u8>,
+    filter: Vec<u8>,
 }
 
 impl Options {
@@ -108,15 +108,21 @@ impl Options {
         Ok(())
     }
 
+    /// Attaches the saved classic BPF filter, if there is one, to `socket`.
+    pub(super) fn attach_filter(&self, socket: &OwnedFd) -> io::Result<()> {
+        if self.filter.is_empty() {
+            return Ok(());
+        }
+        let length = self.filter.len() / size_of::<sock_filter>();
+        // This is a `struct sock_fprog`: the number of instructions, and their address.
+        let program = [length, self.filter.as_ptr() as usize];
+        set_option(socket, (SOL_SOCKET, SO_ATTACH_FILTER), program.as_bytes())
+    }
+
     /// Gives the bound `socket` its saved filter and options. Returns a warning for each value that
     /// this host rejects.
     pub(super) fn restore(&self, socket: &OwnedFd, class: Class) -> io::Result<Vec<String>> {
-        if !self.filter.is_empty() {
-            let length = self.filter.len() / size_of::<sock_filter>();
-            // This is a `struct sock_fprog`: the number of instructions, and their address.
-            let program = [length, self.filter.as_ptr() as usize];
-            set_option(socket, (SOL_SOCKET, SO_ATTACH_FILTER), program.as_bytes())?;
-        }
+        self.attach_filter(socket)?;
 
         let mut warnings = Vec::new();
         for id @ (level, name) in after_bind() {

@@ -306,7 +306,8 @@ impl Restorer<'_> {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
         let any_port = SocketAddr::new(name.ip(), 0);
-        // A stand-in tries to get the peer's address only if the peer had closed the connection.
+        // Choose the address of the other end. A peer in the job gets its former one. A stand-in
+        // tries to get the peer's address only if the peer had closed the connection.
         let (peer_class, peer_name) = match endpoint.state {
             State::Connected(peer) => (self.saved.endpoints[&peer].class, peer_name),
             State::Closed if peer_name.port() != 0 => (endpoint.class, peer_name),
@@ -326,10 +327,12 @@ impl Restorer<'_> {
             State::Connected(peer) => {
                 let saved_peer = &self.saved.endpoints[&peer];
                 resend_queue(&socket, &peer_socket, saved_peer)?;
-                self.warn_if_address_changed(&socket, endpoint)?;
-                self.warn_if_address_changed(&peer_socket, saved_peer)?;
+                self.warnings.extend(endpoint.new_address_warning(&socket)?);
+                self.warnings
+                    .extend(saved_peer.new_address_warning(&peer_socket)?);
                 self.handles.insert(peer, peer_socket);
             }
+            // The peer is a stand-in.
             state => {
                 // Deliver as much as possible before the close. Failure is acceptable: a FIN
                 // follows the remaining data, and a reset may discard it.
@@ -344,14 +347,17 @@ impl Restorer<'_> {
     }
 }
 
-/// Creates a socket at `address`, or at a similar address if that one is unavailable.
+/// Creates a TCP socket that is bound to `address` if possible. The loopback address replaces an IP
+/// address that this host lacks, and any free port replaces a port that stays in use.
 fn bind_at_or_near(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
     let address = local_or_loopback(address);
-    class.open_at(address).or_else(|_| {
-        end_time_wait(class, address.port());
-        let any_port = |_| class.open_at((address.ip(), 0).into());
-        class.open_at(address).or_else(any_port)
-    })
+    if let Ok(socket) = class.open_at(address) {
+        return Ok(socket);
+    }
+    // Closed connections may block the port. Try to free it, and retry once without waiting.
+    end_time_wait(class, address.port());
+    let at_any_port = |_| class.open_at((address.ip(), 0).into());
+    class.open_at(address).or_else(at_any_port)
 }
 
 /// Creates both ends of a connection, at the given addresses if they are available. Returns the

@@ -30,15 +30,14 @@ impl Sockets {
                 continue;
             }
             let socket = &handles[inode];
-            // Multicast memberships cannot be listed, but they use the socket's option memory. So
-            // does a filter, so only a socket without one is known to be a member.
-            let memory = option(socket, (SOL_SOCKET, SO_MEMINFO), 64).context(CAPTURE)?;
-            let uses_option_memory = word(&memory, SK_MEMINFO_OPTMEM as usize) > 0;
-            if uses_option_memory && endpoint.options.filter.is_empty() {
+            if has_joined_multicast_group(socket, endpoint).context(CAPTURE)? {
                 return unsupported("has a socket in a multicast group");
-            } else if unsent(socket).context(CAPTURE)? > 0 {
+            }
+            if unsent(socket).context(CAPTURE)? > 0 {
                 return unsupported("has an unsent UDP datagram");
-            } else if is_ready(socket, PollFlags::ERR) {
+            }
+            // A pending error is not saved. The restore prints this warning instead.
+            if is_ready(socket, PollFlags::ERR) {
                 let name = &endpoint.name;
                 let text = format!("the program's socket at {name} has lost a pending error");
                 self.warnings.insert(text);
@@ -57,6 +56,26 @@ impl Sockets {
         }
         Ok(())
     }
+}
+
+/// Returns whether the UDP `socket`, which is saved as `endpoint`, is in a multicast group.
+///
+/// The kernel does not list the memberships of a socket, but charges them to its option memory. It
+/// charges a filter there too, so this compares with a new socket that has only the same filter.
+fn has_joined_multicast_group(socket: &OwnedFd, endpoint: &Endpoint) -> io::Result<bool> {
+    let used_bytes = option_memory_bytes(socket)?;
+    if used_bytes == 0 {
+        return Ok(false);
+    }
+    let non_member = endpoint.class.open()?;
+    endpoint.options.attach_filter(&non_member)?;
+    Ok(used_bytes > option_memory_bytes(&non_member)?)
+}
+
+/// Returns how much of its option memory (`net.core.optmem_max`) `socket` uses.
+fn option_memory_bytes(socket: &OwnedFd) -> io::Result<u32> {
+    let counters = option(socket, (SOL_SOCKET, SO_MEMINFO), 64)?;
+    Ok(word(&counters, SK_MEMINFO_OPTMEM as usize))
 }
 
 impl Restorer<'_> {
@@ -80,23 +99,28 @@ impl Restorer<'_> {
                     self.warnings.insert(text);
                 }
             }
-
-            // A peer in the job has moved to the loopback address if this host lacks its former
-            // one.
-            let peer = match endpoint.state {
-                State::Unconnected => continue,
-                State::Outside => endpoint.peer_name.inet(),
-                _ => local_or_loopback(endpoint.peer_name.inet()),
-            };
-            // The peer may be a broadcast address, to which `connect` needs this option.
-            let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
-            if let Err(error) = net::connect(socket, &endpoint.class.address(peer)) {
-                let text = format!("cannot connect the program to {peer} again: {error}");
-                self.warnings.insert(text);
-            }
-            self.warn_if_address_changed(socket, endpoint)
-                .context(RESTORE)?;
+            self.connect_udp(socket, endpoint).context(RESTORE)?;
         }
+        Ok(())
+    }
+
+    /// Connects the restored UDP `socket` to the former peer of `endpoint`, if it had one. A
+    /// failure to connect, or a changed local address, only causes a warning.
+    fn connect_udp(&mut self, socket: &OwnedFd, endpoint: &Endpoint) -> io::Result<()> {
+        let peer = match endpoint.state {
+            State::Unconnected => return Ok(()),
+            State::Outside => endpoint.peer_name.inet(),
+            // A peer in the job has moved to the loopback address if this host lacks its former
+            // address.
+            _ => local_or_loopback(endpoint.peer_name.inet()),
+        };
+        // The peer may be a broadcast address, to which `connect` needs this option.
+        let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
+        if let Err(error) = net::connect(socket, &endpoint.class.address(peer)) {
+            let text = format!("cannot connect the program to {peer} again: {error}");
+            self.warnings.insert(text);
+        }
+        self.warnings.extend(endpoint.new_address_warning(socket)?);
         Ok(())
     }
 
@@ -107,7 +131,7 @@ impl Restorer<'_> {
         match endpoint.state {
             // The peer is outside the job. If binding fails, the later `connect` picks an address.
             State::Outside => {
-                let socket = self.open_inet(endpoint)?;
+                let socket = self.saved.open_inet(endpoint)?;
                 let _ = net::bind(&socket, &endpoint.class.address(name));
                 Ok(socket)
             }

@@ -83,18 +83,10 @@ impl SocketFile {
 
         // Search the directories in which the job has bound sockets, and the job's own directory.
         // Forget those that no longer exist.
-        process
-            .file_calls
-            .sockets
-            .directories
-            .retain(|it| it.exists());
+        let bound_in = &mut process.file_calls.sockets.directories;
+        bound_in.retain(|directory| directory.exists());
         let job_directory = root.path();
-        let directories = process
-            .file_calls
-            .sockets
-            .directories
-            .iter()
-            .chain(&job_directory);
+        let directories = bound_in.iter().chain(&job_directory);
 
         // Try the original name in each directory first. Only then list them, for a renamed file.
         let original = directories.clone().map(|directory| directory.join(name));

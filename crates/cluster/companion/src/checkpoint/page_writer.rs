@@ -1,0 +1,111 @@
+//! Writes pages into the checkpoint in progress, and omits those that are stored already.
+//!
+//! Callers name pages by *address*. The page servers store them by *page number*, and the page map
+//! translates between the two. Empty contents stand for pages of zeros, which take no space.
+
+use bytes::Bytes;
+use plurix::checkpoint::CheckpointStore;
+use plurix_checkpointer::RangeSet;
+
+use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
+use super::state::State;
+use super::{BATCH_BYTES, page_source};
+use crate::error::CheckpointError;
+use crate::host_error;
+
+/// The connection to the page servers, with the knowledge of what they already store.
+pub(super) struct PageWriter {
+    pub(super) store: CheckpointStore,
+    pub(super) map: PageMap,
+    /// The addresses of the latest checkpoint. The next one zeros those that it no longer has.
+    stored_pages: RangeSet,
+}
+
+impl PageWriter {
+    /// Creates the writer of a job that has no checkpoint yet.
+    pub(super) fn new(store: CheckpointStore) -> Self {
+        Self {
+            store,
+            map: PageMap::default(),
+            stored_pages: RangeSet::default(),
+        }
+    }
+
+    /// Continues after a restored checkpoint, which has this `map` and these `stored_pages`.
+    pub(super) fn on_restore(&mut self, map: PageMap, stored_pages: RangeSet) {
+        self.map = map;
+        self.stored_pages = stored_pages;
+    }
+
+    /// Uploads those `pages` whose contents have changed, and returns their size in bytes. `bytes`
+    /// are the concatenated contents of all `pages`. Fails with `NotStored` if the checkpoint has
+    /// been abandoned.
+    pub(super) fn send(&mut self, pages: &RangeSet, bytes: Bytes) -> Result<u64, CheckpointError> {
+        let capacity = self.store.capacity();
+        let extents = self.map.changed_extents(pages, bytes, capacity)?;
+        let changed_bytes = extents.iter().map(|(_, bytes)| bytes.len() as u64).sum();
+        let is_sent = self.store.send(extents).map_err(host_error)?;
+        if !is_sent {
+            return Err(CheckpointError::NotStored);
+        }
+        Ok(changed_bytes)
+    }
+
+    /// Uploads what a checkpoint has besides the program's pages: its `state` and the page map.
+    pub(super) fn send_metadata(&mut self, state: &State) -> Result<(), CheckpointError> {
+        self.send_encoded(page_source::encode(state, STATE_ADDRESS)?)?;
+        // The map comes last, because uploading the state may have added page numbers to it.
+        self.send_encoded(page_source::encode(&self.map, MAP_ADDRESS)?)
+    }
+
+    /// Uploads a result of [`page_source::encode`] in batches.
+    fn send_encoded(&mut self, encoded: (RangeSet, Bytes)) -> Result<(), CheckpointError> {
+        let (pages, mut bytes) = encoded;
+        for batch in pages.chunks(BATCH_BYTES) {
+            self.send(&batch, bytes.split_to(batch.len() as usize))?;
+        }
+        Ok(())
+    }
+
+    /// Overwrites the stored pages that the checkpoint in progress does not need with zeros, so
+    /// that the page servers can delete their old contents, and frees their page numbers. `used`
+    /// has the addresses that the program still has.
+    pub(super) fn free_unused_pages(&mut self, used: &RangeSet) -> Result<(), CheckpointError> {
+        let freed_by_program = self.stored_pages.difference(used);
+        for pages in freed_by_program.chunks(64 * BATCH_BYTES) {
+            self.send(&pages, Bytes::new())?;
+        }
+
+        // Other stored pages have lost their addresses, and are known only by their page numbers.
+        for zeros in self.map.pending_zero_extents() {
+            // If this returns `false` for an abandoned checkpoint, the commit fails too.
+            self.store.send(zeros).map_err(host_error)?;
+        }
+        self.map.free_unused_chunks(used);
+        Ok(())
+    }
+
+    /// Makes the checkpoint that has just been committed, which has `pages`, the base of the next.
+    pub(super) fn on_commit(&mut self, pages: RangeSet) {
+        self.stored_pages = pages;
+        self.map.clear_pending_zeros();
+    }
+
+    /// Abandons the checkpoint in progress. No page counts as stored already after this.
+    pub(super) fn abandon(&mut self) {
+        self.map.digests = Default::default();
+        self.store.abandon();
+    }
+
+    /// Forgets the stored contents of `pages`, so that `send` does not omit them. The next
+    /// checkpoint overwrites those that the program no longer has with zeros.
+    pub(super) fn forget_contents(&mut self, pages: &RangeSet) {
+        self.map.digests.remove(pages);
+        self.stored_pages = self.stored_pages.union(pages);
+    }
+
+    /// Returns whether the page map is too full to store more changes to a pinned checkpoint.
+    pub(super) fn is_map_full(&self) -> bool {
+        self.map.is_full(self.store.capacity())
+    }
+}
