@@ -49,6 +49,6 @@ pub use probe::{Probe, probe_host};
 pub use procfs::{path_of, processes};
 pub use sys::descriptors::duplicate as duplicate_descriptor;
 pub use sys::namespaces::{Namespaces, enter_namespaces};
-pub use sys::stop_signals::redirect_stop_signals;
+pub use sys::termination_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
 pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, ProcessTree, Writers};

@@ -6,7 +6,7 @@
 //! to the *launchers*, which are commands such as `plurix run`. The *layout* is the job's current
 //! list of hosts and page servers.
 
-mod membership;
+mod presence;
 mod process;
 pub(crate) mod server_dirs;
 pub(crate) mod site;
@@ -37,7 +37,7 @@ use crate::protocol::{Reply, Request};
 use crate::signals::SHUT_DOWN;
 use crate::status_probe::Probe;
 use crate::threads::{Sink, sink, spawn};
-use membership::Presence;
+use presence::Presence;
 use process::Process;
 use site::Site;
 

@@ -14,7 +14,6 @@
 
 mod block;
 mod block_table;
-mod bulk;
 mod contention;
 mod eviction;
 mod fault;
@@ -27,6 +26,7 @@ mod relay;
 mod serve;
 mod snapshot;
 mod supply;
+mod sweep;
 mod thrashing;
 mod update_push;
 mod waits;

@@ -7,7 +7,7 @@ use super::Resource;
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::abi::{SignalAction, SignalInfo};
 use crate::sys::ptrace::Queue;
-use crate::sys::stop_signals::{add_sender, is_external};
+use crate::sys::termination_signals::{add_sender, is_external};
 use crate::sys::{Pid, ptrace};
 use crate::tracer::translation::{has_sender, restored as restored_id};
 use crate::tracer::{Batch, Target};

@@ -9,7 +9,7 @@ pub(crate) mod pagemap;
 pub(crate) mod ptrace;
 pub(crate) mod socket;
 pub(crate) mod spawn;
-pub(crate) mod stop_signals;
+pub(crate) mod termination_signals;
 
 use std::fs::File;
 use std::io;

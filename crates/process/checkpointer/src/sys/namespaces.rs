@@ -24,7 +24,7 @@ use rustix::process::{self, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
-use super::{Pid, check, stop_signals};
+use super::{Pid, check, termination_signals};
 use crate::error::{Context as _, Error, Result};
 
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
@@ -67,8 +67,8 @@ impl Namespaces {
         let _ = (&self.child_events).read(signals.as_mut_bytes());
         for [signal, _, _, sender, ..] in signals {
             let is_stop_signal = ![0, libc::SIGCHLD].contains(&signal);
-            if is_stop_signal && stop_signals::is_outside(sender) {
-                stop_signals::pass_on(signal);
+            if is_stop_signal && termination_signals::is_outside(sender) {
+                termination_signals::pass_on(signal);
             }
         }
     }
@@ -311,7 +311,7 @@ fn exit_like_child() -> ! {
 /// Blocks SIGCHLD and the stop signals in this thread and its future threads, and returns a
 /// signalfd for them.
 fn watch_children() -> io::Result<OwnedFd> {
-    let mask = 1_u64 << (libc::SIGCHLD - 1) | stop_signals::STOP_SIGNALS;
+    let mask = 1_u64 << (libc::SIGCHLD - 1) | termination_signals::STOP_SIGNALS;
     set_signal_mask(mask)?;
     super::descriptors::signalfd(mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use libc::*;
 
 use super::reserved::{DATA, HANDLER};
-use super::stop_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::syscall_policy::{Logged, Observed, Translated, Treatment};
+use super::termination_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::translation::Translation;
 use super::{
     Events, Host, Library, Process, ProcessTree, Tracee, fast_path, kernel_state, seccomp,
@@ -25,7 +25,7 @@ use crate::arch::{self, syscall_table};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{self, Outcome, inode_numbers};
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::stop_signals::add_sender;
+use crate::sys::termination_signals::add_sender;
 use crate::{image, procfs};
 
 /// Pause before a call is retried while the output is congested or a disk is full.

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::{Exit, Host, ProcessTree, SPIN, ignore_gone};
+use super::polling::POLL_WINDOW;
+use super::{Exit, Host, ProcessTree, ignore_gone};
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
@@ -47,7 +48,7 @@ impl ProcessTree {
                 ignore_gone(self.handle(host, tid, stop))?;
                 handled_events += 1;
                 last_event_at = Instant::now();
-            } else if self.events.polling.is_active && last_event_at.elapsed() < SPIN {
+            } else if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW {
                 self.events.polling.yield_core(last_event_at);
                 continue;
             }

@@ -5,7 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Maximum time after an event for which the event loop polls for the next one.
+/// Maximum time after an event for which the event loop polls for the next one. It covers the
+/// usual gap between two stops of a program that starts processes or lists directories.
+pub(super) const POLL_WINDOW: Duration = Duration::from_micros(250);
+/// About the time that a sleeping core takes to wake up.
 pub(super) const SPIN: Duration = Duration::from_micros(50);
 /// If yielding takes this long, another thread needs the core. Sleeping then gets it back sooner,
 /// so polling stops for [`SPIN_PAUSE`].
@@ -24,7 +27,7 @@ pub(super) struct Polling {
 impl Polling {
     /// Decides at an event whether to poll for the next one, given the time of the previous one.
     pub(super) fn on_event(&mut self, last_event_at: Instant) {
-        let are_events_frequent = last_event_at.elapsed() < 4 * SPIN;
+        let are_events_frequent = last_event_at.elapsed() < 4 * POLL_WINDOW;
         let is_suspended = self.suspended_until.is_some_and(|end| last_event_at < end);
         self.is_active = are_events_frequent && !is_suspended;
     }

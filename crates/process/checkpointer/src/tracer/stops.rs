@@ -167,14 +167,14 @@ impl ProcessTree {
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        if sys::stop_signals::intercept(&info) {
+        if sys::termination_signals::intercept(&info) {
             return self.tasks.resume_interrupted(tid, 0);
         }
 
         // Remember whether a suspension comes from outside the job, or is its own job control.
         if let libc::SIGSTOP | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU = signal {
             let is_external =
-                info.code == libc::SI_USER && sys::stop_signals::is_outside(info.sender);
+                info.code == libc::SI_USER && sys::termination_signals::is_outside(info.sender);
             self.processes.get(tracee.pid).is_stopped_externally = is_external;
         }
         // A restored job may know the sender by another id than the kernel.

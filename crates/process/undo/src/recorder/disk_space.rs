@@ -268,6 +268,17 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
+    /// Flushes `target` before a write that [`check_write`](Self::check_write) will flush too.
+    ///
+    /// Only that write is repeated if its flush fails, so the failure must not concern earlier
+    /// ones. A file without unflushed data needs no request to its server.
+    pub(super) fn flush_earlier_writes(&self, target: &Target<'_>) -> io::Result<()> {
+        if target.file_system == FileSystem::Caching && self.can_free_space() {
+            target.file.sync_data()?;
+        }
+        Ok(())
+    }
+
     /// Checks whether a write with `result` has run out of space. Always succeeds unless Plurix can
     /// free space by releasing backups of old file contents, since a retry would be useless.
     ///

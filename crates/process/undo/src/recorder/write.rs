@@ -184,6 +184,11 @@ impl Recorder {
             return Ok(Outcome::failure(EINVAL));
         }
 
+        if let Err(error) = self.flush_earlier_writes(&target) {
+            // Without Plurix, a later `write` or `close` would have reported this error.
+            return Ok(Outcome::Return(error_result(&error)));
+        }
+
         let before = self.examine_open_file(&target, write, flags);
         let plan = WritePlan::new(write, before);
         let is_overwrite = plan.range.start < before.size;

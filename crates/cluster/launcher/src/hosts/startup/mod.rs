@@ -14,8 +14,8 @@
 //! A *replica* is a page server's directory with the heap of an earlier run. A *shard store* is the
 //! part of a page server that holds shards (pieces) of checkpoints.
 
-mod connection_tests;
 mod plan;
+mod reachability;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

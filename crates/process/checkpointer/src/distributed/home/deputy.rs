@@ -144,7 +144,7 @@ impl Home {
         }
 
         // `intercept` diverts a stop signal from outside the job to the tracer's parent.
-        let is_intercepted = crate::sys::stop_signals::intercept(&info);
+        let is_intercepted = crate::sys::termination_signals::intercept(&info);
         if is_intercepted || Disposition::of(tid, info.signal)? == Disposition::Ignored {
             return Ok(());
         }

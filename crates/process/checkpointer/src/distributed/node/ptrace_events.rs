@@ -94,7 +94,7 @@ impl Node {
         // The program receives its signals in the original process. One that another process sends
         // here is dropped, except that a stop signal is passed to the tracer's parent.
         if let Some(info) = sent_signal(tid, stop) {
-            sys::stop_signals::intercept(&info);
+            sys::termination_signals::intercept(&info);
             stop = Stop::Interrupted;
         }
 

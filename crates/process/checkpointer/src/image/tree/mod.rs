@@ -388,7 +388,7 @@ fn may_be_in_orphaned_group(pid: Pid) -> Result<bool> {
 fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
     let mut batch = Batch::default();
     for info in ptrace::pending_signals(pid, ptrace::Queue::Process).context(ACTION)? {
-        if !sys::stop_signals::is_external(&info) {
+        if !sys::termination_signals::is_external(&info) {
             // Waiting for the signal with a zero timeout removes it from the queue.
             let set = batch.put(&signal_bit(info.signal));
             let timeout = batch.put(&Time::default());

@@ -72,8 +72,9 @@ const IDLE_AFTER: Duration = Duration::from_millis(1);
 /// much, it closes the mailbox for [`BACKOFF`].
 const PREEMPTED_MAX: Duration = Duration::from_millis(20);
 const BACKOFF: Duration = Duration::from_millis(200);
-/// Number of times that the server reads the state before it yields, which takes a system call.
-const POLLS: u32 = 128;
+/// Number of times that the server reads the state before it yields. They should outlast a typical
+/// call, because a call that ends during the yield has to wait for that system call.
+const POLLS: u32 = 1024;
 
 #[derive(Debug)]
 struct Shared {
@@ -278,7 +279,7 @@ impl Shared {
         }
     }
 
-    /// Returns whether the state is `expected`, or becomes so within a few microseconds.
+    /// Returns whether the state is `expected`, or becomes so within some tens of microseconds.
     fn poll(&self, expected: u64) -> bool {
         (0..POLLS).any(|_| {
             std::hint::spin_loop();

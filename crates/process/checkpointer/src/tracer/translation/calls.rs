@@ -8,7 +8,7 @@ use std::io;
 use libc::*;
 use zerocopy::{Immutable, IntoBytes};
 
-use super::{clocks, ids, paths, shifts_clocks, translates_ids};
+use super::{clock_offsets, ids, paths, shifts_clocks, translates_ids};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::reserved::{ARGUMENT_BYTES, ARGUMENTS};
@@ -68,8 +68,8 @@ impl Translated {
     /// memory, from the kernel's to those that the restored job knows (`visible`).
     pub(in crate::tracer) fn convert_results(&self, result: i64) -> Result<()> {
         // A failure is harmless: the program has unmapped the memory meanwhile.
-        let _ =
-            clocks::correct_time(self, result).and_then(|()| ids::correct_outputs(self, result));
+        let _ = clock_offsets::correct_time(self, result)
+            .and_then(|()| ids::correct_outputs(self, result));
         let visible_result = ids::visible_result(&self.original, result);
         if visible_result != result {
             // The call has returned already, so this only replaces its result.
@@ -129,7 +129,7 @@ impl ProcessTree {
         if !script.as_ref().is_some_and(|it| it.is_opening()) {
             paths::convert_path(call, &self.processes.get(call.tracee.pid).executable)?;
         }
-        clocks::convert_deadline(call)?;
+        clock_offsets::convert_deadline(call)?;
         ids::convert_arguments(call)
     }
 }

@@ -9,7 +9,7 @@
 //! process outside the job never appears under the id of a restored one.
 
 mod calls;
-mod clocks;
+mod clock_offsets;
 mod ids;
 mod paths;
 
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::Pid;
 pub(super) use calls::{Translated, Translation};
-pub(crate) use clocks::{SHIFTED_CLOCKS, clock_shift};
+pub(crate) use clock_offsets::{SHIFTED_CLOCKS, clock_shift};
 pub(super) use ids::{correct_new_thread, correct_sender};
 pub(crate) use ids::{has_sender, map_cpu_clock};
 pub(crate) use paths::map_proc_path;

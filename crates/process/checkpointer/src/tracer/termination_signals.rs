@@ -17,7 +17,7 @@ use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::stop_signals::{STOP_SIGNALS, intercept, is_external, set_signalfd_mask};
+use crate::sys::termination_signals::{STOP_SIGNALS, intercept, is_external, set_signalfd_mask};
 use crate::sys::{Pid, signal_bit};
 
 const ACTION: &str = "examine a signal";
