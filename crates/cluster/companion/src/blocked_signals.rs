@@ -1,4 +1,8 @@
 //! Notices a stop signal that the program has blocked.
+//!
+//! A *stop signal* is a SIGTERM, SIGINT or SIGHUP from outside the job, for example from a batch
+//! scheduler. The *tracer*, the thread that controls the program with `ptrace`, intercepts it, so
+//! that the job can take a final checkpoint before it stops.
 
 use std::time::Duration;
 
@@ -16,7 +20,9 @@ pub(crate) fn watch(tracer: TracerThread) -> Result<()> {
     spawn("plurix-signals", move || {
         loop {
             std::thread::sleep(POLL_PERIOD);
+            // This fails once the program has ended, which ends the loop.
             tracer.call(|tree, _| {
+                // If one is pending, this interrupts the program, so that the tracer handles it.
                 tree.poll_blocked_signals();
                 Ok(())
             })?;

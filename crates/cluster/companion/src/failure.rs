@@ -3,6 +3,9 @@
 //! The companion does not attempt to recover. It exits, which kills the program, and its exit code
 //! determines whether and where a station starts a new companion. The last line that it prints
 //! becomes the error that the user sees.
+//!
+//! The *companion* is this process, which runs and checkpoints the user's program. A *station* is
+//! the compute node's process that has started it.
 
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
@@ -61,25 +64,28 @@ fn exit_with(message: &str, code: i32) -> ! {
 }
 
 /// Returns the code with which this process exits after `error`. The code makes the station restart
-/// the worker immediately (`EXIT_RESTART`), retry after a delay (`EXIT_RETRY`), or leave the job to
-/// other hosts (`EXIT_EXCLUDED`). An error from the companion itself (`Host`) brings its own code.
+/// the companion immediately (`EXIT_RESTART`), retry after a delay (`EXIT_RETRY`), or leave the job
+/// to other hosts (`EXIT_EXCLUDED`).
 fn exit_code(error: &Error, stage: Stage) -> i32 {
     match error {
         // This only wraps an error that occurred while the program was being paused.
-        Error::Unhandled(error) => exit_code(error, stage),
+        Error::Unhandled(cause) => exit_code(cause, stage),
         // The program's processes have vanished, which is reported like a kill.
         Error::Gone => Namespaces::EXIT_KILLED,
+        // Another host that ran some of the program's threads has failed. A rollback suffices.
         Error::NodeLost(_) => EXIT_RESTART,
+        // An error that the companion has raised itself includes its exit code.
         Error::Host { exit_code, .. } => *exit_code,
-        // The program has already run on this host, so the failure may be transient.
+        // A system call has failed, or changes to files may not have reached the disk. The program
+        // has already run on this host, so the failure may be transient.
         Error::System { .. } | Error::WritesLost(_) if stage == Stage::Running => EXIT_RETRY,
         // The job remains resumable, on another host or after the user has removed the cause.
         _ => EXIT_EXCLUDED,
     }
 }
 
-/// Starts a detached thread that runs `body`. If that fails, the whole process exits, so that the
-/// station can restart the job from its checkpoint.
+/// Starts a detached thread that runs `body`. If `body` fails, the whole process exits, so that the
+/// station can restart the job from its checkpoint. Returns an error if the thread cannot start.
 pub(crate) fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
     let run = || match body() {
         // `Gone` means that the program has ended, which the tracer thread handles.

@@ -1,4 +1,8 @@
 //! The companion's session with the cluster, through which it accesses its job's state in the heap.
+//!
+//! The *companion* is this process, which runs and checkpoints the job's program. The *heap* is the
+//! cluster's transactional shared memory, which *page servers* store. The companion is registered
+//! there as the job's *worker*, and is replaced if the cluster declares it failed.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -53,8 +57,9 @@ impl JobHeap {
         mut body: impl FnMut(&mut Transaction<'_>, &UnmodifiedState) -> plurix::Result<T>,
     ) -> Result<T> {
         let result = self.station().transaction(|tx| {
-            // Worker slot 0 is the one that runs the program's processes.
-            if !is_registered(tx, self.number, 0)? {
+            // A job has a slot for each of its workers. The first runs the program's processes.
+            let own_slot = 0;
+            if !is_registered(tx, self.number, own_slot)? {
                 return Err(TeamError::Fenced.into());
             }
             let state = UnmodifiedState::get(tx, self.number)?;
@@ -103,14 +108,17 @@ impl JobHeap {
 
         // The new lease counts from before the round trip, so that it cannot last too long.
         let now = Instant::now();
-        // Another run that takes over `--dir` removes this run's lease file. The heap would not
-        // reveal that, because this run's own page server may still answer.
-        if let Some(lease_file) = std::env::var_os(LEASE_VARIABLE)
-            && let Err(error) = std::fs::File::open(lease_file)
+
+        // `plurix run` reserves the job's `--dir` with a file, which `LEASE_VARIABLE` names. A
+        // second `plurix run` that takes over the directory removes that file. The heap would not
+        // reveal the takeover, because the first command's own page server may still answer.
+        if let Some(reservation_file) = std::env::var_os(LEASE_VARIABLE)
+            && let Err(error) = std::fs::File::open(reservation_file)
             && plurix::private::is_gone(&error)
         {
             return Err(host_error(CompanionError::TakenOver));
         }
+
         // Fetch the latest commits. Reading the state then fails if this worker has been replaced.
         self.station().latest().map_err(host_error)?;
         self.state()?;

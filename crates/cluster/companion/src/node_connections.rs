@@ -4,6 +4,10 @@
 //! Each companion publishes its address in the heap, and the home connects to the nodes whenever
 //! they appear. Both sides close the connection once the cluster has declared the other side
 //! failed, because a host that crashes sends no TCP reset.
+//!
+//! A *companion* is a worker process of a job, and occupies a numbered *slot*. The *heap* is the
+//! cluster's shared storage, and a *station* is a member of the cluster. An *incarnation*
+//! identifies one period of a station's membership. A *link* is the home's connection to a node.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -56,7 +60,9 @@ fn open_endpoint(
     home: Option<&Contact>,
 ) -> plurix::Result<WorkerEndpoint> {
     let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-    let endpoint = WorkerEndpoint::open(station, job.team, home.map(|home| &home.address))?;
+    // The endpoint is only for workers that pass the same id.
+    let job_id = job.team;
+    let endpoint = WorkerEndpoint::open(station, job_id, home.map(|home| &home.address))?;
     let contact = Contact {
         incarnation: station.incarnation(),
         address: endpoint.address().clone(),
@@ -108,6 +114,7 @@ pub(crate) fn run_node(
 ) -> Result<Infallible> {
     let home = await_home(&mut station, number).map_err(host_error)?;
     let endpoint = open_endpoint(&mut station, number, slot, Some(&home)).map_err(host_error)?;
+    // A node uploads its own part of each checkpoint, on a separate thread.
     let uploader = start_uploader(&mut station, number)?;
 
     // Wait for the home for as long as it lives. Without an address, `connect` accepts a connection
@@ -265,10 +272,12 @@ impl Connector {
             };
             let has_timed_out = Instant::now() >= deadline;
             if has_timed_out && is_alive() {
+                // Warn, pause, and start a new series of attempts with its own deadline.
                 self.report_unreachable(node, &reason)?;
                 std::thread::sleep(RETRY_DELAY);
                 deadline = Instant::now() + CONNECT_TIMEOUT;
             }
+            // An attempt can fail immediately, so avoid a busy loop.
             std::thread::sleep(POLL_PERIOD / 10);
         };
 
@@ -277,6 +286,7 @@ impl Connector {
         connection
             .detect_host_failure(heap.failure_timeout)
             .map_err(host_error)?;
+        // The link takes the connection, so keep a descriptor for the shutdown.
         let socket = duplicate(&connection)?;
         // Invite the node to run threads. A refusal becomes `None`, because the node itself reports
         // its reason.

@@ -1,5 +1,9 @@
 //! The services that the tracer and the undo log need from the companion: they store the program's
 //! undo records and output in the heap, and supply its code from the bundle.
+//!
+//! The *heap* is the cluster's shared storage. Output waits in a queue until the *stream thread*
+//! *publishes* it, by appending it as *entries* to the job's journal in the heap. With
+//! `--hold-output`, it is *held* in the queue until a checkpoint contains it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -100,7 +104,8 @@ impl Host for JobHost {
         let mut output = lock(&shared.output);
         let queued_before = output.queued();
         if writers == Writers::Several {
-            // After a restore, the lines may then be repeated in another order.
+            // The job has several threads, so a restored program may repeat its lines in another
+            // order.
             output.mark_concurrent(stream);
         }
         output.write(stream, bytes)?;
@@ -117,9 +122,12 @@ impl Host for JobHost {
         if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
             shared.stream_waker.wake();
         }
-        // One system call can write gigabytes, which arrive here in parts. Publish on this thread
-        // if the stream thread falls far behind, so that they do not accumulate in memory.
-        if queued_before >= BACKLOG_BYTES {
+
+        // At `BACKLOG_BYTES`, `is_congested` delays the program's next write. But one system call
+        // can write gigabytes, which arrive here in parts. Keep them from accumulating in memory:
+        // at twice that limit, publish on this thread.
+        let was_congested = queued_before >= BACKLOG_BYTES;
+        if was_congested {
             while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
                 shared.publish_output()?;
             }

@@ -80,6 +80,8 @@ impl TracerLoop {
             }
             // Reset before draining, so that a message that arrives meanwhile wakes the loop again.
             self.waker.reset();
+            // Let the program's threads use each newly connected station. A `None` in the channel
+            // is a failed attempt to connect.
             for link in new_links.try_iter().flatten() {
                 tree.attach(link);
             }

@@ -3,6 +3,10 @@
 //! Each page server has a *shard store*, which holds *shards* (pieces of checkpoints) and has the
 //! server's address. A *voter* is a page server that also replicates the heap with Raft. A
 //! *draining* store refuses new shards, and its shards are copied to the other stores.
+//!
+//! The *heap* is the cluster's shared memory, and the *leader* is the page server that leads Raft.
+//! A *standalone* page server has the heap without replication. A *team* is the set of a job's
+//! workers, which take their checkpoints together. An *observer* is a member that runs no jobs.
 
 use std::time::{Duration, Instant};
 
@@ -42,6 +46,7 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
     let mut admin = Admin::join(cluster, options)?;
     let is_named = |address: &Address| address.to_string() == host || address.host() == host;
 
+    // Find the host's stores, and refuse if the cluster cannot do without them.
     let status = admin.status()?;
     // A standalone page server lists no Raft members.
     let is_replicated = !status.servers.is_empty();
@@ -69,11 +74,14 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
     }
     // A checkpoint that began before the stores were draining may still write shards to them.
     admin.await_checkpoint()?;
+    // Each server leaves Raft, if it is a voter, once its shards are safe elsewhere.
     for store in &on_host {
         admin.await_shards(store)?;
         admin.remove_voter(&store.parse().expect("parsed above"))?;
     }
-    admin.report(host, None)
+    // The stations of a manually started cluster are not managed, so none are moved.
+    let moved_stations = None;
+    admin.report(host, moved_stations)
 }
 
 /// A connection to a cluster, for changes that take several stages.
@@ -165,7 +173,8 @@ impl Admin {
     /// that was in progress before this call has then ended, so it can no longer write shards to a
     /// store that is being drained.
     pub(crate) fn await_checkpoint(&mut self) -> Result<()> {
-        let request = self.station.transaction(request_checkpoint)?;
+        // The repeated requests below get higher numbers, so serving any of them suffices.
+        let first_request = self.station.transaction(request_checkpoint)?;
         let mut requested_at = Instant::now();
         self.wait(|admin, status| {
             // A team that restarts after a failure ignores earlier requests, so repeat the request.
@@ -175,7 +184,7 @@ impl Admin {
             }
             // Requests are numbered, and each team reports the latest one that it has served.
             let is_pending =
-                checkpoint_timings(status).any(|(_, timing)| timing.served_request < request);
+                checkpoint_timings(status).any(|(_, timing)| timing.served_request < first_request);
             Ok(is_pending.then(|| "a checkpoint".to_owned()))
         })
     }
@@ -189,9 +198,12 @@ impl Admin {
                 return Ok(Some(awaited));
             }
 
+            // `needed` counts a store's shards that are not yet safe elsewhere. A store that no
+            // longer reports has no entry.
             let entries = status.shards.stores.iter().filter(|it| it.address == store);
             let left_in_store = entries.map(|it| it.needed).max().unwrap_or(0);
             let queued_in_cluster = status.shards.copying;
+            // Both must reach zero. They overlap, so show the larger instead of their sum.
             let count = left_in_store.max(queued_in_cluster);
             Ok((count > 0).then(|| format!("shards to be copied ({count} left)")))
         })
@@ -264,6 +276,7 @@ pub fn change_membership(
         );
     }
 
+    // Send the request, and poll until the change shows, is refused, or times out.
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
     while !is_standalone(&status) && is_member(&status) != should_be_member {

@@ -2,6 +2,7 @@
 //!
 //! Requests are numbered, and each station that takes checkpoints reports a *timing* in the
 //! leader's status: the latest request that it has served, and how long its checkpoints take.
+//! Such a station is called *computing*. A *team* is the group of stations that runs one job.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -75,8 +76,8 @@ pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
 }
 
 /// Requests a checkpoint of the running jobs with `send_request`, and waits until all of them have
-/// committed it, or until no work is left. Times out after `start_timeout`, unless a job that takes
-/// checkpoints is computing. In that case, warns once and extends the timeout.
+/// committed it, or until no work is left. Times out after `start_timeout` if no station has been
+/// computing. Otherwise waits as long as `time_needed` allows, and warns at `start_timeout`.
 ///
 /// Fails with `Restarted` if the program was restarted meanwhile, or since the `earlier` status.
 /// The checkpoint then lacks the work that the restart has discarded.
@@ -90,7 +91,7 @@ pub(crate) fn take(
     let mut options = observer_options(cluster.credentials.clone());
     options.connect_timeout = START_TIMEOUT;
     let mut station = Station::join(&cluster.address(), options)?;
-    let request = station.transaction(send_request)?;
+    let first_request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
     let mut timeout = start_timeout;
 
@@ -113,10 +114,11 @@ pub(crate) fn take(
 
         // A job that has just started is not in the status yet, but needs a checkpoint too. Wait
         // for it, unless the checkpoint is already late.
-        let is_complete = have_all_served(&timings, request)
+        let is_complete = have_all_served(&timings, first_request)
             && (is_late || timings.len() >= started_jobs(&mut station)?);
         if is_complete {
-            if first_incarnations.is_disjoint(&incarnations) {
+            let was_restarted = first_incarnations.is_disjoint(&incarnations);
+            if was_restarted {
                 return Err(CheckpointError::Restarted);
             }
             return Ok(());
@@ -126,9 +128,11 @@ pub(crate) fn take(
             return fail_if_job_failed(&mut station);
         }
 
+        // The timeout only grows, so an empty status does not undo an extension.
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
         timeout = timeout.max(needed);
-        // A team that restarts ignores earlier requests, so repeat the request.
+        // A team that restarts ignores earlier requests, so repeat the request. A repetition has a
+        // higher number, so its checkpoint also serves `first_request`.
         if requested_at.elapsed() >= REQUEST_PERIOD {
             station.transaction(send_request)?;
             requested_at = Instant::now();
@@ -168,8 +172,9 @@ fn computing_stations(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>)
 }
 
 /// Returns the total timeout for a checkpoint that was requested `elapsed` ago: `start_timeout`
-/// plus a multiple of the longest checkpoint duration in the stations' `timings`. Returns zero,
-/// which does not extend the caller's timeout, if no station takes checkpoints.
+/// plus a multiple of the longest checkpoint duration in the stations' `timings`. Unless a team is
+/// overdue, the result is also at least `elapsed + EXTENSION`, capped at `EXTENDED_TIMEOUT`.
+/// Returns zero, which does not extend the caller's timeout, if no station takes checkpoints.
 fn time_needed(
     status: &Status,
     timings: &[CheckpointTiming],

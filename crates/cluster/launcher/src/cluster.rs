@@ -1,4 +1,7 @@
 //! Access to the page servers of a running cluster, and queries on its leader's status.
+//!
+//! The address of a *replicated* cluster is `Address::Any`, a list of its page servers, of which
+//! one is the Raft leader. A *standalone* page server has a single address.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -43,13 +46,13 @@ impl Cluster {
                 new.retain(|it| !known.contains(it));
                 known.extend(new);
             }
-            known => *known = address,
+            standalone => *standalone = address,
         }
     }
 
-    /// Requests the leader's status, and updates the known addresses from it: adds new page
-    /// servers, and sorts the leader first and unreachable servers last. A new connection tries
-    /// them in that order, so it does not first time out on a failed server.
+    /// Returns the leader's status. In a replicated cluster, also updates the known addresses from
+    /// it: adds new page servers, and sorts the leader first and unreachable servers last. A new
+    /// connection tries them in that order, so it does not first time out on a failed server.
     pub(crate) fn status(&self) -> plurix::Result<Status> {
         let status = plurix::status(&self.address(), &self.credentials)?;
         if let Address::Any(servers) = &mut *lock(&self.address) {

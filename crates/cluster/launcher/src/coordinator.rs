@@ -3,6 +3,9 @@
 //!
 //! It runs on a thread of `plurix run` (the *launcher*), and reports to the *run*, which is that
 //! command's event loop. A *session* lasts from joining the cluster until the connection is lost.
+//!
+//! The program is an `App`, whose state is in the heap. Stations that were started on an existing
+//! heap wait at the *resume gate*, a value in the heap, until the coordinator opens it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -77,8 +80,9 @@ impl Coordinator {
     }
 
     /// Sets up the program, waits for it to finish, and returns its report. If the session with the
-    /// cluster is lost, joins again and starts over, for up to `MAX_SESSIONS` sessions. This is
-    /// safe because all progress is in the heap and every stage is idempotent.
+    /// cluster is lost, or its page server shuts down, joins again and starts over, for up to
+    /// `MAX_SESSIONS` sessions. This is safe because all progress is in the heap and every stage is
+    /// idempotent.
     fn run_with_retries(&mut self) -> Result<Report, AppError> {
         for _ in 1..MAX_SESSIONS {
             match self.run_session() {
@@ -103,6 +107,7 @@ impl Coordinator {
         station.latest()?;
         self.ensure_sole_launcher(&mut station)?;
 
+        // A program that has been set up has a root (a named object) in the heap.
         let root = self.app.root();
         let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
@@ -114,11 +119,12 @@ impl Coordinator {
         };
         self.has_joined = true;
 
+        // Create the program's state, or reuse the existing one with this command's options.
         self.app.setup(&mut station)?;
-        let on_stations = self.apply_resume_options(&mut station)?.unwrap_or_default();
+        let placement_phrase = self.apply_resume_options(&mut station)?.unwrap_or_default();
         if kind == SessionKind::Resuming {
             self.print(&format!(
-                "resuming the job{on_stations}; use a new --dir to start over"
+                "resuming the job{placement_phrase}; use a new --dir to start over"
             ));
         }
 
@@ -131,6 +137,7 @@ impl Coordinator {
         self.await_program(&mut station, kind)?;
         // Give the run the cluster's status as of the end of the work.
         (self.inputs)(Input::status_of(&self.cluster));
+        // Verify the result, as of the latest commit, and write the output.
         station.latest()?;
         self.app.finish(&mut station)
     }
@@ -146,7 +153,8 @@ impl Coordinator {
     }
 
     /// Polls the program's progress, and reports each change to the run, until the program has
-    /// finished. Fails with `Interrupted` if the run stops first.
+    /// finished. Prints a note if a resumed program had finished before the first poll. Fails if
+    /// another launcher takes the job over, and with `Interrupted` if the run stops first.
     fn await_program(&mut self, station: &mut Station, kind: SessionKind) -> Result<(), AppError> {
         let start = Instant::now();
         let mut changed_at = start;
@@ -161,11 +169,13 @@ impl Coordinator {
             self.ensure_sole_launcher(station)?;
             let progress = self.app.progress(station)?;
             if is_stopping {
+                // Notify the program that this was the last poll.
                 self.app.interrupt(station)?;
                 return Err(plurix::Error::from(ErrorKind::Interrupted).into());
             }
 
             let is_first_poll = reported.is_none();
+            // Any new commit counts as a change, even if `progress` is the same.
             let commit = station.snapshot().0;
             if reported != Some((progress, commit)) {
                 reported = Some((progress, commit));
@@ -185,6 +195,9 @@ impl Coordinator {
 
     /// Waits until the program's progress should be polled again. Polling began at `start`, and
     /// last saw a change of the heap at `changed_at`.
+    ///
+    /// `until_tick` shortens a wait to end at a multiple of its period on the system clock, so that
+    /// all polling threads disturb the workers at the same time.
     fn pause_between_polls(
         &mut self,
         station: &mut Station,
@@ -205,8 +218,9 @@ impl Coordinator {
             }
         }
 
-        // The heap is busy. Sleep, because a wake-up for every commit would slow down the workers.
-        // The period grows with the run time, so that the end of a short run is noticed soon.
+        // The heap is busy, or has just become so. Sleep, because a wake-up for every commit would
+        // slow down the workers. The period grows with the run time, so that the end of a short run
+        // is noticed soon.
         let period = (start.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         std::thread::sleep(until_tick(period));
         Ok(())
@@ -234,14 +248,17 @@ impl Coordinator {
     /// stations" for the resume message, if options were applied to a job with several workers.
     fn apply_resume_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
+            // The stations were started on a new heap.
             return Ok(None);
         };
         // An open gate means that the stations already run, so their options must not change.
         if resume_gate::is_open(station, id)? {
             return Ok(None);
         }
-        let workers = self.app.resume(station, stations)?;
-        let Some(workers) = workers.filter(|it| *it > 1) else {
+        // `resume` applies the options, and returns the number of workers if that is fixed.
+        let fixed_workers = self.app.resume(station, stations)?;
+
+        let Some(workers) = fixed_workers.filter(|it| *it > 1) else {
             return Ok(None);
         };
         let used_stations = u64::min(workers, stations.into());

@@ -122,10 +122,12 @@ impl Lease {
     /// Each poll removes the files whose holders (the processes that own them) have ended. Gives up
     /// if a holder keeps renewing its lease as active, or has been awaited for too long.
     fn wait_and_acquire(dir: &Path, run: u64, report: impl Fn(String)) -> io::Result<Acquisition> {
+        // What the polls so far have observed of each foreign lease file, by its name.
         let mut holders = BTreeMap::new();
         loop {
-            let (own, others) = lease_files(dir, run)?;
-            if others.is_empty() {
+            // `own_files` belong to other holders of this same run, and are no obstacle.
+            let (own_files, foreign_files) = lease_files(dir, run)?;
+            if foreign_files.is_empty() {
                 if let Some(lease) = Self::try_acquire(dir, run)? {
                     return Ok(Acquisition::Acquired(lease));
                 }
@@ -133,7 +135,8 @@ impl Lease {
                 // collision.
                 thread::sleep(POLL_PERIOD * (random() % 8) as u32);
             }
-            for name in others {
+
+            for name in foreign_files {
                 let path = dir.join(&name);
                 let holder = holders.entry(name).or_insert_with_key(|it| Holder::new(it));
                 // Report before reading the file, because NFS can block the access to a crashed
@@ -147,15 +150,16 @@ impl Lease {
                 }
                 // Page servers briefly outlive their holder, so its file must stay while one runs.
                 // If this run already has a lease here, the page server may be this run's own.
-                let has_foreign_server = || own.is_empty() && has_page_server(dir);
+                let has_foreign_server = || own_files.is_empty() && has_page_server(dir);
                 match holder.poll(&path, has_foreign_server) {
                     // The holder has just released its lease.
                     Err(error) if is_gone(&error) => {}
                     result => result?,
                 }
                 if holder.active_renewals >= RENEWALS_MAX || holder.waited > WAIT_MAX {
-                    let holder = holder.description.clone();
-                    return Ok(Acquisition::InUse { holder });
+                    return Ok(Acquisition::InUse {
+                        holder: holder.description.clone(),
+                    });
                 }
             }
             thread::sleep(POLL_PERIOD);
@@ -250,12 +254,15 @@ pub fn renew_inherited() -> Result<()> {
         return Ok(());
     };
     let parent = getppid();
+    // Where other hosts cannot see the file lock, also mark the lease while Slurm suspends the job,
+    // so that it does not expire.
     if are_locks_hidden_from_other_hosts(Path::new(&path))? {
         record_suspensions(Path::new(&path))?;
     }
 
     spawn("plurix-lease", move || {
         let path = Path::new(&path);
+        // The parent id changes when the parent exits, and its lease must then be left to expire.
         while getppid() == parent {
             let file = File::options().write(true).open(path);
             let text = random().to_string();
@@ -307,6 +314,7 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
         builder.recursive(true).mode(0o755).create(parent)?;
     }
 
+    // Apart from the launcher's own entries, `dir` has page servers' subdirectories and others.
     let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
@@ -317,6 +325,8 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
     let has_user_files = !others.is_empty() && !is_server_dir;
     let keeps_permissions = has_user_files && dir.symlink_metadata().is_ok_and(is_own_dir);
     if !keeps_permissions {
+        // `secure_dir` creates a missing directory. Of an existing one, it checks the owner and
+        // revokes other users' write access.
         return private::secure_dir(dir);
     }
     for path in servers.iter().map(|name| dir.join(name)) {
@@ -428,10 +438,13 @@ impl Holder {
         // Count polls instead of time, so that a stalled file server does not make the lease
         // expire.
         self.waited += POLL_PERIOD;
+        // This opens for reading, because `RDONLY` is 0. `NONBLOCK` keeps a FIFO from blocking.
         let mut file = private::open_with(path, OFlags::NONBLOCK)?;
         let mut contents = Vec::new();
         file.read_to_end(&mut contents)?;
+        // The holder's page servers set this byte while Slurm has suspended their job.
         let is_suspended = contents.get(SUSPENDED_OFFSET) == Some(&1);
+        // If the contents have changed, this sets `renewed_at` to `waited`.
         self.count_renewal(contents)?;
 
         // A live holder keeps the file locked.

@@ -36,6 +36,7 @@ pub fn join_running(
 }
 
 /// Joins the cluster, and retries after each error that `is_temporary`, until the connect timeout.
+/// Calls `on_wait` with the first such error, so that the caller can report why it is waiting.
 fn join_retrying(
     address: &Address,
     options: &Options,
@@ -45,7 +46,8 @@ fn join_retrying(
     let begin = Instant::now();
     let mut has_reported = false;
     let mut options = options.clone();
-    // Disable the library's own retries, so that this loop can report why it is waiting.
+    // `join_timeout` limits the retries within `Station::join`. Zero makes it a single attempt, so
+    // that this loop sees each error.
     options.join_timeout = Duration::ZERO;
     loop {
         match Station::join(address, options.clone()) {
@@ -54,6 +56,7 @@ fn join_retrying(
                     has_reported = true;
                     on_wait(&error);
                 }
+                // The pause grows with the time since `begin`.
                 std::thread::sleep(backoff(begin).max(RETRY_DELAY));
             }
             result => return result,

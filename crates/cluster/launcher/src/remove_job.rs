@@ -84,12 +84,14 @@ fn remove_entry(path: &Path) -> io::Result<()> {
     };
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().into_string().unwrap_or_default();
-        // Plurix's files are named `ID.SUFFIX`, and end in `.new` while they are being written.
-        // `fetched` is the shard store's scratch directory.
+        // Plurix's files are named `ID.SUFFIX`, and end in `.new` while they are being written. A
+        // name without the suffix gets an empty `stem`, which is no id.
         let (stem, rest) = name.split_once(suffix).unwrap_or_default();
         let has_id = stem.len() >= FILE_ID_LENGTH_MIN && is_id(stem);
         let is_plurix_file = has_id && (rest.is_empty() || rest.ends_with(".new"));
-        if is_plurix_file || name == "fetched" {
+        let is_scratch_dir = name == "fetched";
+        if is_plurix_file || is_scratch_dir {
+            // These names take the last arm above, which deletes them completely.
             remove_entry(&path.join(name))?;
         }
     }

@@ -3,6 +3,11 @@
 //! An *agent* runs the job's page servers and stations on one host. The *coordinator* is the thread
 //! of this process (the *launcher*) that sets up the program, prints its output and collects its
 //! result. The *view* shows messages and events to the user.
+//!
+//! A *member* is a page server, which stores the job's heap, or a *station* (a compute process).
+//! `remote` holds the connections to the agents, and also receives the `Input`s of other threads.
+//! A run that is asked to stop first takes a *final checkpoint*, from which a later run resumes.
+//! That requires a *resumable* job: one that takes checkpoints and has a `--dir`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -100,6 +105,7 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
         started_at,
     };
 
+    // Start the cluster, and run the program until it ends or the run is stopped.
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
     // A finished job needs only its final state, so have the hosts delete the older data.
@@ -110,9 +116,9 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
             host.send(Request::Shrink(commit));
         }
     }
-    let result = run.conclude(result);
+    let outcome = run.conclude(result);
     run.shut_down();
-    result
+    outcome
 }
 
 /// Installs handlers for the stop signals, which pass each signal to the run's `inputs`.
@@ -161,10 +167,11 @@ impl Run<'_> {
     /// collects its result, and supervises the run. `local` is set for a run on this machine.
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
     fn drive(&mut self, local: Option<&Local>, mut app: Box<dyn App>) -> Result<app::Report> {
+        // `app` is given the data directory only if all stations can access it, as on one machine.
         if let Some(local) = local {
             app.set_shared_directory(local.directory()?);
         }
-        let (cluster, normal_period) = match local {
+        let (cluster, status_period) = match local {
             Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
             None => (startup::start(self)?, REMOTE_PERIOD),
         };
@@ -189,45 +196,49 @@ impl Run<'_> {
             inputs: self.remote.inputs.clone(),
             has_joined: false,
             claim: is_attachable.then_some(claim),
+            // The stations of a resumed job wait until the coordinator has stored the new options.
             resumption: self.remote.job.as_ref().and_then(|it| it.resumption()),
             should_stop: Arc::clone(&self.program.should_stop),
         };
         coordinator.spawn()?;
         self.program.is_running = true;
-        self.supervise(&cluster, normal_period)
+        self.supervise(&cluster, status_period)
     }
 
     /// The launcher's event loop while the program runs, which returns the program's result. It
     /// serves the user's requests, starts a due final checkpoint, and injects any faults that a
-    /// test or benchmark asks for. The leader's status is polled every `normal_period`, or faster
-    /// while a recovery is being measured.
+    /// test or benchmark asks for. A probe polls the leader's status every `normal_period`, or
+    /// faster while a recovery is being measured.
     fn supervise(&mut self, cluster: &Cluster, normal_period: Duration) -> Result<app::Report> {
         let probe = self.probe(cluster)?;
-        let mut period = None;
+        let mut current_period = None;
         loop {
             self.serve_user_request(cluster)?;
-            self.request_final_checkpoint(cluster)?;
+            self.start_final_checkpoint_if_due(cluster)?;
+
             let injection = self.view.poll_injection();
             for (pid, fault) in injection.faults {
                 // Faults are injected only into local runs, which have one host.
                 self.remote.hosts[0].send(Request::Inject(pid, fault));
             }
-            let wanted = if injection.is_measuring {
+
+            let wanted_period = if injection.is_measuring {
                 FAST_PERIOD
             } else {
                 normal_period
             };
-            if period != Some(wanted) {
-                period = Some(wanted);
-                probe.poll_every(wanted);
+            if current_period != Some(wanted_period) {
+                current_period = Some(wanted_period);
+                probe.poll_every(wanted_period);
             }
 
-            // If the program has a result, it takes precedence over an error of this poll.
+            // Wait at most until the next fault. A result of the program overrides a poll error.
             let polled = self.poll(injection.next.unwrap_or(Duration::MAX));
             if let Some(result) = self.program.result.take() {
                 return result;
             }
-            self.report_stall(polled?);
+            let now = polled?;
+            self.report_stall(now);
         }
     }
 
@@ -257,6 +268,7 @@ impl Run<'_> {
     pub(crate) fn poll(&mut self, wait: Duration) -> Result<Duration> {
         let limit = self.config.timeout.unwrap_or(Duration::MAX);
         let remaining = limit.saturating_sub(self.started_at.elapsed());
+        // This handles the inputs that concern the connections, and leaves the rest in `pending`.
         let polled = self.remote.poll(wait.min(remaining));
         let now = self.remote.clock.now();
         for (at, input) in std::mem::take(&mut self.remote.pending) {
@@ -264,6 +276,7 @@ impl Run<'_> {
         }
         // Fail only now, so that the messages that explain the error have been shown.
         polled?;
+        // After a request to stop, this holds once the final checkpoint is stored or given up.
         if self.final_checkpoint.should_stop(now) {
             return Err(Error::Interrupted);
         }
@@ -282,11 +295,13 @@ impl Run<'_> {
         match input {
             Input::Event(event) => {
                 if let Event::Member(member, _, Report::Started(_)) = event {
+                    // A restarted station may be on another host, so forget that it was blocked.
                     self.obstacles.on_start(member);
                 }
                 self.view.emit(at, event);
             }
-            // A station cannot run the job. That ends the run only if no other station can either.
+            // A station cannot run the job because of `obstacle`. `on_report` returns `None` if
+            // another host may still run the job, and otherwise the obstacle that ends the run.
             Input::Alert(member, Alert::Blocked(obstacle, reason)) => {
                 let job = self.remote.job.as_ref();
                 let stations = job.map_or(self.config.stations as usize, |it| it.homes.len());
@@ -305,7 +320,7 @@ impl Run<'_> {
             Input::Status(requested_at, Ok(status)) => {
                 // Under Slurm, a stop signal may kill the program before the final checkpoint is
                 // requested. Keep the last status in which it was computing, so that the checkpoint
-                // can detect a restart since then.
+                // can detect a restart since then. Only a computing job reports checkpoint timings.
                 if self.remote.config.is_slurm() && checkpoint_timings(&status).count() > 0 {
                     self.program.computing_status = Some(status.clone());
                 }
@@ -325,8 +340,9 @@ impl Run<'_> {
     fn handle_coordinator(&mut self, now: Duration, at: Instant, event: CoordinatorEvent) {
         match event {
             CoordinatorEvent::Joined(interrupt) => self.program.interrupt = Some(interrupt),
-            // Dropping `_printed` afterwards lets the waiting coordinator continue.
+            // The coordinator holds back the program's output until `_printed` is dropped here.
             CoordinatorEvent::Message(text, _printed) => self.view.print(Level::Warnings, text),
+            // The program's setup is complete as of the heap transaction number `commit`.
             CoordinatorEvent::SetUp(commit)
                 if self.final_checkpoint.program_stage == Stage::Setup =>
             {
@@ -335,10 +351,11 @@ impl Run<'_> {
                 self.final_checkpoint.program_stage = Stage::Work;
                 self.view.emit(at, Event::SetUp(commit));
             }
-            // The coordinator repeats the setup after a lost session.
+            // The coordinator repeats the setup after it has had to rejoin the cluster.
             CoordinatorEvent::SetUp(_) => {}
             CoordinatorEvent::Progress(progress, commit) => {
                 self.program.done = progress.done;
+                // If the job has advanced, forget which stations were unable to run it.
                 self.obstacles.on_progress(progress.done);
                 self.view.emit(at, Event::Progress(progress, commit));
                 if progress.is_finished() {
@@ -350,7 +367,8 @@ impl Run<'_> {
             CoordinatorEvent::Displaced => self.remote.may_stop_job = false,
             CoordinatorEvent::Finished(result) => {
                 self.program.is_running = false;
-                // If the output cannot be written, save the job's work before reporting that.
+                // `AppError::File` means that the output cannot be written. Save the job's work in
+                // a final checkpoint first, and report that error when the run concludes.
                 let can_save = self.final_checkpoint.is_resumable
                     && self.final_checkpoint.program_stage == Stage::Work;
                 match result {
@@ -358,7 +376,7 @@ impl Run<'_> {
                         self.program.output_error = Some(error);
                         self.begin_stop(now, StopCause::Output);
                     }
-                    result => self.program.result = Some(result.or_else(explain)),
+                    result => self.program.result = Some(result.or_else(add_error_context)),
                 }
             }
         }
@@ -368,13 +386,16 @@ impl Run<'_> {
     /// which the event loop requests next. A stop signal that only a host or one of the job's
     /// processes has received is ignored if the job cannot be resumed for lack of `--dir`.
     fn begin_stop(&mut self, now: Duration, cause: StopCause) {
-        if matches!(cause, StopCause::Reported(_)) && self.config.dir.is_none() {
+        let is_signal_elsewhere = matches!(cause, StopCause::Reported(_));
+        if is_signal_elsewhere && self.config.dir.is_none() {
             return self.view.warning(format_args!(
                 "{cause}, but a job without --dir cannot be resumed; to end it, signal plurix run"
             ));
         }
+        // Other threads read this flag, for example to stop forwarding the job's input.
         IS_STOPPING.store(true, Ordering::Relaxed);
-        if self.final_checkpoint.on_stop(now, &cause) {
+        let is_checkpoint_newly_wanted = self.final_checkpoint.on_stop(now, &cause);
+        if is_checkpoint_newly_wanted {
             // Queue the message, so that it is printed only after the checkpoint has been
             // requested. Printing now could block if standard error is a full pipe.
             let text = format!("taking a final checkpoint; {cause}");
@@ -405,7 +426,8 @@ impl Run<'_> {
     /// Starts the final checkpoint of a stopping run, if it is due and has not been requested yet.
     /// The checkpoint is awaited on another thread, so that the event loop still handles failures,
     /// and its result arrives as `Input::FinalCheckpoint`.
-    fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_final_checkpoint_if_due(&mut self, cluster: &Cluster) -> Result<()> {
+        // `take_request` returns `Some` only once, with the time since the request to stop.
         if let Some(waited) = self.final_checkpoint.take_request(self.remote.clock.now()) {
             // Keep the agents running, even if they have received the stop signal too.
             self.remote.defer_agent_exits();
@@ -413,9 +435,9 @@ impl Run<'_> {
             let inputs = self.remote.inputs.clone();
             // A status from before the stop signal reveals whether the program has been restarted.
             let earlier = self.program.computing_status.take();
-            // The timeout counts from the request to stop.
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
+                // `take` stores the request in the heap, and waits until the job has served it.
                 let result = checkpoint::take(
                     &cluster,
                     request_final_checkpoint,
@@ -423,6 +445,7 @@ impl Run<'_> {
                     earlier.as_deref(),
                 );
                 if result.is_ok() {
+                    // Pass on a status that includes the new checkpoint before the run ends.
                     inputs(Input::status_of(&cluster));
                 }
                 inputs(Input::FinalCheckpoint(result));
@@ -447,13 +470,15 @@ impl Run<'_> {
     }
 
     /// Converts the `result` of the event loop into the outcome of the run. If the run was asked to
-    /// stop, informs the user whether its final checkpoint was stored.
+    /// stop (`Error::Interrupted`), informs the user whether its final checkpoint was stored. Fails
+    /// if the job's output could not be written, unless a signal has stopped the run.
     fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
         if matches!(result, Err(Error::Interrupted)) {
             // The user wants the job to stop, even if this launcher has only just attached.
             self.remote.may_stop_job = true;
         }
         // If a final checkpoint was wanted and has no result yet, the error has prevented it.
+        // `abandon` keeps a result that is already there.
         if self.final_checkpoint.wanted_since.is_some() && result.is_err() {
             self.final_checkpoint.abandon(CheckpointError::JobFailed);
         }
@@ -509,11 +534,13 @@ impl Run<'_> {
         } else if is_working {
             self.await_coordinator(COORDINATOR_GRACE);
         }
+
         if let Some(interrupt) = &self.program.interrupt {
             interrupt.interrupt();
         }
         self.await_coordinator(COORDINATOR_GRACE);
 
+        // Stop the agents. If backups are configured, wait for the page servers' last heap backup.
         let backup = match self.config.settings.backup {
             Some(_) => FinalBackup::Expected,
             None => FinalBackup::None,
@@ -553,6 +580,7 @@ fn take_requested_checkpoint(id: u64, cluster: &Cluster, inputs: &Sink<Input>) {
     let mut result = checkpoint::take(cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
     let status = cluster.status();
     // `take` also succeeds if the program has ended, but the user then has no new checkpoint.
+    // Only a running program reports checkpoint timings in the status.
     let has_ended = |status| checkpoint_timings(status).count() == 0;
     if result.is_ok() && status.as_ref().is_ok_and(has_ended) {
         result = Err(CheckpointError::Ended);
@@ -562,7 +590,7 @@ fn take_requested_checkpoint(id: u64, cluster: &Cluster, inputs: &Sink<Input>) {
 }
 
 /// Adds context for the user to an error of the coordinator.
-fn explain(error: AppError) -> Result<app::Report> {
+fn add_error_context(error: AppError) -> Result<app::Report> {
     match &error {
         AppError::Heap(heap) if matches!(heap.kind(), ErrorKind::ServerUnreachable { .. }) => {
             Err(error).context("the page server did not recover")

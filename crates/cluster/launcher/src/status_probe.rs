@@ -55,12 +55,14 @@ fn poll(
     // Stay idle until the first period arrives.
     let mut period = Duration::MAX;
     let mut changed_at = Instant::now();
+    // The minimum time between two requests, which protects a slow or unreachable leader.
     let mut pause = Duration::ZERO;
     loop {
         // The longer the period has been unchanged, the rarer the requests become.
-        let delay = stretched_period(period, changed_at.elapsed());
-        // The previous iteration has already slept for `pause`.
-        match periods.recv_timeout(delay.saturating_sub(pause)) {
+        let interval = stretched_period(period, changed_at.elapsed());
+        // Wait for the rest of the interval, because the previous iteration has slept for `pause`.
+        // A new period ends this wait early. If several are queued, the last one applies.
+        match periods.recv_timeout(interval.saturating_sub(pause)) {
             Ok(new) => {
                 period = periods.try_iter().last().unwrap_or(new);
                 changed_at = Instant::now();
@@ -76,6 +78,8 @@ fn poll(
         } else if outage_start.is_none() {
             outage_start = Some(requested_at);
         }
+
+        // The pause grows with the length of an outage, or else with the leader's response time.
         pause = if period == FAST_PERIOD {
             Duration::ZERO
         } else if let Some(since) = outage_start {

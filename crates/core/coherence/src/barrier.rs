@@ -1,4 +1,5 @@
-//! A barrier among nodes, whose threads have combined before.
+//! A barrier among nodes, each of which arrives once all its own threads have. A *phase* is a count
+//! of barriers.
 //!
 //! The nodes form a tree. Each sends each neighbor the lowest phase that all nodes on its own side
 //! of that edge have arrived at. A barrier thus takes one message in each direction of each edge,
@@ -103,6 +104,7 @@ impl Barrier {
 
     /// Returns the phase (the barrier count) to report to `neighbor` in the tree of nodes: the
     /// latest phase that this node and the nodes beyond its other neighbors have all arrived at.
+    /// If that phase is a join, returns the phase before it.
     fn phase_for(&self, neighbor: NodeId) -> Phase {
         // The mutant is a deliberate bug that only mutation tests enable: it ignores the other
         // neighbors.
@@ -112,8 +114,9 @@ impl Barrier {
             self.lowest(Some(neighbor))
         };
 
-        // Other nodes' threads do not wait at the join that ends an OpenMP region, so they need no
-        // message about it. They may still wait for the barrier before it, so report that one.
+        // A *join* ends an OpenMP parallel region. Other nodes' threads do not wait there, so they
+        // need no message about it. They may still wait at the preceding phase, so report that.
+        // `self.arrival` describes only the phase `self.arrived`, and not a lower one.
         let is_join = self.arrival == Arrival::Join && phase == self.arrived;
         if is_join { phase - 1 } else { phase }
     }

@@ -252,15 +252,19 @@ impl Contents {
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
         // One mask of the sent cache lines per page, or none at all if the bytes are not packed.
         let lines = std::mem::take(&mut self.lines);
+        // The unpacked size, without the pages that are entirely zero, which are never stored.
         let length = self.stored().bytes();
         if lines.is_empty() && bytes.len() == length {
             self.bytes = bytes;
             return Ok(());
         }
+
+        // Packed bytes need one mask per stored page, and exactly the cache lines in those masks.
         if lines.len() * PAGE_BYTES as usize != length || bytes.len() != packed_bytes(&lines) {
             return Err(plurix_wire::Error::Invalid("length of pages"));
         }
 
+        // Copy each run of sent cache lines to its offset. The gaps stay zero.
         let mut unpacked = vec![0; length];
         let mut rest = &bytes[..];
         for range in line_ranges(&lines) {

@@ -4,7 +4,7 @@
 
 mod common;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use plurix::{Error, ErrorKind, Station};
@@ -26,34 +26,34 @@ fn increment_all(station: &mut Station) -> Result<u64, Error> {
     })
 }
 
-/// Runs `work` on the first station while all others commit short conflicting transactions. Returns
-/// the result and the number of short commits.
+/// Runs `work` on the first station while all others commit short conflicting transactions. `work`
+/// gets the current number of those commits. Returns the result and their final number.
 fn with_short_writers<R: Send>(
     [slow, quick @ ..]: &mut [Station; 3],
-    work: impl FnOnce(&mut Station) -> R + Send,
+    work: impl FnOnce(&mut Station, &AtomicU64) -> R + Send,
 ) -> (R, u64) {
     let done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
+    let commits = AtomicU64::new(0);
+    let result = std::thread::scope(|scope| {
         let write_until_done = |mut line: u64, station: &mut Station| {
-            let mut count = 0;
             while !done.load(Ordering::Relaxed) {
                 line = (line * 31 + 7) % CACHE_LINES;
                 run(station, |tx| increment(tx, word(line)));
-                count += 1;
+                commits.fetch_add(1, Ordering::Relaxed);
             }
-            count
         };
-        let counts = scope.spawn(move || in_parallel(quick, write_until_done));
-        let result = work(slow);
+        scope.spawn(move || in_parallel(quick, write_until_done));
+        let result = work(slow, &commits);
         done.store(true, Ordering::Relaxed);
-        (result, counts.join().unwrap().iter().sum())
-    })
+        result
+    });
+    (result, commits.into_inner())
 }
 
 #[test]
 fn long_writer_is_not_starved_by_short_writers() {
     let (all, _) = &mut stations();
-    let (changed, quick) = with_short_writers(all, |station| {
+    let (changed, quick) = with_short_writers(all, |station, _| {
         for _ in 0..5 {
             increment_all(station).unwrap();
         }
@@ -69,7 +69,20 @@ fn long_writer_is_not_starved_by_short_writers() {
 fn transaction_exceeding_token_max_fails() {
     let lease = Duration::from_micros(100);
     let (all, _) = &mut stations_with(|it| it.server.token_lease_max = lease);
-    let (result, quick) = with_short_writers(all, increment_all);
+    let (result, quick) = with_short_writers(all, |station, commits| {
+        station.transaction(|tx| {
+            for line in 0..CACHE_LINES {
+                *tx.get_mut(word(line))? += 1;
+            }
+            // Outlast the token however the threads are scheduled. Each of the two short writers
+            // may count one earlier commit late, so the third one conflicts with this attempt.
+            let conflicting = commits.load(Ordering::Relaxed) + 3;
+            while commits.load(Ordering::Relaxed) < conflicting {
+                std::thread::sleep(Duration::from_micros(300));
+            }
+            Ok(())
+        })
+    });
     let error = result.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TooLong { tries: 4, .. }));
     assert!(error.to_string().contains("--token-max"), "{error}");

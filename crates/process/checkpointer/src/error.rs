@@ -73,9 +73,10 @@ impl From<plurix_undo::Error> for Error {
     fn from(error: plurix_undo::Error) -> Self {
         match error {
             plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
-            // A write is in progress. This refuses only the current checkpoint.
+            // A write is in progress. `Unsupported` refuses only the current checkpoint.
             plurix_undo::Error::Busy => Self::Unsupported("is writing a file".to_owned()),
             plurix_undo::Error::WritesLost(text) => Self::WritesLost(text),
+            // The program has tried to change one of Plurix's own files.
             plurix_undo::Error::Protected => Self::Incompatible(error.to_string()),
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },

@@ -58,6 +58,8 @@ impl Probe {
 #[must_use]
 pub fn probe_host() -> Vec<Probe> {
     const NAMESPACES: &str = "user and PID namespaces";
+    // This forks, and returns only in the child, which dies if this process's parent exits. It also
+    // succeeds if the system forbids namespaces, which `is_isolated` then shows.
     let namespaces = match enter_namespaces(rustix::process::Pid::as_raw(getppid())) {
         Ok(namespaces) => namespaces,
         Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
@@ -66,6 +68,7 @@ pub fn probe_host() -> Vec<Probe> {
     let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
 
     // Start an idle traced process to try the other features on. That this works proves ptrace.
+    // It requests the id `PID`, and gets no descriptors.
     let events = &mut Events::default();
     let no_clock_shifts = [0; 2];
     match events.start_idle(PID, Vec::new(), no_clock_shifts) {
@@ -76,6 +79,7 @@ pub fn probe_host() -> Vec<Probe> {
                 Probe::optional("kcmp, pidfd_getfd", descriptor_calls.err()),
                 Probe::optional("write tracking", try_tracking(events, pid).err()),
                 Probe::required("seccomp", try_seccomp(events, pid).err()),
+                // `check_host` tests whether this host can run threads of a distributed program.
                 Probe::optional("userfaultfd", check_host(&namespaces).err()),
             ]);
         }

@@ -1,7 +1,10 @@
 //! Captures the state of a job's files at a checkpoint.
 //!
 //! `Files` is the live state, and `Snapshot` the part that a checkpoint stores. An *epoch* is the
-//! time between two checkpoints. The *recorder* logs how to undo the job's changes in it.
+//! time between two checkpoints. The *recorder* logs how to undo the job's changes in it, and
+//! keeps old contents and deleted files as hidden *backups*. The *inventory* lists the files that a
+//! checkpoint depends on, and its `Catalog` is the stored form of that list. A *scratch* file is
+//! local to one host. An *unnamed* file is open, but has no directory entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -39,10 +42,12 @@ pub struct Snapshot {
     pub(crate) replays: Vec<(Location, Replay)>,
     /// Names outside scratch space of files that also have a name inside it.
     pub(crate) anchors: Vec<Location>,
+    /// The directories that a rollback could not delete, and that must appear to be absent.
     pub(crate) retained_directories: BTreeSet<Location>,
     /// The current and the former paths of the job's directory.
     pub(crate) paths: BTreeSet<OsString>,
     pub(crate) catalog: Catalog,
+    /// Whether the hidden file exists that records how far the undo log has reached.
     pub(crate) has_marker: bool,
 }
 
@@ -135,21 +140,22 @@ impl Files {
         }
     }
 
-    /// Takes note of the inodes and paths of all files that the paused program has open or mapped.
-    /// Remembers those that the program has deleted but that still have a hidden name, so that a
-    /// restore can remove that name.
+    /// Updates two tables from `used`, the inode and the `/proc` path of each file that the paused
+    /// program has open or mapped. Lists the files that it has deleted but that still have a hidden
+    /// name, so that a restore can remove that name. Forgets the hard links of all unused files.
     pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
         self.hidden.clear();
         for (inode, path) in used {
             // A deletion may only have renamed the file: NFS to `.nfsXXXX`, or Plurix to a backup.
-            // Its path in `/proc` then lacks the suffix ` (deleted)`.
+            // `is_unlinked` accepts such names, and also paths that end in ` (deleted)`.
             let is_only_renamed = is_unlinked(path) && procfs::strip_deleted(path).is_none();
             if is_only_renamed {
                 self.hidden.insert(*inode, self.root.locate(path));
             }
         }
-        // The recorder remembers new hard links in order to name an open file whose original name
-        // is deleted. Those of files that are not in use can be forgotten.
+
+        // The recorder remembers the latest hard link to each inode, in order to name an open file
+        // whose original name is deleted. Retain that link only for the inodes in use.
         let inodes = used.iter().map(|(inode, _)| *inode);
         self.recorder.state().hard_links.retain_latest(inodes);
     }
@@ -170,10 +176,11 @@ impl Files {
         index
     }
 
-    /// Returns what a checkpoint must store of the files without a name. `open` has the index and a
-    /// descriptor of each one that is still open. They are returned with the byte ranges written
-    /// since the last call, and all others are forgotten. `is_mapped` reports by index whether a
-    /// file is mapped.
+    /// Returns each unnamed file in `open` with the byte ranges written since the last call, which
+    /// the checkpoint must store. Forgets the unnamed files that are not in `open`.
+    ///
+    /// `open` pairs each descriptor with the file's index from `unnamed_index`. `is_mapped` reports
+    /// by that index whether a file is mapped.
     pub fn take_unnamed(
         &mut self,
         open: Vec<(usize, File)>,
@@ -181,16 +188,20 @@ impl Files {
     ) -> Vec<(usize, File, RangeSet)> {
         let unnamed = &mut self.recorder.state().unnamed;
         unnamed.retain(|_, file| open.iter().any(|(index, _)| *index == file.index));
-        let mut written = BTreeMap::new();
+
+        // Take each file's written ranges, which resets them for the next call.
+        let mut written_by_index = BTreeMap::new();
         for file in unnamed.values_mut() {
-            written.insert(file.index, std::mem::take(&mut file.written));
+            written_by_index.insert(file.index, std::mem::take(&mut file.written));
             if is_mapped(file.index) {
                 // Stores to a mapping are not intercepted, so the next call must report every byte.
                 file.written.insert(0..u64::MAX);
             }
         }
-        let with_changes =
-            |(index, file)| (index, file, written.remove(&index).unwrap_or_default());
+        let with_changes = |(index, file)| {
+            let written = written_by_index.remove(&index).unwrap_or_default();
+            (index, file, written)
+        };
         open.into_iter().map(with_changes).collect()
     }
 
@@ -198,8 +209,8 @@ impl Files {
     /// is the period that a rollback to this checkpoint undoes. Returns that state, and the files
     /// that must be synced before the checkpoint commits.
     ///
-    /// `mapped` are the files that are mapped for writing. `survey` may know which of their bytes
-    /// are unchanged, which avoids a comparison during the pause.
+    /// `mapped` are the files that are mapped for writing. `survey` is a search, made while the
+    /// program ran, for their bytes that still equal the backup and need not be compared now.
     pub fn checkpoint<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,
@@ -209,13 +220,17 @@ impl Files {
         let unchanged = self.end_survey(survey);
         let catalog = self.inventory.lock().capture(&*self.recorder.host);
         let snapshot = self.snapshot(log_position, catalog);
-        let saved = self
+
+        // Prepare the new epoch: back up the mapped files, keep a hard link to the write-ahead log
+        // of each open SQLite database, and report the path of the job's directory if it has moved.
+        let prepared = self
             .save_mapped(mapped, &changes, &unchanged)
             .and_then(|()| self.retain_write_ahead_logs(&snapshot.catalog))
             .and_then(|()| self.publish_root());
         // Without the old contents of mapped files, the program's next stores could not be undone.
         // `WritesLost` makes the job roll back instead of continuing.
-        saved.map_err(|error| Error::WritesLost(error.to_string()))?;
+        prepared.map_err(|error| Error::WritesLost(error.to_string()))?;
+
         // Free the previous epoch's records without prolonging the pause.
         let count = changes.len();
         discard(changes, count);
@@ -223,8 +238,8 @@ impl Files {
     }
 
     /// Builds the part of a checkpoint that describes files: the `log_position` from which a
-    /// rollback undoes records, the `catalog` of files that the program depends on, and the
-    /// bookkeeping that `restore_bookkeeping` restores.
+    /// rollback undoes records, the `catalog` of files that the program depends on, and a copy of
+    /// the live state that must survive a restore. `Snapshot` describes the fields.
     fn snapshot(&self, log_position: u64, catalog: Catalog) -> Snapshot {
         let state = self.recorder.state();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
@@ -253,20 +268,21 @@ impl Files {
         previous: &ChangeSet,
         unchanged: &BTreeMap<FileId, RangeSet>,
     ) -> Result<()> {
-        let files = BTreeSet::from_iter(files);
+        let distinct_files = BTreeSet::from_iter(files);
         let nothing = RangeSet::default();
-        for location in &files {
+        for location in &distinct_files {
             // Another process may have deleted the file, which leaves nothing to roll back.
             let Ok(file) = open(&self.root.resolve(location), OFlags::PATH) else {
                 continue;
             };
             let id = Stat::identify(&file).context("inspect a mapped file")?.id;
+            // A `claim` holds what the previous epoch has saved of a file before changing it.
             let old_state = previous.get(id).and_then(|node| node.claim.as_ref());
-            let unchanged = unchanged.get(&id).unwrap_or(&nothing);
-            let reusable_backup = old_state.map(|old| (&old.contents, unchanged));
+            let unchanged_bytes = unchanged.get(&id).unwrap_or(&nothing);
+            let reusable_backup = old_state.map(|old| (&old.contents, unchanged_bytes));
             self.recorder.save_still_mapped(&file, reusable_backup)?;
         }
-        if !files.is_empty() {
+        if !distinct_files.is_empty() {
             // Wait until the records of the saved contents are durable.
             self.recorder.journal.wait_before_change()?;
         }
@@ -287,17 +303,19 @@ impl Files {
     /// Completes the job's files after the program has exited. Returns those that must be synced
     /// before the job counts as finished.
     pub fn finish(&mut self) -> Result<Unsynced> {
-        // Write the unterminated lines that were held back while repeated appends were filtered.
+        // After a rollback, a filter drops the lines that the program appends to a shared log file
+        // for the second time. Write the unterminated last lines that those filters still hold.
         self.recorder.finish_shared_logs()?;
         // Remove the symbolic links that have stood in for the old paths of a moved job directory.
         for path in &self.former_paths {
             former_paths::remove_link(path);
         }
-        // Report where the scratch files are, if the job has changed hosts.
+        // If the job has changed hosts, warn the user that its scratch files are on this one.
         let changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         self.inventory
             .lock()
             .report_remaining(&*self.recorder.host, changes);
+        // Report the final path of the job's directory, if it has moved.
         self.publish_root()?;
         self.recorder.finish()
     }

@@ -1,4 +1,7 @@
 //! Deletes Plurix's hidden files: expired backups, and everything once the job has ended.
+//!
+//! *Backups* are the old contents and deleted files that a rollback needs. They are in hidden
+//! backup directories. `root` is the job's directory.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -55,14 +58,16 @@ impl Files {
     /// Deletes the `backups` directories and all other hidden files that Plurix has created for a
     /// job that has ended. Returns a warning for the user if one of the directories remains.
     fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) -> Option<String> {
-        let top = root.resolve(&Location::default());
-        if !nfs::is_local(&top) {
+        let job_directory = root.resolve(&Location::default());
+        if !nfs::is_local(&job_directory) {
             // On NFS, an open file can have kept an earlier execution from deleting a backup
             // directory. Find such directories by their names.
             let prefix = root.history.hidden_name("");
-            let paths = readable_entries(top).map(|entry| entry.path());
+            let paths = readable_entries(job_directory).map(|entry| entry.path());
             backups.extend(paths.filter(|path| has_name_prefix(path, &prefix) && path.is_dir()));
         }
+
+        // Delete the file that marks the undo log's position, and the job's table in `/dev/shm`.
         Marker::remove(root);
         GrantTable::remove(root);
 
@@ -77,7 +82,10 @@ impl Files {
             std::thread::sleep(SILLY_DELETE_DELAY);
             Self::delete_backups(backups.clone());
         }
+
+        // A restore may have mounted substitutes for temporary directories. Remove the empty ones.
         remove_mounted_directories(root);
+
         backups
             .iter()
             .find(|path| path.exists())

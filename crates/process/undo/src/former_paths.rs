@@ -59,7 +59,9 @@ impl Files {
             let Some(index) = unchecked_former_paths.iter().position(leads_through) else {
                 continue;
             };
+            // Later steps may match the same former path, which needs to be linked only once.
             let old = unchecked_former_paths.remove(index);
+            // If the job's directory has been deleted, there is nothing to link to.
             let Some(root) = self.root.path() else {
                 continue;
             };
@@ -85,6 +87,7 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent()
         && !old.exists()
     {
+        // Create the missing parents, but only below directories that can be trusted.
         let nearest_existing = parent.ancestors().find(|ancestor| ancestor.exists());
         check_owners(nearest_existing.unwrap_or(parent), root)?;
         DirBuilder::new()
@@ -106,6 +109,8 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
             old.display()
         ));
     }
+
+    // Whichever process has created `old`, it must be trusted and lead to the job's directory.
     check_owners(old, root)?;
     if !FileId::of(&old.metadata()?).is_same_inode(FileId::of(&root.metadata()?)) {
         return Err(io::Error::other("its name is taken"));

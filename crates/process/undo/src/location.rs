@@ -187,8 +187,9 @@ pub struct Root {
 }
 
 impl Root {
-    /// Wraps a descriptor of the job's working directory. It counts as unrelated to the one in
-    /// which the job was started, unless the caller establishes otherwise.
+    /// Wraps `directory`, a descriptor of the job's working directory. Nothing shows yet that this
+    /// is the directory in which the job was started, so `is_unrelated` starts out set. `open`
+    /// overrides that default after it has compared inode numbers.
     fn new(directory: File) -> Self {
         Self {
             directory: directory.into(),
@@ -223,8 +224,12 @@ impl Root {
         self
     }
 
-    /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
-    /// the user last resumed the job. They differ if the user has copied the directory.
+    /// Opens the job's working directory at `path`, and tells by its inode number whether it is the
+    /// original, a copy that the user has made, or an unrelated directory with the same path, as on
+    /// another host's own disk.
+    ///
+    /// `inodes` are the inode numbers of the directories in which the job was started, and in which
+    /// the user last resumed it. They differ if the user has resumed the job in a copy.
     pub fn open(path: &Path, inodes: [u64; 2]) -> std::io::Result<Self> {
         let [at_start, at_resumption] = inodes;
         let directory = open_directory(path)?;

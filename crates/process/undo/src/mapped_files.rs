@@ -1,11 +1,16 @@
 //! Finds the modified pages of large mapped files outside a checkpoint's pause.
 //!
-//! A survey knows bytes that equal their backup, and its caller removes the pages to which the
-//! program stores meanwhile. One that begins with the epoch *tracks* its files: all bytes are equal
-//! at that time, so the cost is that of the modified pages. One that begins later compares them.
+//! A mapped file's *backup* has its contents at the last checkpoint, which started the current
+//! *epoch*. The next checkpoint must find the bytes that differ from the backup. A *survey* finds
+//! equal bytes while the program runs, and its caller removes the pages to which the program stores
+//! meanwhile (*page tracking*). A survey that begins with the epoch *tracks* its files: all bytes
+//! are equal at that time, so nothing is read. A survey that begins later compares the files.
+//!
+//! The *recorder* intercepts the program's system calls on files. The *inventory* has the checksums
+//! and stored pages of the files that a checkpoint depends on.
 //!
 //! **Invariant**: the result for a file is used only if no system call has changed it meanwhile.
-//! Requests reveal those of the program, and inotify those of other processes.
+//! The recorder reveals those of the program, and inotify those of other processes.
 //!
 //! Another process's stores cause an event only when it has closed and unmapped the file. A tracked
 //! file must therefore also be *exclusive* when the survey ends: the kernel grants a write lease on
@@ -150,6 +155,7 @@ impl Files {
     /// pause.
     ///
     /// Call this while the program is paused, with the files that it has mapped for writing.
+    /// `epoch` is `New` if this pause has just taken a checkpoint, and `Current` otherwise.
     pub fn begin_survey<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,
@@ -160,6 +166,7 @@ impl Files {
         if epoch == Epoch::Current {
             self.end_survey(None);
         }
+
         let mut names = BTreeMap::new();
         let mut files = BTreeMap::new();
         for location in BTreeSet::from_iter(mapped) {
@@ -168,7 +175,8 @@ impl Files {
             };
             let is_watched = self.surveys.watch(id, &handle);
             let mut state = self.recorder.state();
-            // The saved contents of the file at the last checkpoint, or none.
+            // The backup is part of the `claim`, the undo log's record of the file's old state.
+            // Without a claim it is empty, so the survey finds no equal bytes.
             let backup = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
                 Some(claim) => claim.contents.clone(),
                 None => BeforeImage::new(0),
@@ -183,6 +191,8 @@ impl Files {
             if is_watched && epoch == Epoch::New {
                 surveyed.unchanged = surveyed.backed_up_ranges();
                 self.surveys.tracked.insert(id);
+                // The inventory need not assume that the whole file changes, because `end_survey`
+                // reports the modified bytes.
                 state.inventory_changes.on_tracked(id);
             }
             names.insert(location.clone(), id);
@@ -198,12 +208,11 @@ impl Files {
         }
     }
 
-    /// Returns whether `survey`, which knows the unchanged bytes of large mapped files, still holds
-    /// for all of them. It does not for a file that a system call or another process may have
-    /// written, and such files are excluded from its result.
+    /// Invalidates the results of `survey` for the files that another process may have written.
+    /// Returns whether the results for all of its files are still valid.
     ///
     /// Call this while the program is paused, also before [`checkpoint`](Self::checkpoint).
-    /// `descriptions` are the open file descriptions behind its mappings, as far as they are known.
+    /// `descriptions` are the open files from which the program has made its mappings, if known.
     pub fn validate<'a>(
         &mut self,
         survey: &Survey,
@@ -220,6 +229,9 @@ impl Files {
                 maybe_shared.remove(&id);
             }
         }
+
+        // `end_survey` uses only the results for the files in this set. The recorder has already
+        // removed those that the program has changed with a system call.
         let valid = &mut self.recorder.state().surveyed;
         valid.retain(|id| !maybe_shared.contains(id));
         // A process that has already closed the file again has left an inotify event.
@@ -227,10 +239,15 @@ impl Files {
         survey.files.keys().eq(valid.iter())
     }
 
-    /// Ends the search for unchanged bytes in large mapped files while the program is paused.
-    /// Returns the bytes of each file that are known to equal their backup. With `None`, or for a
-    /// file that a system call or another process has changed meanwhile, no bytes are known.
+    /// Ends the current survey while the program is paused, and reports the modified bytes of the
+    /// tracked files to the inventory.
+    ///
+    /// Returns the bytes of each file that are known to equal their backup. No bytes are known for
+    /// a file that a system call or another process has changed meanwhile, or if `survey` is
+    /// `None`, which discards the results.
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
+        // The recorder has removed the files that the program has changed with a system call from
+        // this set. Inotify reveals the writes of other processes.
         let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
         self.surveys.remove_written_files(&mut valid);
         let mut unchanged = BTreeMap::new();
@@ -239,8 +256,9 @@ impl Files {
                 unchanged.insert(id, surveyed.unchanged);
             }
         }
-        // For files with page tracking, the inventory waits for this report to learn which of its
-        // checksums and stored pages are outdated.
+
+        // The inventory has no other way to learn which checksums and stored pages of a tracked
+        // file are outdated. Without a valid result, all of them are.
         for id in std::mem::take(&mut self.surveys.tracked) {
             let known_unchanged = unchanged.entry(id).or_default();
             let changed = RangeSet::from(0..u64::MAX).difference(known_unchanged);

@@ -239,7 +239,8 @@ impl Lines {
         self.current.extend_from_slice(part);
         if !part.last().is_some_and(is_line_end) {
             // Hold an incomplete line back until the program has repeated all earlier output,
-            // including the `unfinished` line with which that ended.
+            // including the `unfinished` line with which that ended. `emit` then writes only the
+            // bytes after `unfinished`.
             let has_caught_up =
                 self.remaining.is_empty() && self.current.starts_with(&self.unfinished);
             if has_caught_up {
@@ -250,7 +251,7 @@ impl Lines {
         let key = self.key(&self.current);
         match self.remaining.remove(&key) {
             Some(count) => {
-                // The line is a repetition, and is dropped.
+                // The line is a repetition: drop it, and count one earlier line as matched.
                 if count > 1 {
                     self.remaining.insert(key, count - 1);
                 }

@@ -1,4 +1,7 @@
 //! Writes the program's files to disk before a checkpoint that depends on them commits.
+//!
+//! The *recorder* writes the program's changes to files to the undo log (`journal`). A rollback
+//! syncs files too, but has no recorder.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -52,6 +55,7 @@ impl Unsynced {
             Ok(stat) if self.is_full() => self.add_file_system(stat.id.device, path),
             // Other kinds of objects cannot be synced.
             Ok(stat) if !stat.is_file() && !stat.is_directory() => {}
+            // This is a file or a directory, or its type is unknown because `statx` has failed.
             _ => self.handles.push(handle),
         }
         true
@@ -90,7 +94,7 @@ impl Unsynced {
     /// their changes durable, and empties this set.
     ///
     /// # Errors
-    /// [`Error::WritesLost`] if this or an earlier sync has failed (invariant 7).
+    /// [`Error::WritesLost`] if this or an earlier sync has failed.
     pub fn sync(&mut self) -> Result<()> {
         if let Err(cause) = self.sync_files() {
             let error =

@@ -25,7 +25,8 @@ use super::{
 ///
 /// The bundle has the length of a manifest, the manifest, and then the executable (for a script,
 /// its interpreter), the script, the dynamic loader and the libraries. The manifest locates these
-/// files, and has the settings that the program inherits from this process.
+/// files. It also has the job's `options`, the kind of its standard `input`, and the settings that
+/// the program inherits from this process.
 ///
 /// # Errors
 /// [`BundleError::Unsupported`] for a setuid executable, or a missing library or interpreter.
@@ -35,6 +36,7 @@ pub fn bundle(
     input: &crate::Input,
     options: BundleOptions,
 ) -> Result<Vec<u8>, BundleError> {
+    // Find the ELF file to execute: the program itself, or the interpreter of a script.
     let interpreter = if script::is_script(contents) {
         Some(script::resolve(path)?)
     } else {
@@ -56,6 +58,7 @@ pub fn bundle(
         libraries: Vec::new(),
         options,
         input: input.kind.clone(),
+        // The program sees terminals only if this process stays to print its output.
         terminals: if options.is_attached {
             [stdout(), stderr()].map(terminal_size)
         } else {
@@ -63,9 +66,12 @@ pub fn bundle(
         },
         limits: plurix_checkpointer::limits().map_err(file_error(elf_path))?,
         umask: umask(),
+        // The host that runs the job compares its CPU and its working directory with these.
         cpu: CpuFeatures::of_host(),
         directory_inode: fs::metadata(".").map_err(file_error(Path::new(".")))?.ino(),
     };
+
+    // Add the script, if the program is one.
     if let Some(interpreter) = &interpreter {
         manifest.script = Some(Script {
             interpreter: elf_path
@@ -76,6 +82,8 @@ pub fn bundle(
             contents: Some(append_file(&mut files, path)?),
         });
     }
+
+    // Add the loader and the libraries, unless the executable is static.
     if let Some(path_range) = loader_path_range {
         let loader = Path::new(OsStr::from_bytes(&elf[path_range.clone()]));
         manifest.loader = Some(DynamicLoader {

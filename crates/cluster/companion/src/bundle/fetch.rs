@@ -3,6 +3,8 @@
 //! A *bundle* has a job's executable, script, dynamic loader and libraries from the submitting
 //! host. Its *manifest* has the byte range of each. A library is *unloaded* until the program's
 //! dynamic loader has asked for it.
+//!
+//! The *heap* is the cluster's shared memory, and a `Station` is this process's connection to it.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -41,8 +43,8 @@ impl Bundle {
     /// only the manifest, which locates the files; those are fetched when they are needed.
     pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
         let mut read = |range| {
-            let bytes = bundle.range(range).ok_or_else(truncated)?;
-            let bytes = station.transaction(|tx| Ok(tx.get(bytes)?.to_vec()));
+            let pointer = bundle.range(range).ok_or_else(truncated)?;
+            let bytes = station.transaction(|tx| Ok(tx.get(pointer)?.to_vec()));
             bytes.map_err(host_error)
         };
 
@@ -52,8 +54,8 @@ impl Bundle {
         header.copy_from_slice(&read(0..HEADER_BYTES)?);
         let manifest_end = HEADER_BYTES.saturating_add(u64::from_le_bytes(header) as usize);
         let manifest: Manifest = FORMAT.decode(&read(HEADER_BYTES..manifest_end)?)?;
-
         let files = bundle.range(manifest_end..bundle.len());
+
         // Initially, the program has yet to load every library. `/etc/ld.so.cache` is stored among
         // them, but does not count, because the program need not read it.
         let is_library = |index: &usize| manifest.libraries[*index].path != LOADER_CACHE;
@@ -184,14 +186,15 @@ fn truncated() -> Error {
     host_error(CompanionError::TruncatedBundle)
 }
 
-/// Copies `bytes` from the heap to an in-memory file.
+/// Copies `bytes` from the heap to a new in-memory file that can be executed. `name` is only the
+/// label that `/proc` shows for the file.
 pub(crate) fn memory_file(station: &mut Station, name: &OsStr, bytes: Ptr<[u8]>) -> Result<File> {
-    // The kernel limits the length of the name.
+    // `memfd_create` rejects names of more than 249 bytes, so stay well below that.
     let name = &name.as_bytes()[..name.len().min(200)];
     // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
     let create = |flags| memfd_create(name, MemfdFlags::CLOEXEC | flags);
-    let file = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()));
-    let mut file = File::from(file.map_err(host_error)?);
+    let created = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()));
+    let mut file = File::from(created.map_err(host_error)?);
     for chunk in station.read_chunks(bytes) {
         file.write_all(&chunk.map_err(host_error)?)
             .map_err(host_error)?;

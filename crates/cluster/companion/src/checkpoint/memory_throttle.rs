@@ -24,9 +24,11 @@ const SLEEP_PERIODS_MAX: u64 = 50;
 /// Runs `upload`, and meanwhile keeps a checkpoint's copies of the program's pages from exhausting
 /// the memory. The copies grow whenever the running program writes to a page.
 ///
-/// Two threads watch the available memory. The *throttle* pauses the program while memory is short.
-/// If memory is nearly exhausted all the same, the *guard* calls `discard`, which must free all
-/// copies, so that the checkpoint fails instead of the job.
+/// Two threads watch the available memory. Below `budget.floor`, the *throttle* pauses the program.
+/// Below half of `budget.reserve`, the *guard* calls `discard`, which must free all copies, so that
+/// the checkpoint fails instead of the job.
+///
+/// Returns the result of `upload`. Fails if a thread cannot start, or if the throttle fails.
 pub(super) fn upload_with_memory_guard<T>(
     tracer: &TracerThread,
     discard: impl FnOnce() + Send,
@@ -47,10 +49,10 @@ pub(super) fn upload_with_memory_guard<T>(
         };
 
         let builder = || std::thread::Builder::new().name("plurix-memory".to_owned());
-        let throttle_thread = builder().spawn_scoped(scope, run_throttle);
-        let guard_thread = builder().spawn_scoped(scope, run_guard);
-        guard_thread.map_err(spawn_error)?;
-        let throttle_thread = throttle_thread.map_err(spawn_error)?;
+        let throttle_spawned = builder().spawn_scoped(scope, run_throttle);
+        let guard_spawned = builder().spawn_scoped(scope, run_guard);
+        guard_spawned.map_err(spawn_error)?;
+        let throttle_thread = throttle_spawned.map_err(spawn_error)?;
 
         let result = upload();
 
@@ -92,12 +94,12 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
     Ok(())
 }
 
-/// Polls until fewer than `floor` bytes of memory are available, and then returns `true`. Returns
+/// Polls until less memory than `threshold_bytes` is available, and then returns `true`. Returns
 /// `false` if `end` disconnects first, which means that the checkpoint's upload has ended.
-fn wait_for_shortage(floor: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
+fn wait_for_shortage(threshold_bytes: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
     let mut delay = Duration::ZERO;
     while sleep_while_uploading(delay, end) {
-        let Some(margin) = available_memory().checked_sub(floor) else {
+        let Some(margin) = available_memory().checked_sub(threshold_bytes) else {
             return true;
         };
         // Check again when the margin could be gone, assuming that the program consumes at most

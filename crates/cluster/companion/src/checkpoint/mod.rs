@@ -6,6 +6,12 @@
 //! A job has three *journals* in the heap: the undo log of its files, its input, and its output.
 //! The *tracker* finds the pages that the program has modified. The *fallback* is a restored
 //! checkpoint that is retained for a while, in case the restore has damaged the program.
+//!
+//! - The *heap* is the cluster's shared memory. *Page servers* store it and the checkpoints.
+//! - A *backup* preserves a file that the program has overwritten or deleted, for a rollback.
+//! - The *page map* translates addresses to the page numbers under which pages are stored. It
+//!   *pins* the fallback's pages, so that later checkpoints do not overwrite them.
+//! - A *station* is a compute node's process. The program's threads may run on several.
 
 mod last_upload;
 mod memory_throttle;
@@ -117,10 +123,15 @@ impl Checkpointer {
 
     /// After a restore, makes the next checkpoints retain the restored one as their *fallback*. If
     /// the restore turns out to have damaged the program, the job can return to it. All pages of
-    /// the program must be loaded before this call.
+    /// the program must be loaded before this call, because it may change the page map.
+    ///
+    /// If there is no usable fallback, makes sure that the page map pins no pages.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored_number {
+            // The number of this start lets a later restore tell whether it has failed.
             let start_count = self.shared.heap.state()?.starts;
+            // This pins the restored pages, or keeps the fallback that the restored checkpoint
+            // has itself. It returns `None` if an older, unusable fallback is still pinned.
             self.fallback = Fallback::after_restore(
                 self.fallback,
                 number,
@@ -161,12 +172,14 @@ impl Checkpointer {
         self.tracer.call(|tree, _| tree.resume())
     }
 
-    /// Uploads and commits one checkpoint of a program that has `resident_pages` in memory, and
-    /// records its size as an estimate for the next one. A failed upload is abandoned.
+    /// Prepares, uploads and commits one checkpoint, or abandons it if that fails. Records the
+    /// outcome and the program's `resident_pages`, from which the next checkpoint is planned. Also
+    /// warns the user if checkpoints take too much time.
     ///
-    /// After an error or a blocking checkpoint the program may still be paused, so the caller must
+    /// After an error or a final checkpoint the program may still be paused, so the caller must
     /// resume it.
     fn checkpoint(&mut self, resident_pages: u64) -> Result<(), CheckpointError> {
+        // Extend the tracking to new mappings. This also counts the stations that must upload.
         let station_count = self.call_with_tracker(track_new_mappings)?;
         // The program's modified files stay open until a commit syncs them. Sync them now if failed
         // checkpoints have left too many, so that descriptors do not run out.
@@ -183,6 +196,7 @@ impl Checkpointer {
             }
         }
 
+        // The store returns a warning, once, if checkpoints exceed the default overhead.
         if let Some(warning) = self.writer.store.take_warning() {
             let text = format!("warning: {warning}");
             self.shared.heap.notify(tag::WARNING, &text)?;
@@ -224,8 +238,8 @@ impl Checkpointer {
     }
 
     /// Pauses the program, and captures all of a checkpoint but its pages: the state of the
-    /// processes, the unpublished output, and the positions in the undo log, the input and the
-    /// output. The program stays paused.
+    /// processes, the output that is not in the heap yet, and the positions in the three journals.
+    /// Also notes the modified files, which the commit must sync. The program stays paused.
     ///
     /// The caller has read the `mapping_flags` of each process in advance, to shorten the pause.
     fn pause_and_capture(&mut self, mapping_flags: Vec<(i32, MappingFlags)>) -> Result<State> {
@@ -243,6 +257,7 @@ impl Checkpointer {
         self.unsynced_files.append(modified_files);
 
         let input_position = match lock(&self.shared.input).as_ref() {
+            // The feeder writes the input to the program's pipe, and knows how much was read.
             Some(feeder) => feeder.consumed()?,
             // Standard input is not a stream, so its journal is unused.
             None => 0,
@@ -264,14 +279,16 @@ impl Checkpointer {
         })
     }
 
-    /// Completes a checkpoint whose program pages have been uploaded: uploads its `state` and its
-    /// page map, which translates addresses to stored page numbers, and commits it.
+    /// Completes a checkpoint whose program pages have been uploaded: frees the stored pages that
+    /// the program no longer has, uploads the `state` and the page map, syncs the program's files,
+    /// commits, and runs `on_commit`. Fails with `NotStored` if the checkpoint has been abandoned.
     fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
         self.writer.free_unused_pages(&state.index.pages)?;
         self.writer.send_metadata(&state)?;
         // The program's files must be durable before a checkpoint that relies on them is.
         self.unsynced_files.sync().map_err(Error::from)?;
 
+        // The page servers answer with the pages that the next checkpoint should store again.
         let Some(numbers_to_rewrite) = self.writer.store.commit().map_err(host_error)? else {
             return Err(NotStored);
         };
@@ -290,12 +307,15 @@ impl Checkpointer {
         if !self.is_final {
             self.resume_program()?;
         }
+        // With `--hold-output`, output waits until a checkpoint covers it. Release that part now.
         lock(&self.shared.output).release(state.output.accepted_bytes());
 
+        // Prepare the next checkpoint.
         self.writer.on_commit(state.index.pages);
         let pages_to_rewrite = self.writer.map.plan_rewrite(numbers_to_rewrite);
         self.include_in_next_checkpoint(&pages_to_rewrite);
 
+        // Free the rollback data up to the oldest checkpoint to which the job may still return.
         let previous_positions = self.journal_positions;
         self.journal_positions = state.positions;
         let oldest_needed = match self.fallback {
@@ -327,6 +347,8 @@ impl Checkpointer {
             heap.sync()?;
             Files::delete_backups(backups);
         }
+
+        // Publish the progress. The same transaction reads the job's state for the code below.
         let job = heap.transaction(|tx, job| {
             tx.set(self.progress, self.writer.store.count())?;
             Ok(*job)

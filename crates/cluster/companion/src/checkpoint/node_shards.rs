@@ -12,6 +12,10 @@
 //! Only page numbers and *digests*, the hashes by which unchanged pages are recognized, pass
 //! through the home. The leading page server commits the checkpoint once all shards are stored.
 //!
+//! Each station caches pages of the process, and exactly one station *owns* each cached page. A
+//! *snapshot* is a copy-on-write copy of such pages. The `tracer` is the home's thread that
+//! controls the program and exchanges messages with the nodes.
+//!
 //! **Invariant**: an uploader completes its shard only after it has seen every assigned page.
 
 use std::ops::Range;
@@ -92,12 +96,13 @@ pub(super) struct RemotePages {
 }
 
 impl RemotePages {
-    /// Makes each station take a snapshot of the dirty, `cached` pages that it owns, while the
-    /// program is paused. The nodes start to upload theirs to the checkpoint that `ticket`
+    /// Makes each station take a snapshot of its *share* of the `cached` pages, while the program
+    /// is paused. The nodes start to upload their shares to the checkpoint that `ticket`
     /// identifies. The home does so later, in `send_home_share`.
     ///
-    /// `pages_by_node` has the pages that each station owns, the home's first. It and `cached` have
-    /// addresses of the process. Adding `base` gives those in the checkpoint.
+    /// `cached` has the modified pages in the caches of all stations. `pages_by_node` has the pages
+    /// that each station owns, the home's first. Both have addresses of the process, and adding
+    /// `base` gives those in the checkpoint.
     pub(super) fn snapshot(
         ticket: CheckpointTicket,
         pages_by_node: &[RangeSet],
@@ -106,14 +111,15 @@ impl RemotePages {
         writer: &mut PageWriter,
         tracer: &TracerThread,
     ) -> Result<Self> {
+        // Divide the pages by owner, and prepare the orders for each node.
         let mut shares = Vec::new();
-        for (node, owned) in (0..).zip(pages_by_node) {
+        for (shard_index, owned) in (0..).zip(pages_by_node) {
             let share = cached.intersection(owned);
-            let is_home = node == 0;
+            let is_home = shard_index == 0;
             let orders = if is_home {
                 Vec::new()
             } else {
-                delegate_shard(writer, ticket, node, &share, base)?
+                delegate_shard(writer, ticket, shard_index, &share, base)?
             };
             shares.push((share, orders));
         }
@@ -121,6 +127,8 @@ impl RemotePages {
         let total_bytes: u64 = shares.iter().map(|(share, _)| share.len()).sum();
         assert_eq!(total_bytes, cached.len(), "each page has one owner");
         let home_bytes = shares.first().map_or(0, |(share, _)| share.len());
+
+        // Send each station its share and its orders, which starts the snapshots and the uploads.
         tracer.call(move |tree, _| tree.begin_remote_snapshot(shares))?;
         Ok(Self {
             pages: shift_all(cached, base),
@@ -139,6 +147,7 @@ impl RemotePages {
         let mut sent_bytes = 0;
         let mut remaining_bytes = self.home_bytes;
         while remaining_bytes > 0 {
+            // This blocks until the next parts of the snapshot are available.
             let parts = tracer.call(|tree, host| tree.read_remote_snapshot(host))?;
             // The snapshot has ended although pages are missing, so treat the program as gone.
             if parts.is_empty() {
@@ -146,6 +155,7 @@ impl RemotePages {
             }
             for part in parts {
                 remaining_bytes -= part.pages.bytes() as u64;
+                // Send each range of consecutive pages. `send` omits the unchanged ones.
                 for (process_addresses, contents) in part.shared_runs() {
                     let checkpoint_addresses = shift(process_addresses, self.base);
                     sent_bytes += writer.send(&checkpoint_addresses.into(), contents)?;
@@ -156,16 +166,17 @@ impl RemotePages {
     }
 
     /// Waits until all nodes have uploaded their shards, and returns the total bytes. Records the
-    /// digests that they report, so that the next checkpoint can skip unchanged pages.
+    /// digests that they report, so that the next checkpoint can skip unchanged pages, and adds
+    /// their progress to the job's status. Fails with `NotStored` if a node abandons its shard.
     pub(super) fn await_shards(&self, writer: &mut PageWriter, tracer: &TracerThread) -> Uploaded {
         let mut pending_shards = self.node_count;
         let mut sent_bytes = 0;
         while pending_shards > 0 {
-            let (reports, can_report_more) =
+            let (reports, is_any_node_uploading) =
                 tracer.call(|tree, host| tree.read_upload_reports(host))?;
             for report in reports {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
-                    Report::Progress(pages) => writer.store.add_uploaded(pages),
+                    Report::Progress(page_count) => writer.store.add_uploaded(page_count),
                     Report::Stored(changed, digests) => {
                         sent_bytes += changed.len();
                         writer.map.merge_delegated(&changed, digests);
@@ -174,7 +185,8 @@ impl RemotePages {
                     Report::End { is_complete: false } => return Err(CheckpointError::NotStored),
                 }
             }
-            if pending_shards > 0 && !can_report_more {
+            // A shard is missing, but no report can follow, so treat the program as gone.
+            if pending_shards > 0 && !is_any_node_uploading {
                 return Err(Error::Gone.into());
             }
 
@@ -315,6 +327,7 @@ impl Shard {
 
         self.missing_bytes -= contents.pages.bytes() as u64;
         let mut extents = Vec::new();
+        // Compare each range of consecutive pages with the digests of the previous checkpoint.
         for (process_addresses, bytes) in contents.shared_runs() {
             let pages = RangeSet::from(shift(process_addresses, self.base));
             extents.extend(self.map.changed_extents(&pages, bytes, NO_CAPACITY)?);
@@ -323,8 +336,8 @@ impl Shard {
         // The home gets the count of these pages as progress, and their addresses at the end.
         for (numbers, _) in &extents {
             self.unreported_pages += numbers.len() as u64;
-            for (_, addresses) in self.map.addresses_of(numbers.clone()) {
-                self.changed.extend(addresses);
+            for (_, addresses_if_assigned) in self.map.addresses_of(numbers.clone()) {
+                self.changed.extend(addresses_if_assigned);
             }
         }
         Ok(extents)
@@ -359,6 +372,7 @@ impl UploadThread {
             self.snapshot_number = snapshot_number;
             self.shard = Some(Shard::default());
         }
+        // `advance_shard` puts the shard back unless it ends, so `None` means that it has ended.
         match self.shard.take() {
             Some(shard) => self.advance_shard(shard, event),
             None => Ok(()),
@@ -428,6 +442,7 @@ impl UploadThread {
     /// the station that takes the checkpoint which pages have changed, and their digests, which the
     /// next checkpoint compares with. If the checkpoint has been abandoned, reports a failure.
     fn complete(&mut self, mut shard: Shard) -> Result<()> {
+        // `end_shard` returns `false` if the checkpoint has been abandoned.
         let is_complete = self.store.end_shard().map_err(host_error)?;
         self.report(&Report::Progress(shard.unreported_pages))?;
 

@@ -63,7 +63,8 @@ impl ObstacleWarnings {
     }
 
     /// Checks the running program for an *obstacle*, which is state that a checkpoint cannot
-    /// restore, and warns the user about one that persists for a grace period.
+    /// restore, and warns the user about one that persists for a grace period. Also looks for lock
+    /// files that the program has released, which can make a checkpoint due early.
     ///
     /// Does nothing before the next check is due, or if a warning has been printed since the latest
     /// checkpoint.

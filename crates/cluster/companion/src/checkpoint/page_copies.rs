@@ -3,6 +3,9 @@
 //!
 //! A page is in one of three places: in a *buffer*, in a copy-on-write *fork* of its process, or,
 //! if the program's threads are distributed, in a snapshot of a station's cache (a *remote* page).
+//!
+//! A *station* is a compute node's process. The *tracker* finds and reads the program's modified
+//! pages. Sets of pages are sets of addresses, so their `len` is in bytes.
 
 use std::sync::{Arc, Mutex};
 
@@ -38,6 +41,7 @@ impl Buffered {
         if buffer.len() < length {
             // Free the old buffer first, because there may not be memory for both.
             drop(buffer);
+            // The pages of this buffer are faulted in already, so the copy causes no page faults.
             buffer = resident_buffer(length);
         }
         buffer.truncate(length);
@@ -77,6 +81,8 @@ pub(super) struct Snapshots {
 impl Snapshots {
     /// Uploads all copies that are on this station: its share of the remote pages, the `buffered`
     /// pages, and those in the forks. Returns the number of sent bytes.
+    ///
+    /// If the copies are large, the available memory is watched meanwhile, according to `budget`.
     pub(super) fn send_with_buffer(
         &self,
         buffered: &Buffered,
@@ -84,15 +90,17 @@ impl Snapshots {
         writer: &mut PageWriter,
         tracer: &TracerThread,
     ) -> Uploaded {
-        let mut send = || -> Uploaded {
+        let mut send_all = || -> Uploaded {
             let mut sent_bytes = self.remote.send_home_share(writer, tracer)?;
             sent_bytes += buffered.send(writer)?;
             sent_bytes += self.send_forks(writer, tracer)?;
             Ok(sent_bytes)
         };
-        // Small copies cannot exhaust the memory, so they need no monitoring.
-        if self.forks.pages().len() + buffered.pages.len() < FORK_BYTES_MIN {
-            return send();
+
+        // Copies that are too small to be worth a fork cannot exhaust the memory either.
+        let copied_bytes = self.forks.pages().len() + buffered.pages.len();
+        if copied_bytes < FORK_BYTES_MIN {
+            return send_all();
         }
 
         // Pause the program while memory is short, and as a last resort discard the copies.
@@ -100,7 +108,8 @@ impl Snapshots {
             self.forks.kill();
             buffered.free();
         };
-        memory_throttle::upload_with_memory_guard(tracer, discard, budget, send)?
+        // `?` returns an error of the monitoring, and leaves the result of `send_all`.
+        memory_throttle::upload_with_memory_guard(tracer, discard, budget, send_all)?
     }
 
     /// Uploads the pages of the forks, and returns the number of sent bytes. The forks release each
@@ -168,7 +177,8 @@ fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> R
     let buffers = buffer.chunks_mut(bytes_per_thread as usize);
     let mut parts = pages.chunks(bytes_per_thread).into_iter().zip(buffers);
 
-    // The set of unreadable pages that `read` returns is not needed here.
+    // `tracker.read` fills unreadable pages with zeros, such as those beyond the end of a mapped
+    // file. They are stored like that, so the set of them that it returns is dropped.
     let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
     std::thread::scope(|scope| {
         // This thread copies the first part itself.

@@ -136,7 +136,8 @@ impl PageMap {
     /// `bytes` overwrite the pages with zeros.
     ///
     /// Returns *extents*: ranges of a checkpoint's page numbers, with their bytes. Omits the pages
-    /// that are stored already, and assigns new page numbers below `capacity` where necessary.
+    /// whose digests show that they are stored already, and updates the digests of the others.
+    /// Assigns new page numbers below `capacity` where necessary.
     pub(crate) fn changed_extents(
         &mut self,
         pages: &RangeSet,
@@ -147,6 +148,7 @@ impl PageMap {
         // Page numbers are contiguous only within a chunk, so handle one chunk at a time.
         for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
             let part_length = (part.end - part.start) as usize;
+            // The `min` matters only for empty `bytes`, which give each part empty contents.
             let part_bytes = bytes.split_to(part_length.min(bytes.len()));
             let changed = self.record_contents(part.clone(), &part_bytes);
             for addresses in changed.iter() {
@@ -191,7 +193,8 @@ impl PageMap {
     /// Returns the page numbers under which a checkpoint stores new contents of `addresses`, which
     /// lie within one chunk of page numbers. Allocates the chunk below `capacity` if it is new.
     ///
-    /// While the base layer is pinned, this adds `addresses` to the overlay instead.
+    /// While the base layer is pinned, the numbers come from a chunk of the overlay, and the map
+    /// records that `addresses` are now stored there.
     fn assign_numbers(&mut self, addresses: Range<u64>, capacity: u32) -> Result<Range<u32>> {
         // The stored form of this map never moves, because a restore must find it without a map.
         let is_map_itself = (MAP_ADDRESS..STATE_ADDRESS).contains(&addresses.start);
@@ -304,9 +307,10 @@ impl PageMap {
         &self,
         numbers: Range<u32>,
     ) -> impl Iterator<Item = (Range<u32>, Option<Range<u64>>)> {
-        let numbers = u64::from(numbers.start)..u64::from(numbers.end);
-        split(numbers, CHUNK_PAGES.into()).map(|part| {
-            let part = part.start as u32..part.end as u32;
+        // `split` works on 64-bit ranges.
+        let wide_numbers = u64::from(numbers.start)..u64::from(numbers.end);
+        split(wide_numbers, CHUNK_PAGES.into()).map(|wide_part| {
+            let part = wide_part.start as u32..wide_part.end as u32;
             let Some(key) = self.key_of(part.start) else {
                 return (part, None);
             };

@@ -1,5 +1,14 @@
 //! Reads pages from a stored checkpoint, and defines the format of the values that a checkpoint
 //! stores as further pages.
+//!
+//! The store knows pages by *page number*. The *page map* translates between those and addresses,
+//! in *chunks* within which both are contiguous. It also has a *digest* (hash) of each stored page.
+//!
+//! The two values are the page map at `MAP_ADDRESS`, and the state after it at `STATE_ADDRESS`:
+//!
+//! ```text
+//!   header with the format's name and version │ total length │ value │ padding to whole pages
+//! ```
 
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -67,7 +76,8 @@ impl PageSource for Source<'_> {
     }
 
     /// Waits until requested pages of the checkpoint arrive, or until a descriptor in `wake` is
-    /// readable. Returns the pages that have arrived, with their addresses.
+    /// readable. Returns the pages that have arrived, with their addresses, and records their
+    /// digests in the page map.
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
         let mut pages = Vec::new();
         for (numbers, bytes) in self.store.receive(wake).map_err(host_error)? {
@@ -88,7 +98,10 @@ impl PageSource for Source<'_> {
 /// Serializes `value`, so that a checkpoint can store it like memory at `address`. Returns the
 /// addresses, and the bytes, which are padded to whole pages. Their total length precedes the
 /// value, so that a reader learns from the first page how many more to fetch.
+///
+/// Fails if the value is the page map, and does not fit into its range of addresses.
 pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
+    // The length is known only after encoding, so encode zeros in its place.
     let length_placeholder = Length::default();
     let mut bytes = FORMAT.encode(&(length_placeholder, value))?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
@@ -99,7 +112,8 @@ pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, 
     }
     bytes.resize(length as usize, 0);
 
-    // Fill in the placeholder. `wrap` prepends the same header with which `bytes` already start.
+    // Fill in the placeholder, which follows the format's header. `wrap` returns that same header
+    // followed by the length, so overwriting the start of `bytes` changes only the placeholder.
     let header_and_length = FORMAT.wrap(&length.to_le_bytes());
     bytes[..header_and_length.len()].copy_from_slice(&header_and_length);
     Ok(((address..address + length).into(), bytes.into()))

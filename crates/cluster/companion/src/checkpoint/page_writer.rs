@@ -76,11 +76,14 @@ impl PageWriter {
             self.send(&pages, Bytes::new())?;
         }
 
-        // Other stored pages have lost their addresses, and are known only by their page numbers.
+        // The map has also queued page numbers that no address uses any more, such as those of
+        // changes that it has reverted. These must be zeroed by number.
         for zeros in self.map.pending_zero_extents() {
             // If this returns `false` for an abandoned checkpoint, the commit fails too.
             self.store.send(zeros).map_err(host_error)?;
         }
+
+        // Free the page numbers last, because `send` above still needed them.
         self.map.free_unused_chunks(used);
         Ok(())
     }

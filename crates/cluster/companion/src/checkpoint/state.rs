@@ -1,4 +1,9 @@
 //! What a checkpoint contains besides the program's pages, and how a new companion loads that.
+//!
+//! The *companion* is the process that runs and checkpoints the program. A job has three
+//! *journals*: the undo log, with which its files are rolled back, its input, and its output. Their
+//! oldest entries are *trimmed* after a checkpoint. The *page map* translates addresses to the page
+//! numbers under which a checkpoint stores them.
 
 use plurix::checkpoint::CheckpointStore;
 use plurix_checkpointer::{Error, Image, PageIndex, Result};
@@ -20,7 +25,8 @@ impl Checkpoint {
     /// Loads the checkpoint from which `job` continues. Returns `None` if it has none yet.
     ///
     /// # Errors
-    /// [`Error::Incompatible`] if the job's files and input cannot return to that point.
+    /// [`Error::Incompatible`] if this host's CPU cannot run the checkpoint, or if the job's files
+    /// and input cannot return to that point.
     pub(crate) fn load_latest(
         store: &mut CheckpointStore,
         job: &UnmodifiedState,
@@ -60,10 +66,11 @@ impl Checkpoint {
                 // which is therefore unusable. This happens after a full disk.
                 state.fallback = None;
             } else if fallback.has_program_failed(job) {
-                // After the revert, all addresses lead to the fallback's pages, so reload the
-                // state.
+                // `revert` makes all addresses lead to the fallback's pages, so the same address
+                // now has the fallback's state.
                 map.revert();
                 state = read_value(store, &mut map, STATE_ADDRESS)?;
+                // The map now retains no older checkpoint than this one.
                 state.fallback = None;
             }
         }

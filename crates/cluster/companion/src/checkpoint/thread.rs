@@ -5,6 +5,10 @@
 //! - An *output commit* is an early checkpoint after the program has changed files under a lock.
 //!   Other processes may rely on those changes, so a rollback should not undo them.
 //! - A *final* checkpoint precedes a stop of the job, and leaves the program paused.
+//! - A *backup* preserves a file that the program has overwritten or deleted, for a rollback.
+//! - The *heap* is the cluster's shared memory, which has the job's state.
+//! - The *store* is the connection to the servers that store checkpoints. It also has the schedule
+//!   of checkpoints, and sends the job's status to the cluster.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -119,6 +123,8 @@ impl CheckpointThread {
         // Requests to stop the job are numbered. Ignore those that predate this thread.
         self.handled_stop_request = self.latest_stop_request()?;
         loop {
+            // Wake at a multiple of the period, so that all polling threads disturb the program
+            // at the same time.
             self.idle(until_tick(self.poll_period))?;
             let job = self.poll_obstacles_and_requests()?;
             let now = Instant::now();
@@ -126,9 +132,11 @@ impl CheckpointThread {
             self.publish_status()?;
 
             let shared = &self.checkpointer.shared;
-            // With distributed threads, pages are in the stations' caches instead of the process.
+            // If the program's threads run on several hosts, its modified pages are cached there,
+            // and the measurement of the local process misses them.
             let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
             let resident_pages = self.resident_pages.max(cached_pages);
+
             let needs_disk_space = shared.needs_space.swap(false, Ordering::Relaxed);
             if needs_disk_space {
                 self.free_disk_space(resident_pages)?;
@@ -146,8 +154,9 @@ impl CheckpointThread {
         store.idle(duration, &[]).map_err(host_error)
     }
 
-    /// Checks whether the program has state that prevents checkpoints, and lets the store look in
-    /// the heap for a checkpoint that the user has requested. Returns the job's current state.
+    /// Warns the user if the program has an obstacle. Also passes the user's latest request for a
+    /// checkpoint from the heap to the store's schedule, which makes a checkpoint due if the
+    /// request is new. Returns the job's current state.
     fn poll_obstacles_and_requests(&mut self) -> Result<UnmodifiedState> {
         let heap = &self.checkpointer.shared.heap;
         if self.is_enabled {
@@ -194,8 +203,11 @@ impl CheckpointThread {
     }
 
     /// Decides whether to take a checkpoint now: according to the schedule, to retry a failed
-    /// attempt, or early for one of three urgent reasons. Also adds the time spent on backups of
-    /// files to the schedule's cost of checkpoints, and adapts the time of the next poll.
+    /// attempt, or early because the journals are long, an output commit is needed, or much output
+    /// is held back. Returns `None` if none is due.
+    ///
+    /// Also adds the time spent on backups to the schedule's cost of checkpoints, and adapts the
+    /// time of the next poll to the growth of the journals.
     fn decide_checkpoint(
         &mut self,
         job: &UnmodifiedState,
@@ -216,6 +228,7 @@ impl CheckpointThread {
             self.is_enabled && (are_journals_long || is_output_commit || has_much_held_output());
 
         self.adapt_poll_period(journal_bytes);
+
         let is_due = self.is_scheduled(resident_pages) || self.obstacles.wants_retry() || is_urgent;
         is_due.then_some(Due {
             journal_bytes,
@@ -271,14 +284,18 @@ impl CheckpointThread {
 
     /// Attempts the checkpoint that was found `due` at time `start`, and resumes the program. An
     /// attempt that fails for a reason that is not fatal is repeated later.
+    ///
+    /// After a final checkpoint, this first waits for the stopping command to kill this process.
     fn take_checkpoint(&mut self, due: &Due, resident_pages: u64, start: Instant) -> Result<()> {
+        // The growth that causes an early checkpoint counts from here, even if this attempt fails.
         self.journal_bytes_at_last_attempt = due.journal_bytes;
         // The older checkpoint that is retained after a restore may no longer be worth its space.
         self.checkpointer.expire_fallback(due.journal_bytes);
 
         // If a command wants to stop the job, this checkpoint is final, and the program stays
         // paused after it.
-        let is_final = self.latest_stop_request()? > self.handled_stop_request;
+        let stop_request = self.latest_stop_request()?;
+        let is_final = stop_request > self.handled_stop_request;
         let outcome = if is_final {
             self.checkpointer.final_checkpoint(resident_pages)
         } else {
@@ -287,8 +304,9 @@ impl CheckpointThread {
 
         if is_final && outcome.is_ok() {
             self.await_stop()?;
-            // The command has not killed this process after all, so the job continues.
-            self.handled_stop_request = self.latest_stop_request()?;
+            // The command has not killed this process after all, so the job continues. The next
+            // checkpoint is final only if another request has arrived meanwhile.
+            self.handled_stop_request = stop_request;
         }
         if due.is_output_commit {
             // Output commits may take only a share of the time.
@@ -331,7 +349,8 @@ impl CheckpointThread {
     fn await_stop(&mut self) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < FINAL_PAUSE {
-            // Show in the cluster's status that no upload is in progress or prevented.
+            // Show in the job's status that there is no upload and no obstacle. Repeating this
+            // keeps the checkpoint timing current, which `report` also sends.
             self.checkpointer.writer.store.report(|status| {
                 status.transfer = None;
                 status.obstacle = None;
@@ -348,28 +367,36 @@ impl CheckpointThread {
     fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
         // Drop the older checkpoint that is retained after a restore, to free its backups too.
         self.checkpointer.drop_fallback();
-        let outcome = self.checkpoint_with_retries(resident_pages)?;
-        let has_checkpoint = matches!(outcome, Some(Ok(())));
+        // This is `None` if the job takes no checkpoints.
+        let last_attempt = self.checkpoint_with_retries(resident_pages)?;
+        let has_checkpoint = matches!(last_attempt, Some(Ok(())));
 
+        // A commit keeps what the previous checkpoint needs. Free that too.
         let latest_positions = self.checkpointer.journal_positions;
         self.checkpointer
             .free_rollback_data_before(latest_positions)?;
-        // Unblock the program. Without a checkpoint, this may delete even the needed backups.
+
+        // `end_reclaim` unblocks the program. Without a new checkpoint, it may delete even the
+        // needed backups, and the job then cannot roll back until its next checkpoint.
         let reclaim = if has_checkpoint {
             plurix_undo::Reclaim::Checkpointed
         } else {
             plurix_undo::Reclaim::CheckpointImpossible
         };
         self.checkpointer.recorder.end_reclaim(reclaim)?;
-        if let Some(Err(error)) = outcome {
+
+        if let Some(Err(error)) = last_attempt {
             // Record the failure, so that the main loop retries the checkpoint.
             self.on_failed_attempt(&error)?;
         }
         Ok(())
     }
 
-    /// Attempts checkpoints until one succeeds, for up to `WARN_AFTER`. Returns the outcome of the
-    /// last attempt, or `None` if the job takes no checkpoints. Fatal errors end the attempts.
+    /// Attempts checkpoints until one succeeds, for up to `WARN_AFTER`, the time after which
+    /// failing attempts deserve a warning.
+    ///
+    /// Returns the outcome of the last attempt, or `None` if the job takes no checkpoints. A fatal
+    /// error ends the attempts, and is returned as the outer `Err`.
     fn checkpoint_with_retries(
         &mut self,
         resident_pages: u64,
@@ -382,6 +409,7 @@ impl CheckpointThread {
                 Err(Process(error)) if error.is_fatal() => return Err(error),
                 Err(error) => last_outcome = Some(Err(error)),
             }
+            // Unlike a commit, a failed attempt may leave the program paused.
             self.checkpointer.resume_program()?;
             self.idle(POLL_PERIOD)?;
         }

@@ -9,6 +9,13 @@
 //! *tracker* reports them. *Pre-copy* uploads some of them before the pause. During the pause, a
 //! process with many dirty pages is forked, and the other pages are copied to a buffer. Pages that
 //! fit into neither are uploaded before the program continues.
+//!
+//! - A *blocking* checkpoint keeps the program paused for the whole upload.
+//! - A *station* is a compute node's process. If the program's threads run on several, each caches
+//!   some pages, and uploads them itself. A *ticket* identifies the checkpoint for those uploads.
+//! - The memory *budget* has the room for copies (`bytes`), and a safety `reserve` against an OOM
+//!   kill. `last_upload` derives limits and estimates from it and from the previous checkpoint.
+//! - Sets of pages are sets of addresses, so their `len` is in bytes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,8 +58,10 @@ impl Checkpointer {
         let mut ticket = self.writer.store.begin(expected_stations as u16);
         let start = Instant::now();
         if let Some(tracker) = &mut self.tracker {
+            // Examine the program's files now, so that the pause has less to examine.
             tracker.survey_files();
         }
+        // Pre-copy needs a program that keeps running, and has all its pages on this host.
         let precopied = if self.is_blocking() || expected_stations > 1 {
             Precopied::default()
         } else {
@@ -68,6 +77,7 @@ impl Checkpointer {
         let pages_by_node = self.tracer.call(|tree, _| Ok(tree.pages_by_node()))?;
         let stations = pages_by_node.len().max(1);
         if stations != expected_stations {
+            // The threads have moved meanwhile, but the checkpoint expects one upload per station.
             ticket = self.begin_again(stations, &precopied);
         }
         let (index, snapshots, to_copy) =
@@ -82,6 +92,7 @@ impl Checkpointer {
         let send_result = copy_result.and_then(|(sent_in_pause, buffered)| {
             Ok(sent_in_pause + snapshots.send_with_buffer(&buffered, budget, writer, tracer)?)
         });
+        // Save these sizes for the log, because `await_and_free` consumes the snapshots.
         let forked = snapshots.forks.pages().len();
         let remote_bytes = snapshots.remote.pages.len();
         let sent_since_pause = snapshots.await_and_free(send_result, writer, tracer)?;
@@ -136,7 +147,8 @@ impl Checkpointer {
 
     /// Finds the dirty pages of the paused program, marks them as clean, and preserves as many as
     /// possible in snapshots. `pages_by_node` has the pages that each station owns if the program's
-    /// threads are distributed, and `ticket` lets those stations upload to this checkpoint.
+    /// threads are distributed, and `ticket` lets those stations upload to this checkpoint. Forks
+    /// are used only if their page tables would take less memory than `buffer_limit`.
     ///
     /// Returns the index of all the program's pages, the snapshots, and the dirty pages that they
     /// lack, which the caller must copy.
@@ -149,7 +161,8 @@ impl Checkpointer {
         let (index, dirty) = self.tracker()?.scan()?;
         self.tracker()?.mark_clean(&dirty);
 
-        // Pages that the stations cache go into snapshots of those caches.
+        // Pages that the stations cache go into snapshots of those caches. `cached` has addresses
+        // of the process, and adding `base` gives those in the checkpoint.
         let (cached, base) = self.tracker()?.remote(&dirty);
         let (writer, tracer) = (&mut self.writer, &self.tracer);
         let remote = RemotePages::snapshot(ticket, pages_by_node, &cached, base, writer, tracer)?;
@@ -183,13 +196,15 @@ impl Checkpointer {
     }
 
     /// Uploads dirty pages in rounds while the program runs, as a live migration does, so that few
-    /// remain for the checkpoint's pause. Stops when further rounds would not help.
+    /// remain for the checkpoint's pause. Stops when further rounds would not help, and then raises
+    /// the estimate of the buffer's size to the pages that remain, if those fit into memory.
     fn precopy(&mut self) -> Result<Precopied, CheckpointError> {
         let budget = self.memory_budget();
         let spare_memory = self.last_upload.spare_bytes(budget);
         let mut precopied = Precopied::default();
         let mut previous_round = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
+            // Find the pages for this round.
             let mut dirty = self.tracker()?.scan_running()?;
             if dirty.len() < spare_memory {
                 // There is enough memory for the pause to fork the processes with many dirty pages,
@@ -202,7 +217,8 @@ impl Checkpointer {
             let was_mostly_rewritten =
                 || dirty.intersection(&previous_round).len() > previous_round.len() / 2;
             if is_little_left || was_mostly_rewritten() {
-                if dirty.len() < spare_memory {
+                let does_remainder_fit = dirty.len() < spare_memory;
+                if does_remainder_fit {
                     // The pause will copy about this much, so size its buffer accordingly.
                     let expected = &mut self.last_upload.expected_buffer_bytes;
                     *expected = dirty.len().max(*expected);
@@ -233,6 +249,7 @@ impl Checkpointer {
             // Pages that could not be read stay dirty, so that they are read again.
             copied.extend(pages.difference(&unreadable).iter());
         }
+        // If the program has written a page since the scan, the next scan makes it dirty again.
         self.tracker()?.mark_clean(&copied);
         Ok(sent_bytes)
     }

@@ -2,6 +2,10 @@
 //!
 //! A job can write such a file directly, instead of passing the stream through the heap. A later
 //! command *continues* the stream if it is redirected to a file that takes the earlier one's place.
+//!
+//! The *client* is the command that starts or resumes a job, and the *heap* is the cluster's shared
+//! memory. When a job ends, it retains a *copy* of each such file in its `--dir`, unless its output
+//! there exceeds `OUTPUT_BYTES_MAX`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -28,12 +32,14 @@ pub struct ClientFiles {
 
 impl ClientFiles {
     /// Finds out whether this command's standard output and standard error are redirected to
-    /// regular files that the job can write itself, given its `access` to them. `policy` has the
-    /// user's rules for the job's other files.
+    /// regular files that the job can write itself. `access` states whether the job can inherit or
+    /// reopen such files. `policy` has the user's rules for the job's other files.
     ///
     /// Call this before any station is started, so that the stations inherit the descriptors.
     #[must_use]
     pub fn new(policy: Policy, access: OutputAccess) -> Self {
+        // `find` returns a description of the file and an inheritable duplicate of its descriptor,
+        // or `None` if the job cannot write the stream directly.
         let (stdout_file, stdout_descriptor) = OutputFile::find(stdout(), access).unzip();
         let (stderr_file, stderr_descriptor) = OutputFile::find(stderr(), access).unzip();
         Self {
@@ -64,7 +70,8 @@ impl ClientFiles {
     /// apply from the program's next start on.
     ///
     /// This command's policy replaces the earlier one, but paths that were `--shared` remain so,
-    /// because the undo log has no records with which to roll them back.
+    /// because changes to them have not been recorded, and cannot be rolled back. Unless the
+    /// program has exited, this also decides which output streams it keeps writing directly.
     pub fn on_resume(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |tx, state| {
             let mut settings = FileSettings::load(tx, state)?;
@@ -73,6 +80,7 @@ impl ClientFiles {
             settings.policy.shared.sort();
             settings.policy.shared.dedup();
 
+            // A finished job keeps its output files, so that its output can be printed again.
             let has_exited = state.exit != 0;
             if !has_exited {
                 // The job keeps writing a stream directly only if this command redirects it to the
@@ -117,7 +125,8 @@ impl ClientFiles {
     /// This covers the streams that the job has written directly to files. The shell may have
     /// truncated those files by now, so the output comes from copies in the job's `--dir`.
     ///
-    /// Returns for standard output and standard error whether they lead to the job's file.
+    /// Returns for standard output and standard error whether this command continues the stream.
+    /// Fails if standard output cannot be printed completely.
     pub fn attach_finished(
         &self,
         station: &mut plurix::Station,
@@ -130,8 +139,10 @@ impl ClientFiles {
         }
 
         let leads_to_job_file = self.continued_streams(&stored);
+        // A job without a `--dir` has no copies.
         if let Some(dir) = stored.job_directory() {
             let streams = [stdout(), stderr()];
+            // If the job has written both streams to the same file, print that only once.
             for (index, _) in stored.distinct_outputs() {
                 let copy = &output_copies(dir)[index];
                 let destination = if leads_to_job_file[index] {
@@ -170,7 +181,8 @@ enum Destination {
 }
 
 /// Prints the retained `copy` of a finished job's output to `stream`. Prints nothing if the
-/// stream's `destination` is the job's own file, and that still has the output.
+/// stream's `destination` is the job's own file, and that still has the output. Fails with
+/// `OutputLost` if neither the copy nor that file has it.
 fn print_again(
     copy: &Path,
     stream: BorrowedFd<'_>,
@@ -188,7 +200,7 @@ fn print_again(
     };
     let Some(output) = output else {
         // Without a copy, nothing can be printed. That is harmless if the stream is the job's own
-        // file, and its size shows that it has not been truncated.
+        // file, and is still too large to retain, because the shell has then not truncated it.
         let seems_intact = is_job_file && file_size > OUTPUT_BYTES_MAX;
         return if seems_intact {
             Ok(())

@@ -4,6 +4,9 @@
 //! a terminal is a *stream*, which the client uploads in *entries* of the job's input *journal* in
 //! the heap. The input is *complete* once the client has recorded its end there. A command that
 //! resumes the job must supply a piped stream again from its start.
+//!
+//! The *client* is this process, and the *heap* is the cluster's shared memory. The journal keeps
+//! the bytes of large entries outside the heap, in files that are called its *spool*.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read as _, Seek as _};
@@ -137,10 +140,13 @@ impl Input {
                 has_copy: !must_open,
             })
         } else {
+            // The job reads only the copy.
             InputKind::Stored
         };
 
         let mut input = Self::new(kind, None);
+        // For the caller: where the input comes from, and the metadata with which it can detect
+        // later that the file has changed, although the job reads only the copy.
         input.path_and_offset = has_name.then_some((path, offset));
         input.copied_file = (input.kind == InputKind::Stored).then_some(metadata);
         Ok((input, copy))
@@ -235,7 +241,8 @@ impl Input {
 
     /// Continues the input of the existing job `number` with this process's standard input. The
     /// part of a stream that the job already has is read again and compared, so this blocks until
-    /// the stream has delivered that part.
+    /// the stream has delivered that part. If the job's input was not piped, a pipe is accepted
+    /// only if it stays silent.
     ///
     /// # Errors
     /// [`ClientError::Mismatch`] if the input differs.
@@ -243,9 +250,11 @@ impl Input {
         let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
         let stream = match &mut self.stream {
             Some(stream) if self.kind == InputKind::Stream => stream,
+            // This command has no open pipe.
             _ => return self.resume_without_pipe(station, number, &job),
         };
         if job.is_input_piped != NOT_PIPED {
+            // Both the job and this command have a pipe, so their contents must agree.
             return self.verify_stream(station, &job);
         }
 
@@ -261,10 +270,12 @@ impl Input {
         self.resume_without_pipe(station, number, &job)
     }
 
-    /// Continues the input of `job` for a command whose standard input is not an open pipe. Marks
-    /// the input as complete, unless a terminal can still supply more.
+    /// Continues the input of `job` for a command whose standard input is a file, a terminal, or a
+    /// pipe that it has closed already. Marks the input as complete, unless a terminal can still
+    /// supply more.
     ///
-    /// Fails if the job needs the pipe from which it has been reading.
+    /// Fails if the job needs the pipe from which it has been reading: if it has piped input that
+    /// this command cannot verify, or if it was part of a shell pipeline that has not ended.
     fn resume_without_pipe(
         &mut self,
         station: &mut Station,
@@ -277,12 +288,13 @@ impl Input {
         let has_unverified_input = job.input.end > 0 && job.input.end != self.uploaded_bytes;
         // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
         let has_unfinished_pipeline = job.is_input_piped == IN_PIPELINE && !is_complete;
-        // If the kind is `Stream`, this command has had a pipe, which it has closed already.
-        let lacks_pipeline = has_unfinished_pipeline && self.kind != InputKind::Stream;
+        let has_had_pipe = self.kind == InputKind::Stream;
+        let lacks_pipeline = has_unfinished_pipeline && !has_had_pipe;
         if was_piped && (has_unverified_input || lacks_pipeline) {
             return Err(ClientError::MissingPipe);
         }
 
+        // Any further input follows the job's existing input.
         self.uploaded_bytes = job.input.end;
         if is_complete {
             // The job accepts no more input, so stop reading a terminal.
@@ -323,7 +335,7 @@ impl Input {
 
     /// Consumes as many bytes of this process's standard input as a resumed job's input `journal`
     /// has received, and adds them to the checksum. They then count as uploaded, without being
-    /// sent. Fails if standard input is shorter.
+    /// sent. If standard input is shorter, notes the time of its end, and fails.
     fn consume_uploaded_part(
         &mut self,
         station: &mut Station,
@@ -356,10 +368,12 @@ impl Input {
     ) -> Result<(), ClientError> {
         let position = self.uploaded_bytes;
         let entry_length = station.transaction(|tx| journal.length_at(tx, position))?;
+        // If no entry starts here, usually because it has been freed, read towards the next one.
         let length = entry_length.unwrap_or_else(|| length_without_entry(journal, position));
         if let Some(stream) = &mut self.stream {
             stream.take(length).read_to_end(&mut self.unsent)?;
         }
+        // This does nothing unless the entry is damaged, and the bytes match its checksum.
         station.transaction(|tx| journal.repair(tx, position, &self.unsent))?;
         Ok(())
     }
@@ -414,25 +428,29 @@ impl Input {
         number: u64,
         job: &UnmodifiedState,
     ) -> plurix::Result<()> {
-        // The spool is a set of files for large entries, which keeps them out of the heap.
+        // Open the spool, in case the entry is too large for the heap.
         let mut spool = station.transaction(|tx| job.spool_of(tx, &job.input))?;
         if self.kind == InputKind::Stream {
-            // Syncing is unnecessary, because a command that resumes the job repeats the stream.
+            // Do not sync the spool, because a command that resumes the job repeats the stream. The
+            // exception is a spool on a file server, which reports failed writes only to a sync.
             spool.relax_durability(plurix_undo::is_on_file_server);
         }
-        // Staging writes a large entry to the spool, and computes its checksum.
+        // `stage` takes a list of entries, here just one. It computes the checksum of each, and
+        // writes the large ones to the spool.
         let staged = spool.stage([&self.unsent[..]]).remove(0);
+
+        // Extend a copy of the checksum, so that `self` changes only after the commit.
         let length = self.unsent.len() as u64;
         let entry_crc = crc32fast::Hasher::new_with_initial_len(staged.crc, length);
         let mut total_crc = self.crc.clone();
         total_crc.combine(&entry_crc);
 
         station.transaction(|tx| {
-            UnmodifiedState::update(tx, number, |tx, job| {
+            UnmodifiedState::update(tx, number, |tx, state| {
                 if length > 0 {
-                    job.input.push_staged(tx, &staged)?;
+                    state.input.push_staged(tx, &staged)?;
                 }
-                job.input_crc = total_crc.clone().finalize().into();
+                state.input_crc = total_crc.clone().finalize().into();
                 Ok(())
             })
         })?;

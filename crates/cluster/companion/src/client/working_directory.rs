@@ -41,22 +41,27 @@ pub fn adopt_directory(
 /// Deletes the backups that job `number` has made of files before deleting or overwriting them. The
 /// job cannot roll back afterwards, so call this only if it will not be resumed.
 ///
-/// Does nothing for a Rust job, which has no backups, or if this host cannot open the job's working
-/// directory.
+/// Does nothing for a job that is written against Plurix's Rust API, which has no backups, or if
+/// this host cannot open the job's working directory. Logs a warning if backups remain.
 pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
+    // Only a job that runs an unmodified executable has an `UnmodifiedState`.
     if !station.transaction(|tx| UnmodifiedState::exists(tx, number))? {
         return Ok(());
     }
+
+    // Open the working directory. `Root::open` takes its earlier inode numbers to detect that it
+    // has been copied or replaced, which does not matter here.
     let directory = station.transaction(|tx| UnmodifiedState::get(tx, number)?.directory(tx))?;
-    // Zeros stand for unknown inode numbers of the directory.
     let unknown_inodes = [0; 2];
-    let Ok(root) = Root::open(&directory, unknown_inodes) else {
+    let Ok(opened) = Root::open(&directory, unknown_inodes) else {
         return Ok(());
     };
+
+    // The names of the job's hidden files contain its id, so the directory's handle needs that.
     let state = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
     let job = plurix_jobs::poll(station, number).map_err(host_error)?;
     let job_id_and_log_end = history(&job, &state);
-    let root = root.with_history(job_id_and_log_end);
+    let root = opened.with_history(job_id_and_log_end);
 
     // The undo log names the backups. `Files::clean_up` reads it backwards through this closure.
     let mut undo_record_before = |end| {

@@ -1,4 +1,9 @@
 //! Prepares the executable and the standard streams of a program that is started or restored.
+//!
+//! The *heap* is the cluster's shared storage, and a *station* is one of its compute nodes. The
+//! job's *bundle* in the heap has its executable, its libraries, and a *manifest* of its settings.
+//! The *companion* is this process, which traces the program. It is the program's *home* if it runs
+//! some of the threads on other stations.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -40,8 +45,11 @@ pub(super) fn prepare(
     home: Option<&Home>,
 ) -> Result<(Launch, [OwnedFd; 2])> {
     if saved.is_some() {
+        // A restored program has already loaded its libraries and opened its script.
         bundle.skip_startup();
     }
+
+    // The process is named after the user's command, even if an interpreter replaces that below.
     let name = program.arguments[0].clone();
     // A script runs as an argument of its interpreter, which is the bundled executable.
     if let Some(script) = &bundle.manifest.script {
@@ -73,8 +81,13 @@ pub(super) fn prepare(
 }
 
 /// Creates the descriptor for the standard input of a program that starts, or that is restored from
-/// `saved`. A stream becomes a pipe, which is fed from the checkpoint's position on. For a file,
-/// `copy` has the contents that were stored with the job, if any.
+/// `saved`:
+///
+/// - A stream or a terminal becomes a pipe. Its feeder, which supplies the input from the
+///   checkpoint's position on, is left in `shared` for the stream thread.
+/// - If a file's contents were stored with the job, as `copy`, a starting program gets them as an
+///   in-memory file.
+/// - In all other cases the result is `/dev/null`.
 fn input_stream(
     shared: &Shared,
     kind: &InputKind,
@@ -89,6 +102,7 @@ fn input_stream(
             *lock(&shared.input) = Some(feeder);
             return Ok(pipe);
         }
+        // A `Stored` file exists only as its copy. A `File` has a name, and may also have a copy.
         InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. }) if !is_restore => {
             let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), copy)?;
             // Opening the file again makes it read-only, and starts at its beginning.
@@ -170,8 +184,11 @@ fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Res
 }
 
 /// If standard output or standard error is redirected to a file, replaces its pipe in `launch` with
-/// that file, so that the program writes it directly. `root` holds the open files. Call this after
-/// the files have been rolled back.
+/// that file, so that the program writes it directly. Also links to the file from the job's `--dir`
+/// (its data directory), for `plurix logs`. Call this after the files have been rolled back.
+///
+/// `settings` describes the output files, and `root`, the job's working directory, holds their open
+/// descriptors.
 ///
 /// `saved` is the state to restore. Without one, the program starts from its beginning, so the
 /// files are positioned where its output starts.
@@ -192,9 +209,11 @@ pub(super) fn pass_outputs(
         // Stream 0 is standard input.
         launch.streams[1 + index] = file.try_clone()?.into();
     }
+
     if let Some(dir) = settings.job_directory() {
+        // If both streams share a file, it gets only one link.
         for (index, output) in settings.distinct_outputs() {
-            // Link to the file from the job's `--dir`. A failure only affects `plurix logs`.
+            // A missing link must not fail the job.
             let _ = output.link(dir, index);
         }
     }

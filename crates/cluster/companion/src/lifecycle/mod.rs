@@ -3,6 +3,9 @@
 //!
 //! A job has one companion in each of its worker slots. The one in slot 0, the *home*, has the
 //! program's processes. The others are *nodes*, which only run some of its threads.
+//!
+//! A *station* is a member of the cluster. The *heap* is the cluster's transactional shared memory,
+//! which has the job's state and outlasts the job's workers.
 
 mod launch;
 mod program_exit;
@@ -121,29 +124,35 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
 /// Runs job `number` as its *home*, the worker that has the program's processes. Takes over from
 /// the previous worker, if any, and runs the program to its end. Calls `on_started` once the
 /// program has been started or restored.
+///
+/// If the program has already exited under the previous worker, only ends the job.
 fn run_home(
     mut station: Station,
     number: u64,
     namespaces: Namespaces,
     on_started: impl FnOnce(),
 ) -> Result<()> {
-    let take_over = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
+    let fence_and_read_state = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
         // The output journal keeps large entries in files. Start new files, because the previous
         // worker may still write to the old ones.
         state.output.fence();
         Ok(*state)
     };
     let state = station
-        .transaction(|tx| UnmodifiedState::update(tx, number, take_over))
+        .transaction(|tx| UnmodifiedState::update(tx, number, fence_and_read_state))
         .map_err(host_error)?;
+
+    // `exit` is encoded so that even the exit code 0 is nonzero.
     let has_exited = state.exit != 0;
     if has_exited {
         // The program has exited, but the previous worker failed before it could end the job.
+        // Delete the backups that were kept for rolling back the program's files.
         crate::clean_up(&mut station, number).map_err(host_error)?;
         return program_exit::end_job(&mut station, number, state.exit);
     }
 
     let program = UnmodifiedState::program(&mut station, number).map_err(host_error)?;
+    // `None` means that the job has ended meanwhile, and its executable has been freed.
     let program = program.ok_or(Error::Gone)?;
     let startup = Startup::load(station, number, state, &program)?;
     run_program(startup, program, namespaces, on_started)
@@ -163,15 +172,19 @@ fn run_program(
     let shared = Arc::clone(&startup.host.shared);
     let slots = startup.job.workers;
     let is_restore = startup.latest.is_some();
+    // This thread will run `tracer_loop`. Other threads call into that loop through `tracer`.
     let (tracer, tracer_loop) = TracerThread::new()?;
 
-    // `home` is `None` if the program's threads all stay on this station.
+    // Connect to the nodes in the background, and offer each to run threads. `home` is `None` if
+    // the program's threads all stay on this station.
     let home = startup.create_home(&program)?;
     let new_links = match &home {
         Some(home) => node_connections::start_connecting(&shared, &tracer, home.offer(), slots)?,
         // A disconnected channel, which never yields a link.
         None => channel().1,
     };
+
+    // Assemble the executable, the arguments, the environment and the standard streams.
     // `_output_ends` keeps the program's output pipes open until this function returns.
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
     let wait_for_nodes = || node_connections::wait_for_all(&shared, &new_links, slots);
@@ -186,9 +199,11 @@ fn run_program(
         set_default_thread_count(&mut launch.environment, &links);
     }
 
+    // Start or restore the processes. A `loader` fetches the pages that a restore has deferred.
     let (mut tree, loader) = startup.start_program(namespaces, &mut launch)?;
     if tree.has_unloaded_pages() {
         // The restored program does not fit into this host, so the nodes must load its other pages.
+        // Only a restore gets here, so `links` is still empty.
         links = wait_for_nodes()?;
     }
     // Let the process tree use the nodes. Those that connect later are attached by the tracer loop.
@@ -203,9 +218,12 @@ fn run_program(
     on_started();
     startup.record_start()?;
 
+    // `finish` needs this time to judge whether the restore may have made the program fail.
     let restored_at = is_restore.then(Instant::now);
-    let recorder = Arc::clone(&tree.files().recorder);
-    let mut host = startup.spawn_threads(&tracer, recorder, loader)?;
+    // Start the helper threads, and trace the program. Through `host`, the tracer stores the
+    // program's output and fetches its libraries.
+    let undo_recorder = Arc::clone(&tree.files().recorder);
+    let mut host = startup.spawn_threads(&tracer, undo_recorder, loader)?;
     let exit = tracer_loop.run(&mut tree, &mut host, &new_links)?;
     program_exit::finish(&mut tree, &host, exit, restored_at)
 }

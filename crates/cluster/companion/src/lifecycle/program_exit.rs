@@ -2,6 +2,12 @@
 //!
 //! A *suspended* job keeps its checkpoint, and can be resumed. A *crash* is an end by a signal. An
 //! *execution* is one start or restore of the program.
+//!
+//! The *heap* is the cluster's shared storage, and a *station* is a compute node. To *publish*
+//! output is to append it to the job's journal in the heap. *Backups* are the old contents of files
+//! that the program has changed, for a rollback. `--dir` is the data directory in which the heap is
+//! kept. A job is *resumable* if the user can continue it by repeating its command, and *temporary*
+//! if its heap is deleted when it ends.
 
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
@@ -27,7 +33,8 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 const EXITED: u64 = 256;
 
 /// Completes the job after its program has ended with `exit`: syncs the files, publishes the
-/// remaining output, records the result, and exits this process. Returns only with an error.
+/// remaining output and any `--profile` report, records the result, and exits this process. Returns
+/// only with an error.
 ///
 /// If Plurix may have caused the program to fail, the job may instead be suspended with its
 /// checkpoint. `restored_at` is the time at which this process has restored the program, if it has.
@@ -43,6 +50,7 @@ pub(super) fn finish(
     let suspected_cause = find_suspected_cause(tree, heap, exit, restored_at)?;
     let status = encode_exit(exit, &host.bundle.manifest.cpu)?;
 
+    // Complete the records of the program's last writes, and get the files that need a sync.
     let mut unsynced = tree.files().finish()?;
     // A finished job does not run again after a power failure, so its files must be durable first.
     if !options.is_temporary {
@@ -51,8 +59,8 @@ pub(super) fn finish(
 
     // Keep the stream thread from publishing output concurrently.
     let _publisher = lock(&shared.publisher);
-    // This fails if a restored program has not repeated the output that it had printed before.
-    // Tolerate that if Plurix may have ended the program prematurely.
+    // Queue the output that was still held back. This fails if a restored program has not repeated
+    // its earlier output. Tolerate that if Plurix may have ended the program prematurely.
     let repetition_check = lock(&shared.output).finish();
     if suspected_cause.is_none() {
         repetition_check?;
@@ -73,11 +81,14 @@ pub(super) fn finish(
     record_result_and_exit(tree, host, status)
 }
 
-/// Makes the program's encoded exit `status` the job's final result, deletes the backups of its
-/// files, and exits this process. Returns only with an error.
+/// Ends the job with the program's encoded exit `status`: copies its output files to `--dir`,
+/// stores `status`, deletes the backups, marks the job as ended, and exits this process. Returns
+/// only with an error.
 fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -> Result<()> {
     let heap = &host.shared.heap;
     retain_outputs(heap, tree.files().root())?;
+
+    // If this process fails from here on, its successor finds the status, and only ends the job.
     heap.update(|_, state| {
         state.exit = status;
         Ok(())
@@ -86,12 +97,14 @@ fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -
     if !host.bundle.manifest.options.is_temporary {
         heap.sync()?;
     }
+    // Delete the backups.
     tree.files().clean_up_own();
 
     // Hold this lock until the exit. The other threads then block, instead of finding the job ended
     // and reporting that as a failure.
     let mut station = heap.station();
     end_job(&mut station, heap.number, status)?;
+    // `exit` runs no destructors, so leave the cluster explicitly.
     station.leave_handle().leave();
     std::process::exit(0)
 }
@@ -101,7 +114,8 @@ fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -
 pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result<()> {
     let ending = Ending::decode(status);
     let exit = JobExit {
-        // The cluster rejects this exit if it has meanwhile declared this process failed.
+        // Identifies this process as the one that saw the exit. The cluster rejects the exit if it
+        // has meanwhile declared this process failed.
         observer: station.incarnation(),
         exit_code: ending.code,
         failure: ending.crash.as_deref(),
@@ -198,7 +212,8 @@ fn may_have_filled_disk(heap: &JobHeap) -> Result<bool> {
         disk.f_blocks > 0 && disk.f_bavail < FREE_BYTES_MIN / disk.f_frsize.max(1)
     });
     // `statvfs` does not show a quota, so try to write a file with a name unique to this job.
-    let probe = working_dir.join(format!(".plurix-space-{:x}", job.team));
+    let job_id = job.team;
+    let probe = working_dir.join(format!(".plurix-space-{job_id:x}"));
     let is_resumable = job.is_resumable != 0;
     Ok(is_resumable && (is_nearly_full || lacks_space_for_probe(&probe)))
 }
@@ -253,14 +268,18 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
     };
 
     let verdict = heap.update(|tx, job| {
+        // Executions are numbered from 1, and `starts` is the number of the current one.
         let is_first_failure = job.failed_execution == 0;
         // Mark this execution as failed. The next restore then returns to the checkpoint that this
         // execution was restored from, because later ones may contain the damage.
         job.failed_execution = job.starts;
+        // This transaction must survive a power failure.
         tx.durable();
+
+        let can_wait_for_user = job.is_resumable != 0;
         if can_move && is_first_failure {
             Ok(Verdict::Move)
-        } else if job.is_resumable != 0 || can_wait_for_station {
+        } else if can_wait_for_user || can_wait_for_station {
             job.suspend(tx, ending.code, &reason)?;
             Ok(Verdict::Suspend)
         } else {

@@ -3,6 +3,11 @@
 //! The *bundle* has the job's executable, its libraries and its settings. The *root* is the job's
 //! working directory, from which the undo log finds the program's files. A `Launch` collects what
 //! the program's first process starts with.
+//!
+//! The *heap* is the cluster's shared storage, a *station* is a compute node, and the *companion*
+//! is this process. Output is *published* once it is in the heap. A checkpoint has an *image* (the
+//! processes' state without their pages), an *index* of the saved pages, and a *map* that locates
+//! them in the checkpoint *store*. A `Source` reads the pages through that map.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -43,7 +48,7 @@ pub(super) struct Startup {
 impl Startup {
     /// Loads what is needed to start or restore job `number`: its record, the manifest of its
     /// executable and libraries, its latest checkpoint without the pages, and its unpublished
-    /// output.
+    /// output. Also announces a coming restore in the cluster's status.
     pub(super) fn load(
         mut station: Station,
         number: u64,
@@ -51,6 +56,7 @@ impl Startup {
         program: &Program,
     ) -> Result<Self> {
         let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
+        // `team` is the id under which the job's checkpoints are stored.
         let mut store = CheckpointStore::open(&mut station, state.team, job.checkpoint_policy)
             .map_err(host_error)?;
         let bundle = Bundle::open(&mut station, program.bundle)?;
@@ -65,13 +71,15 @@ impl Startup {
         });
         store.report(|status| status.transfer = transfer);
 
+        // Continue the checkpoint's output, without repeating what was published after it.
         let options = bundle.manifest.options;
-        let output = match &latest {
+        let saved_output = match &latest {
             Some(checkpoint) => checkpoint.state.output.clone(),
             None => Output::default(),
         };
-        let mut output = output.skip_published(&heap)?;
+        let mut output = saved_output.skip_published(&heap)?;
         if options.holds_output && job.checkpoint_policy.is_some() {
+            // `--hold-output`: publish output only once a checkpoint contains it.
             output.hold();
         }
         let shared = Arc::new(Shared::new(heap, output, options)?);
@@ -139,7 +147,7 @@ impl Startup {
         launch: &mut Launch,
     ) -> Result<(ProcessTree, Option<Loader>)> {
         if let Some(checkpoint) = &self.latest {
-            // Compare the saved resource limits with what this host allows.
+            // Warn about saved resource limits that this host does not allow.
             for warning in checkpoint.state.image.check_limits()? {
                 self.host.warn(warning);
             }
@@ -152,11 +160,13 @@ impl Startup {
 
         let files = self.prepare_files(launch)?;
         let (tree, loader) = if let Some(Checkpoint { map, state }) = &mut self.latest {
+            // Re-create the processes from the image, with the saved pages from the store.
             let store = &mut self.store;
             let source = &mut Source { store, map };
             let image = &state.image;
             image.restore(namespaces, launch, files, &state.index, source)?
         } else {
+            // A restore reopens standard input itself, but a new program needs it in `launch`.
             self.open_input(launch, files.root())?;
             (ProcessTree::start(namespaces, launch, files)?, None)
         };
@@ -186,6 +196,8 @@ impl Startup {
     /// Returns the state with which further changes are recorded.
     fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
         let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
+        // With the job's id and the end of its undo log, the rollback can detect a heap that is
+        // older than the files, and so lacks undo records.
         let job_id_and_log_end = client::history(&self.job, &self.state);
         let root = open_root(&mut self.host)?
             .with_outputs(outputs)?
@@ -201,7 +213,8 @@ impl Startup {
             }
             None => None,
         };
-        // The shared state gives access to the undo log in the heap.
+        // The shared state gives access to the undo log in the heap. The environment names the
+        // program's temporary directories.
         let undo_host = Arc::clone(&self.host.shared);
         let files = roll_back_files(
             root,
@@ -239,6 +252,7 @@ impl Startup {
             return Ok(());
         }
 
+        // The program has been interrupted before, so schedule the next checkpoint early.
         self.store.on_restart();
         // The text must suit a deliberate stop as well as a failure.
         let text = match &self.latest {
@@ -254,6 +268,8 @@ impl Startup {
     /// and watch its signals. The checkpoint thread first runs `loader`, which fetches the pages
     /// that a restored program still lacks. Returns the state that the calling thread needs for
     /// tracing.
+    ///
+    /// `recorder` writes the undo log of the program's files, and takes part in each checkpoint.
     pub(super) fn spawn_threads(
         self,
         tracer: &TracerThread,
@@ -271,8 +287,9 @@ impl Startup {
         );
         let mut thread = CheckpointThread::new(checkpointer, &self.job, options);
         spawn("plurix-checkpoint", move || {
-            // Exit here instead of returning the error. Returning would drop the loader, and the
-            // program's missing pages would then read as zeros.
+            // If loading fails, exit here instead of returning the error. Returning would drop the
+            // loader, and the program's missing pages would then read as zeros. `Gone` is no
+            // failure: the program has exited, which the tracer thread handles.
             if let Some(mut loader) = loader
                 && let Err(error) = thread.load_pages(&mut loader)
                 && !matches!(error, Error::Gone)
@@ -317,14 +334,15 @@ fn open_outputs(heap: &JobHeap) -> Result<(FileSettings, [Option<File>; 2])> {
     Ok((settings, files))
 }
 
-/// Opens the job's working directory, which is recognized by its inode at submission or at the
-/// latest resume. If that fails, warns and substitutes a deleted directory, so that a program that
-/// uses no relative paths can still run on this host.
+/// Opens the job's working directory. If that fails, warns and substitutes a deleted directory, so
+/// that a program that uses no relative paths can still run on this host.
 fn open_root(host: &mut JobHost) -> Result<Root> {
     let heap = &host.shared.heap;
     let (path, inode_at_resume) =
         heap.transaction(|tx, state| Ok((state.directory(tx)?, state.directory_inode)))?;
     let inode_at_submission = host.bundle.manifest.directory_inode;
+    // The inodes show whether `path` is the original directory, a copy in which the user has
+    // resumed the job, or an unrelated directory.
     Root::open(&path, [inode_at_submission, inode_at_resume]).or_else(|error| {
         host.warn(format!(
             "cannot open the working directory {} on this host, so relative paths will fail: \

@@ -1,4 +1,8 @@
 //! The report of `--profile`: where the threads have spent their time, and on which data.
+//!
+//! The threads run on several *stations* (compute nodes), and a page fault fetches a page from
+//! another one. A `PageProfile` has the count and the cost of faults, with the accessed address and
+//! the faulting instruction.
 
 mod symbols;
 
@@ -149,14 +153,17 @@ fn time_row(node: &NodeProfile, symbols: &Symbols<'_>) -> String {
     // Spinning is not timed, but estimated from its share of the samples.
     let spinning = running * usage.spinning_samples as f64 / usage.samples.max(1) as f64;
     let computing = (running - spinning).max(0.0);
+    let lock_time = usage.locking;
+    let barrier_time = usage.synchronizing;
+    let system_call_time = usage.calling;
     format!(
         "{:13.3} {:12.3} {:12.3} {:8.3} {:9.3} {spinning:11.3} {:13.3}  {}",
         computing,
         seconds(other_fault_time),
         seconds(sync_fault_time),
-        seconds(usage.locking),
-        seconds(usage.synchronizing),
-        seconds(usage.calling),
+        seconds(lock_time),
+        seconds(barrier_time),
+        seconds(system_call_time),
         node.name
     )
 }
@@ -173,6 +180,7 @@ fn object_at(profile: &Profile, symbols: &Symbols<'_>, address: u64) -> Object {
     }
     let allocating_call = match profile.allocations.find(address) {
         Some(Origin::Stack(thread)) => return Object::Named(format!("stack of thread {thread}")),
+        // The registers and the stack were copied when the block was allocated.
         Some(Origin::Block { registers, stack }) => symbols.allocation_site(*registers, stack),
         None => None,
     };
@@ -219,10 +227,10 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
             .clone()
     };
     let pages = profile.nodes.iter().flat_map(|node| &node.pages);
-    let object = |page: &PageProfile| object_at(profile, symbols, page.address);
+    let object_of = |page: &PageProfile| object_at(profile, symbols, page.address);
 
     let mut rows = Vec::new();
-    for (object, group) in groups_with_most_faults(pages, OBJECTS_MAX, object) {
+    for (object, group) in groups_with_most_faults(pages, OBJECTS_MAX, object_of) {
         let name = match object {
             Object::Named(name) => name,
             Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),

@@ -58,8 +58,8 @@ pub(super) struct Module<'a> {
     /// The end and the name of each symbol, by its start.
     symbols: BTreeMap<u64, (u64, &'a str)>,
     lines: Option<addr2line::Context<Reader<'a>>>,
-    frames: Option<(EhFrame<Reader<'a>>, BaseAddresses)>,
-    /// Caches the search in `frames`, which is linear.
+    unwind_table: Option<(EhFrame<Reader<'a>>, BaseAddresses)>,
+    /// Caches the search in `unwind_table`, which is linear.
     rules: RefCell<BTreeMap<u64, Option<FrameRule>>>,
 }
 
@@ -86,8 +86,10 @@ impl<'a> Module<'a> {
             Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
             _ => Reader::new(&[], LittleEndian),
         };
+        // The DWARF sections map instructions to source lines.
         let dwarf = Dwarf::load(|id| Ok::<_, ()>(section(id.name()))).ok()?;
-        let frames = elf.section_by_name(".eh_frame").map(|header| {
+        // `.eh_frame` has pointers that are relative to the section, so keep its address with it.
+        let unwind_table = elf.section_by_name(".eh_frame").map(|header| {
             let bases = BaseAddresses::default().set_eh_frame(header.address());
             (EhFrame::from(section(".eh_frame")), bases)
         });
@@ -97,7 +99,7 @@ impl<'a> Module<'a> {
             bias,
             symbols,
             lines: addr2line::Context::from_dwarf(dwarf).ok(),
-            frames,
+            unwind_table,
             rules: RefCell::default(),
         })
     }
@@ -117,8 +119,10 @@ impl<'a> Module<'a> {
     /// inlined from the C++ standard library is attributed to its caller, which the user can
     /// change.
     fn source(&self, instruction: u64) -> Option<String> {
+        // Subtracting the bias gives the address in the file.
         let lookup = self.lines.as_ref()?.find_frames(instruction - self.bias);
-        // The frames are the inlined calls at the instruction, the innermost first.
+        // The frames are the inlined calls at the instruction, the innermost first. Debug
+        // information in separate files is not loaded.
         let mut frames = lookup.skip_all_loads().ok()?;
         let mut readable_frames = std::iter::from_fn(|| frames.next().ok()?);
         // In the closure, `?` skips a frame that lacks information or is in the C++ library.
@@ -149,10 +153,10 @@ impl<'a> Module<'a> {
     /// `instruction`. The result is cached, because the search is linear.
     fn frame_rule(&self, instruction: u64) -> Option<FrameRule> {
         let find = || {
-            let (frames, bases) = self.frames.as_ref()?;
+            let (eh_frame, bases) = self.unwind_table.as_ref()?;
             let mut context = UnwindContext::new();
             let address = instruction - self.bias;
-            let row = frames
+            let row = eh_frame
                 .unwind_info_for_address(bases, &mut context, address, EhFrame::cie_from_offset)
                 .ok()?;
             FrameRule::from_row(row)

@@ -1,4 +1,8 @@
 //! The stream thread, which moves output, input and signals between the program and the heap.
+//!
+//! The *heap* is the cluster's shared storage. To *publish* output is to append it to the job's
+//! journal there. The *client* is `plurix run`, which prints that journal, and puts the user's
+//! input and signals into the heap. The *tracer thread* intercepts the program's writes.
 
 pub(crate) mod output_file;
 pub(crate) mod output_queue;
@@ -47,15 +51,18 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
         };
 
         let job = heap.state()?;
+        // Pause the program's writes if the client is far behind with printing.
         let is_backlogged = limit_unprinted_output(shared, &job, options)?;
+        // `signals` counts the undelivered `SIGUSR1` and `SIGUSR2`.
         let has_pending_signals = job.signals != [0, 0];
         if has_pending_signals {
             deliver_signals(heap, tracer)?;
         }
 
-        // Changes in the heap do not wake this thread, so it polls often while data is flowing.
+        // Changes in the heap do not wake this thread, so it polls: fastest while the client is
+        // transferring data, more slowly while more is likely to follow, and otherwise rarely.
         traffic.record_progress(&job);
-        let period = if traffic.is_busy() {
+        let period = if traffic.is_transferring() {
             STREAM_PERIOD / 10
         } else if had_output || is_backlogged || traffic.has_recent_input() {
             STREAM_PERIOD
@@ -129,7 +136,7 @@ fn wait(shared: &Shared, full_pipe: Option<&PipeWriter>, period: Duration) {
 struct ClientTraffic {
     /// Number of bytes that the client has supplied or printed.
     transferred: u64,
-    busy_until: Instant,
+    transferring_until: Instant,
     input_end: u64,
     last_input_at: Instant,
 }
@@ -138,7 +145,7 @@ impl ClientTraffic {
     fn new() -> Self {
         Self {
             transferred: 0,
-            busy_until: Instant::now(),
+            transferring_until: Instant::now(),
             input_end: 0,
             last_input_at: Instant::now(),
         }
@@ -147,20 +154,21 @@ impl ClientTraffic {
     /// Notes whether the client has supplied input or printed output of `job` since the last call.
     /// The stream thread polls more often for a while after such traffic.
     fn record_progress(&mut self, job: &UnmodifiedState) {
-        // Only a change of this sum matters, as a sign of traffic in either direction.
+        // For `is_transferring`: any change of this sum is a sign of traffic in either direction.
         let transferred = job.input.end + job.output_printed;
         if transferred != self.transferred {
             self.transferred = transferred;
-            self.busy_until = Instant::now() + STREAM_PERIOD;
+            self.transferring_until = Instant::now() + STREAM_PERIOD;
         }
+        // For `has_recent_input`, which stays true for longer, and ignores output.
         if job.input.end != self.input_end {
             self.input_end = job.input.end;
             self.last_input_at = Instant::now();
         }
     }
 
-    fn is_busy(&self) -> bool {
-        Instant::now() < self.busy_until
+    fn is_transferring(&self) -> bool {
+        Instant::now() < self.transferring_until
     }
 
     fn has_recent_input(&self) -> bool {

@@ -6,6 +6,10 @@
 //!
 //! While the job runs, its `--dir` has a symbolic link to each file. A copy replaces the link when
 //! the job ends, so that repeating the command can print the output again.
+//!
+//! The *client* is the command that submits the job. The *companion* is the worker process that
+//! runs the program. The *heap* is the cluster's shared storage. `--dir` is the job's data
+//! directory.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -75,7 +79,8 @@ impl OutputFile {
             return None;
         }
 
-        // The name must still refer to this file.
+        // Get the file's name from its link in `/proc`. The name must still refer to this file, and
+        // allow reading and writing.
         let path = fs::read_link(path_of(&file)).ok()?;
         let named = File::options().read(true).write(true).open(&path).ok()?;
         if id(&named.metadata().ok()?) != id(&metadata) {
@@ -90,6 +95,7 @@ impl OutputFile {
         };
         let directory = std::env::current_dir().ok()?;
         let found = Self {
+            // A relative path still identifies the file after its directory has been moved.
             location: path.strip_prefix(directory).unwrap_or(&path).into(),
             path: path.into(),
             id: id(&metadata),
@@ -193,7 +199,8 @@ fn replace_copy(
 ) -> io::Result<()> {
     let path = &output_copies(dir)[index];
     let draft: PathBuf = path.with_extension("new");
-    private::create_dir(&path.with_file_name(""))?;
+    let parent_dir = path.with_file_name("");
+    private::create_dir(&parent_dir)?;
     // An interrupted attempt may have left the temporary file, but usually it does not exist.
     let _ = fs::remove_file(&draft);
     let replaced = create(&draft).and_then(|()| fs::rename(&draft, path));

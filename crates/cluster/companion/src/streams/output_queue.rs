@@ -8,6 +8,9 @@
 //! heap. Both consist of *entries*, each of which is a *tag* byte followed by text. The tag is the
 //! index of a stream, or a higher value for a *message* from Plurix. With `--hold-output`, output
 //! is *held* in the queue until a checkpoint contains it.
+//!
+//! The *heap* is the cluster's shared storage. A stream's *accepted* bytes are those that are
+//! published or queued.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -69,6 +72,7 @@ impl Output {
         self.drop_published(job.output_bytes);
         self.prepare_replay_filters(heap, &job)?;
 
+        // Only now advance the counts, because both calls above need those of the checkpoint.
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let bytes_in_heap = job.output_bytes[index];
             stream.published_bytes = bytes_in_heap;
@@ -92,6 +96,8 @@ impl Output {
     /// removed as well.
     fn drop_published(&mut self, bytes_in_heap: [u64; 2]) {
         self.queue_growing_entry();
+        // The queue continues each stream at its `published_bytes`. Cut text from the oldest
+        // entries until that count has caught up with the heap.
         for entry in &mut self.queue {
             let index = tag_of(entry);
             let Some(stream) = self.streams.get_mut(index) else {
@@ -104,6 +110,7 @@ impl Output {
             *entry = without_text_prefix(entry, duplicate_bytes);
         }
 
+        // Messages are not counted, so it is unknown whether they have been published.
         let is_message = |entry: &Bytes| tag_of(entry) > usize::from(tag::STDERR);
         self.queue
             .retain(|entry| text_length(entry) > 0 && !is_message(entry));
@@ -232,15 +239,16 @@ impl Output {
         apply: impl FnOnce(&mut Replay, LineOrder, &mut Vec<u8>) -> Result<(), Diverged>,
     ) -> Result<()> {
         let stream = &mut self.streams[index];
-        let mut new = Vec::new();
+        let mut passed_bytes = Vec::new();
         let order = if stream.is_concurrent {
             LineOrder::Varying
         } else {
             LineOrder::Reproducible
         };
-        apply(&mut stream.replay, order, &mut new).map_err(host_error)?;
+        apply(&mut stream.replay, order, &mut passed_bytes).map_err(host_error)?;
         // Warn only for standard output. Standard error usually has timings, which always differ.
-        if stream.replay.take_difference() && index == STDOUT {
+        let has_text_differed = stream.replay.take_difference();
+        if has_text_differed && index == STDOUT {
             let text = format!(
                 "plurix: warning: the program has repeated some of its output with different \
                  text; the earlier text stands, and lines that differ only in numbers or in their \
@@ -248,7 +256,7 @@ impl Output {
             );
             self.push(tag::WARNING.into(), text.as_bytes());
         }
-        self.push(index, &new);
+        self.push(index, &passed_bytes);
         Ok(())
     }
 
@@ -399,7 +407,8 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
         return Ok(false);
     }
 
-    // Staging writes the large entries to the spool.
+    // Staging writes the large entries to the spool. It returns one item for each entry, in the
+    // form that the journal stores.
     let staged = spool.stage(batch.iter().map(|entry| &entry[..]));
     // The size of a commit is limited, so the batch may need several.
     let mut committed = 0;

@@ -3,6 +3,8 @@
 //! The heap keeps the input from the previous checkpoint on, so a restored program reads the same
 //! bytes again. It is stored as *entries* of the job's input *journal*. Large entries are in
 //! *spool* files, from which they can be spliced into the program's pipe.
+//!
+//! The *heap* is the cluster's shared storage. The *client*, `plurix run`, uploads the input.
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter};
@@ -99,6 +101,7 @@ impl Feeder {
     pub(crate) fn feed(&mut self, heap: &JobHeap) -> Result<Option<PipeWriter>> {
         while let Some(writer) = &self.writer {
             if self.unwritten.is_empty() {
+                // The current entry is exhausted, so replace `source` and `unwritten` by the next.
                 let has_entry = self.fetch_entry(heap)?;
                 if !has_entry {
                     break;
@@ -128,6 +131,8 @@ impl Feeder {
     /// Loads the entry of the job's input journal that contains the current position, as the next
     /// data for the program's pipe. Returns `false` if there is none yet. If the input has ended,
     /// also closes the pipe, so that the program sees the end.
+    ///
+    /// Along the way, lets the client upload more input, and enlarges the pipe for a large entry.
     fn fetch_entry(&mut self, heap: &JobHeap) -> Result<bool> {
         let position = self.position;
         let job = heap.state()?;
@@ -141,11 +146,13 @@ impl Feeder {
         };
 
         if position >= job.input.end {
+            // All input so far has been fed. Dropping the writer gives the program end-of-file.
             if job.is_input_complete != 0 {
                 self.writer = None;
             }
             return Ok(false);
         }
+
         if position >= job.input_fetched + WINDOW_BYTES / 4 {
             // The client uploads at most `WINDOW_BYTES` beyond `input_fetched`, so advance that.
             // Doing so only once per quarter of the window saves commits.
@@ -181,6 +188,8 @@ enum Trust {
 /// verifies its checksum. Others are left in their files if possible, to be spliced from there.
 fn load_entry(heap: &JobHeap, position: u64, trust: Trust) -> Result<(Source, Range<u64>)> {
     let entry = heap.transaction(|tx, job| {
+        // `locate` returns the file and the entry's range in it. It returns `None` unless an entry
+        // starts exactly at `position` and is in a spool file that can be opened.
         if trust == Trust::Intact
             && let Some((file, range)) = job.input.locate(tx, position)?
         {

@@ -5,6 +5,10 @@
 //! A *member* is a station or a page server, and runs as a child process. The agent's *replies* go
 //! to the *launchers*, which are commands such as `plurix run`. The *layout* is the job's current
 //! list of hosts and page servers.
+//!
+//! A *station* computes, and a *page server* stores the *heap*, the cluster's shared memory. If the
+//! job has several hosts, each agent runs in a *daemon*, which exits once the job seems abandoned.
+//! A `Sink` is a function that sends a message to another thread.
 
 mod presence;
 mod process;
@@ -85,7 +89,11 @@ impl Agent {
     /// servers and stations of `job` on this host. `site` provides their executable, directory and
     /// keys. The agent reports to `replies`, and its last reply is `Reply::Stopped`.
     pub(crate) fn spawn(job: Job, host: usize, site: Site, replies: Sink<Reply>) -> Result<Self> {
+        // If `SIGCHLD` stayed ignored, the kernel would discard the members' exit statuses.
         crate::signals::retain_exit_statuses()?;
+
+        // The agent has one inbox. It gets the launchers' requests, the inputs from its own helper
+        // threads, and the cluster's status from the probe, a thread that polls the leader.
         let (sender, inbox) = channel();
         let requests = sink(&sender, Input::Request);
         let inputs = sink(&sender, |input| input);
@@ -155,8 +163,10 @@ impl Driver {
     /// that decides which of the job's processes run on this host, and executes the commands that
     /// it returns. Ends when the supervisor orders the exit.
     fn run(mut self, inbox: &Receiver<Input>) {
+        // This clock excludes the time during which this process is suspended.
         let mut clock = ActiveClock::new();
         loop {
+            // `None` means that the wait has ended without anything for the supervisor.
             let Some(event) = self.next_event(inbox, &mut clock) else {
                 continue;
             };
@@ -196,7 +206,8 @@ impl Driver {
             Input::Line(member, line) => return self.handle_line(member, line),
             Input::Closed(member) => return self.reap(member),
             Input::Status(requested_at, Ok(status)) => {
-                // This shows the daemon that the job is alive, even if no launcher is attached.
+                // A working station, as opposed to an observer, shows the daemon that the job is
+                // alive, even if no launcher is attached.
                 if status.stations.iter().any(|it| !it.observer) {
                     self.liveness
                         .has_seen_stations
@@ -207,8 +218,8 @@ impl Driver {
                 return Some(Event::Status(now.saturating_sub(age), status));
             }
             Input::Request(Request::Start { job, .. }) => {
-                // The agent already runs the job, so the only news is that its start-up is
-                // complete.
+                // The agent already runs the job. A launcher repeats the request to announce that
+                // the job is *committed*, which means that its cluster has fully started.
                 return job.is_committed.then_some(Event::Committed);
             }
             Input::Request(Request::Kill) => return Some(Event::Kill),
@@ -236,7 +247,8 @@ impl Driver {
 
     /// Handles a line that the process of `member` (a station or page server) has printed, and
     /// forwards it to the launchers. A line is an alert in JSON, another JSON message, or plain
-    /// text. Returns `Event::Ready` if the line announces that the member is ready.
+    /// text. If the line announces that the member is ready, also notes the address at which it
+    /// listens, and returns `Event::Ready`.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
             self.reply(Reply::Alert(member, alert));
@@ -255,11 +267,13 @@ impl Driver {
             return None;
         };
 
-        // A seeding page server runs only to forget the peers of an earlier run. It restarts as
-        // soon as it is ready, so the launchers must not consider it ready yet.
+        // When a replicated job resumes, one page server first runs alone (*seeding*), only to
+        // forget the Raft peers of the earlier run. It restarts as soon as it is ready, so the
+        // launchers must not consider it ready yet.
         if self.supervisor.start_mode() != StartMode::Seeding {
             self.reply(Reply::Member(member, Report::Line(line)));
         }
+        // This matters only for a local, unreplicated page server, whose port the OS may choose.
         self.site
             .learn_server_address(self.supervisor.job(), member, &addresses);
         Some(Event::Ready(member))
@@ -325,10 +339,12 @@ impl Driver {
     /// have changed).
     fn reply(&mut self, reply: Reply) {
         match reply {
-            // The other hosts take this host's stations over once its agent's station number has
-            // left the cluster, so rejoin under an arbitrary number (`None`). Ignore a failure,
-            // because the new session only watches for layout changes.
+            // The agent is in the cluster under a number that stands for its host. Once that number
+            // has left, the other hosts take this host's stations over, so rejoin under an
+            // arbitrary one (`None`). Ignore a failure, because the new session only watches for
+            // layout changes.
             Reply::Retired(_) => _ = self.join_cluster(None),
+            // Connect to the new layout's page servers from now on, too.
             Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
             _ => {}
         }
@@ -383,7 +399,8 @@ impl Driver {
 }
 
 /// Executes a blocking operation on the cluster for the agent on `host`: the checkpoint before a
-/// station moves, the redistribution of workers after a move, or a change of the Raft voters.
+/// station moves to another host, the redistribution of the jobs' workers over the stations after
+/// such a move, or a change of the page servers that vote in Raft.
 /// The supervisor repeats a task that has failed.
 fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> TaskOutcome {
     let is_ok = match task {
@@ -412,6 +429,7 @@ fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> TaskOutcome
 ///
 /// The agent may have chosen `action` from an outdated layout, for example after a partition. The
 /// step is therefore executed only if the latest layout and status still call for it.
+/// Otherwise `Replace` fails, and the other steps succeed without an effect.
 fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -> Result<()> {
     let mut station = cluster.join()?;
     let status = cluster.status()?;
@@ -419,16 +437,17 @@ fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -
     let (server_host, change) = match action {
         Action::Invite(server_host) => (server_host, MembershipChange::Add),
         Action::Remove(server_host) => (server_host, MembershipChange::Remove),
-        Action::Replace(lost) => {
-            return job.update(&mut station, |job| {
-                ensure!(is_due(job), Refused: "the layout has changed");
-                job.replace_voter(lost, host);
+        Action::Replace(lost_host) => {
+            // `update` applies the closure to the latest layout in the heap, in a transaction.
+            return job.update(&mut station, |latest| {
+                ensure!(is_due(latest), Refused: "the layout has changed");
+                latest.replace_voter(lost_host, host);
                 Ok(())
             });
         }
     };
 
-    // Load the latest layout from the heap.
+    // Catch up with all commits, so that `refresh` loads the latest layout into `job`.
     station.latest()?;
     station.transaction(|tx| job.refresh(tx))?;
     if let Some(server) = job.server_on(server_host)

@@ -1,5 +1,9 @@
 //! The agent's own membership in the cluster, as an observer. It lets the cluster's failure
 //! detector monitor this host, and notifies the agent when the membership or the layout changes.
+//!
+//! The *agent* supervises the job's processes on one host, within a *daemon*. An *observer* is a
+//! member of the cluster that runs no jobs. A *session* is one period of its membership. The *heap*
+//! is the cluster's shared memory.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -97,7 +101,8 @@ impl Session {
 
     /// Watches the cluster through the agent's observer `station`. Sends the agent an event
     /// whenever the job's layout (its hosts and page servers, as stored in the heap) or the number
-    /// of live stations changes. Returns when the session ends or the [`Presence`] is dropped.
+    /// of live stations changes. On the daemon's request, also records whether the cluster is idle.
+    /// Returns when the session ends or the [`Presence`] is dropped.
     fn report_changes(&self, station: &mut Station) -> plurix::Result<()> {
         let incarnation = station.incarnation();
         let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
@@ -130,6 +135,8 @@ impl Session {
                 self.liveness.should_check_idle.load(Ordering::Relaxed) && !has_work(station)?;
             self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
 
+            // Pause, for longer if polls are slow, to limit the load on a busy heap. Then wait for
+            // the next change.
             sleep(pacer.pause_after(polled_at.elapsed()));
             station.wait_for_update(PERIOD_MAX)?;
         }

@@ -1,4 +1,7 @@
 //! Spawns one member process, forwards its output to the agent, and signals and reaps it.
+//!
+//! The *agent* supervises a job's *members* on one host: its stations (compute processes) and page
+//! servers. The *launcher* is the user's command, such as `plurix run`.
 
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -41,7 +44,9 @@ impl Process {
         let child = command
             // The member only reports SIGTERM, so that the job can take a final checkpoint.
             .arg("--report-signals")
+            // The member exits when this process does.
             .arg(format!("--supervisor={}", std::process::id()))
+            // Name the file that reserves the data directory for this run. Page servers renew it.
             .envs(crate::directory_lease::environment())
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)

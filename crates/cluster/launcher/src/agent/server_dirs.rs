@@ -45,6 +45,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
         }
         match inspect(&path) {
             Ok(found) => {
+                // Commit numbers increase, so the highest one marks the most recent checkpoint.
                 let commits = found.checkpoints().iter().map(|it| it.status().commit);
                 let commit = commits.max().unwrap_or(0);
                 replicas.push(Replica {
@@ -59,6 +60,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
     }
 
     if let Some(newest) = replicas.iter().max_by_key(|it| it.commit) {
+        // Fail if another replica has shards of a different job, which resuming would delete.
         newest.check_same_job(&replicas)?;
         return Ok(Some(newest.clone()));
     }
@@ -119,8 +121,9 @@ fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 }
 
 /// Deletes, in the background, the page server directories that earlier launches of the job have
-/// left in `dir`. Keeps the `current` ones, those that a running page server has locked, and those
-/// that still contain checkpoint shards, which the next launch can take over.
+/// left in `dir`. Skips the `current` ones, and those that a running page server has locked. A
+/// directory that still contains shards loses only its identity file, so that the next launch can
+/// take the shards over.
 pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     // Errors are ignored, because the next launch tries again.
     let _ = spawn("plurix-remove", move || {
@@ -144,14 +147,17 @@ fn has_launch_id(name: &str) -> bool {
     id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Removes the directories of a drained host's page server, so that no launch resumes from them.
+/// Removes the directories of a page server whose host has been drained (removed from the job), so
+/// that no launch resumes from them. These are its own directory in `dir`, and those of earlier
+/// launches whose shards it has inherited.
 pub(crate) fn remove_drained(dir: &Path, server: &Server) {
     let is_own = |name: &String| *name == server.name || server.inherited.contains(name);
     for path in server_dir_names(dir)
         .filter(is_own)
         .map(|name| dir.join(name))
     {
-        // What cannot be removed now is removed after the next launch.
+        // Remove the identity file first, so that no launch resumes from a partly deleted
+        // directory. What cannot be removed now is removed after the next launch.
         let _ = fs::remove_file(path.join(IDENTITY_FILE));
         let _ = fs::remove_dir_all(path);
     }

@@ -1,7 +1,10 @@
 //! What an agent's host provides to the members, and the command lines that follow from it.
 //!
 //! A *member* is a station or a page server. A *store-only* page server holds shards (pieces) of
-//! checkpoints, but not the heap.
+//! checkpoints, but not the heap. The *agent* starts the members on its host. It runs in a daemon
+//! on each of several hosts, or in `plurix run` itself for a *local* job, whose members may be in
+//! network namespaces that emulate a network. A job is *committed* once its cluster has fully
+//! started. Its *layout* lists its hosts and page servers.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -40,10 +43,13 @@ impl Site {
     /// with links to the executable and to the job's TLS keys, and the data directory.
     pub(crate) fn of_daemon(job: &Job) -> Result<Self> {
         let runtime = temporary_dir()?;
+        // `pinned_path` leads to the directory even if another user renames it.
         let [executable, keys] = ["plurix", "keys"].map(|it| runtime.pinned_path().join(it));
         // Start the processes through `/proc`, because the daemon's executable may be an unlinked
         // copy, or be replaced during a long job.
         symlink(format!("/proc/{}/exe", std::process::id()), &executable)?;
+
+        // `expose` fills `keys` with links to in-memory files, so that no key is written to disk.
         let has_initial_layout = job.revision == 0;
         let key_files = if has_initial_layout {
             job.keys.expose(&keys)?
@@ -54,8 +60,10 @@ impl Site {
             job.keys.reissue(addresses)?.expose(&keys)?
         };
         let credentials = Credentials::from_dir(&keys).context("cannot load the job's keys")?;
+
         Ok(Self {
             executable,
+            // A job without `--dir` keeps its data in the temporary directory.
             dir: (job.dir.as_ref()).map_or_else(|| runtime.heap(), PathBuf::from),
             cluster: Cluster::new(job.address(), credentials),
             credential_arguments: vec!["--keys".into(), keys.into()],
@@ -122,8 +130,8 @@ impl Site {
     }
 
     /// Adds the listen addresses and Raft peers of `server`, a page server that stores the heap.
-    /// In the `Seeding` mode, the server runs alone once, to forget the peers of the run from which
-    /// the job resumes.
+    /// In the `Seeding` mode, the server runs alone once, with the data from which the job resumes.
+    /// `--force-new-cluster` makes it forget the peers that an earlier run has stored in that data.
     fn add_network_arguments(
         &self,
         command: &mut Command,
@@ -133,13 +141,14 @@ impl Site {
     ) {
         let listen = format!("--listen={}", server.address);
         let peers = job.address();
+        // `Address::Any` is a list of several page servers.
+        let is_replicated = matches!(peers, Address::Any(_));
         if mode == StartMode::Seeding {
             // No station may connect to this short-lived server, so it listens on a separate
             // socket.
             command.arg(format!("--listen=unix:@plurix-seed-{:x}", job.id));
             command.arg("--force-new-cluster");
-        } else if matches!(peers, Address::Any(_)) {
-            // One of several replicated page servers.
+        } else if is_replicated {
             command.arg(listen).arg(format!("--peers={peers}"));
         } else if job.is_local {
             // The only page server of a local run. On an emulated network, it needs a second

@@ -1,4 +1,7 @@
 //! Decides when the daemon exits after its launchers have fallen silent or disconnected.
+//!
+//! A *launcher* is a command such as `plurix run`. The *agent* is the daemon's thread that runs the
+//! job's processes on this host. A job is *committed* once its cluster has fully started.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,7 +10,8 @@ use super::{Daemon, HostedJob, LONG_GRACE_TIMEOUTS, Next, SHORT_GRACE_TIMEOUTS};
 
 impl Daemon {
     /// Decides whether the daemon exits because no launcher (`plurix run`) attends to it any
-    /// longer. A launcher first gets a short grace period to reconnect.
+    /// longer. With a job, a launcher first gets a short grace period to reconnect. A committed job
+    /// with a data directory also keeps the daemon running until it is finished or blocked.
     pub(super) fn poll_abandonment(&mut self, now: Duration) -> Next {
         let unattended = now - self.launchers.last_seen;
         let is_grace_over = unattended > SHORT_GRACE_TIMEOUTS * self.failure_timeout();
@@ -15,7 +19,7 @@ impl Daemon {
         let has_had_launcher = self.launchers.connection_count > 0;
 
         let is_abandoned = match &mut self.hosted {
-            // Without a job, wait only for the first launcher.
+            // Without a job, the grace period applies only to the first launcher's arrival.
             None => !has_launcher && (has_had_launcher || is_grace_over),
             // A fully started job with a data directory continues on its own, because another
             // launcher can attach and collect the result.
@@ -35,14 +39,17 @@ impl Daemon {
 }
 
 impl HostedJob {
-    /// Sets `busy_at` to `now`, unless the agent has found that the job has no work left. The agent
-    /// checks that only once the job has been `unattended` by launchers for a failure timeout.
+    /// Tracks in `busy_at` when the job may last have had work, for `is_finished_or_blocked`. Has
+    /// the agent check the heap for work while launchers have left the job `unattended` for more
+    /// than a failure timeout. The job counts as busy unless that check has found none.
     fn update_busy_time(&mut self, now: Duration, unattended: Duration) {
         let liveness = &self.agent.liveness;
         let should_check = unattended > self.job.settings.failure_timeout;
         liveness
             .should_check_idle
             .store(should_check, Ordering::Relaxed);
+
+        // The agent's latest answer, which is `false` while it does not check.
         if !liveness.is_idle.load(Ordering::Relaxed) {
             self.busy_at = now;
         }

@@ -3,7 +3,9 @@
 //!
 //! A *launcher* is a command such as `plurix run`. The *agent* is the daemon's thread that starts
 //! and restarts the job's page servers and stations on this host. A job is *committed* once its
-//! cluster has fully started. The *lease* reserves the job's data directory for one run.
+//! cluster has fully started. The *lease* reserves the job's data directory for one run. The
+//! *relay* is the process that connects a launcher's remote shell to the daemon, and starts the
+//! daemon if necessary. A *stop signal*, such as SIGTERM, asks for a checkpoint and an exit.
 
 mod abandonment;
 mod launchers;
@@ -136,12 +138,14 @@ struct Daemon {
 /// that connect to it. Returns when the job is over. Standard input is the listening socket.
 pub fn serve(lifetime: Lifetime) -> Result<()> {
     if lifetime == Lifetime::SlurmStep {
-        // The parent is the relay, whose exit ends the step.
+        // The parent is the relay, whose exit ends the step. Treat that exit as a stop signal.
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(io::Error::from)?;
     } else {
+        // Outlive the SSH connection.
         setsid().map_err(io::Error::from)?;
     }
 
+    // Stop signals and new connections become inputs of the event loop.
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (inputs, inbox) = channel();
     let signal_sender = inputs.clone();
@@ -163,7 +167,7 @@ pub fn serve(lifetime: Lifetime) -> Result<()> {
         pending_reservations: 0,
         stop_signal: None,
     };
-    let result = daemon.serve(&inbox);
+    let result = daemon.run_event_loop(&inbox);
     if let Err(error) = &result {
         daemon
             .launchers
@@ -202,8 +206,9 @@ impl Daemon {
     /// The daemon's event loop. Handles the inputs from launchers and from the agent, and checks
     /// the timeouts after each batch. Returns when the daemon should exit: on request, after a stop
     /// signal, or because no launcher has been attached for too long.
-    fn serve(&mut self, inbox: &Receiver<Input>) -> Result<()> {
+    fn run_event_loop(&mut self, inbox: &Receiver<Input>) -> Result<()> {
         loop {
+            // Wait briefly for one input, and then handle all that are queued.
             let first = inbox.recv_timeout(WAIT_MAX);
             for input in first.into_iter().chain(inbox.try_iter()) {
                 if self.handle(input)? == Next::Exit {
@@ -211,14 +216,18 @@ impl Daemon {
                 }
             }
 
+            // Note whether the job is alive, and refresh or release the lease accordingly.
             let now = self.clock.now();
             if let Some(hosted) = &mut self.hosted {
                 hosted.update_stations_seen_time(now);
             }
             self.update_lease(now);
+
             if self.poll_stop_signal(now)? == Next::Exit {
                 return Ok(());
             }
+
+            // Drop the launchers that have long been silent, and exit if the daemon is abandoned.
             let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
             self.launchers.disconnect_silent(now, silence_max);
             if self.poll_abandonment(now) == Next::Exit {
@@ -229,7 +238,8 @@ impl Daemon {
 
     /// Executes the next step, if one is due, in handling a stop signal (such as SIGTERM) on this
     /// host: reports the signal to the launchers, takes a checkpoint in the background, and finally
-    /// exits or continues.
+    /// exits if the daemon itself was signaled (`is_leaving`). If only one of the job's processes
+    /// was, forgets the signal and continues. `StopSignal::poll` decides which step is due.
     fn poll_stop_signal(&mut self, now: Duration) -> io::Result<Next> {
         let Some(signal) = &mut self.stop_signal else {
             return Ok(Next::Continue);
@@ -252,6 +262,7 @@ impl Daemon {
             Some(Reaction::Checkpoint) => {
                 if let Some(hosted) = started_job {
                     let cluster = hosted.cluster.clone();
+                    // `handle` receives the result, and marks the checkpoint as ended.
                     let send_result = sink(&self.inputs, Input::Checkpointed);
                     spawn("plurix-preempt", move || {
                         send_result(checkpoint::take_if_running(&cluster))
@@ -344,11 +355,13 @@ impl Daemon {
     /// Returns whether the daemon continues.
     fn execute(&mut self, launcher_id: u64, request: Request) -> Result<Next> {
         match request {
+            // Acquire the lease in the background. The answer follows when that has ended.
             Request::Reserve { dir, run } => self.reserve(launcher_id, dir.into(), run)?,
             Request::Prepare { dir } => {
                 let info = self.prepare(dir.as_ref().map(Path::new))?;
                 self.launchers.reply(launcher_id, Reply::Prepared(info));
             }
+            // Test at which of their addresses the hosts in `endpoints` can be reached from here.
             Request::Reach {
                 endpoints,
                 is_thorough,
@@ -361,10 +374,12 @@ impl Daemon {
                 let reached = reach(&endpoints, search)?;
                 self.launchers.reply(launcher_id, Reply::Reached(reached));
             }
+            // For `plurix doctor`: check this host, and its connections to `endpoints`.
             Request::Examine { endpoints } => {
                 let findings = examine(&endpoints)?;
                 self.launchers.reply(launcher_id, Reply::Examined(findings));
             }
+            // For `plurix doctor`: resume a test program from a checkpoint of the host `origin`.
             Request::Resume { origin, checkpoint } => {
                 let check = check_resume(&origin, &checkpoint);
                 self.launchers.reply(launcher_id, Reply::Resumed(check));
@@ -404,6 +419,8 @@ impl Daemon {
             shard_dirs: Vec::new(),
         };
         if let Some(dir) = dir {
+            // The page server directory with the most recent checkpoint, from which a job can
+            // resume, and the directories that hold shards (pieces) of checkpoints.
             info.replica = server_dirs::newest(dir)?;
             info.shard_dirs = server_dirs::with_shards(dir);
         }
@@ -412,12 +429,14 @@ impl Daemon {
 
     /// Runs `job` as its host number `host`, at the request of the launcher `launcher_id`, and
     /// replaces any other job. A launcher sends the request twice: first to start the processes,
-    /// and then with `is_committed` once the whole cluster has formed. It repeats the request on
-    /// reconnecting.
+    /// and then with `is_committed` once the whole cluster has formed. Only the second is
+    /// confirmed. A launcher repeats the request on reconnecting.
     fn start(&mut self, launcher_id: u64, job: Box<Job>, host: usize) -> Result<()> {
+        // Hold the lease before any process uses the directory. `job.lease` is the id of the run.
         if let Some(dir) = &job.dir {
             self.ensure_lease(launcher_id, Path::new(dir), job.lease)?;
         }
+        // Keep the job if it already runs here. It is put back into `self.hosted` below.
         let mut hosted = match self.hosted.take_if(|it| it.job.id == job.id) {
             Some(hosted) => hosted,
             None => self.replace_job(&job, host)?,
@@ -436,9 +455,9 @@ impl Daemon {
             self.launchers.reply(launcher_id, Reply::Committed);
         }
 
-        let hosted = self.hosted.insert(hosted);
+        let stored = self.hosted.insert(hosted);
         // The launcher may have missed the report that this host cannot run stations.
-        if let Some(retired) = hosted.retirement_reply.clone() {
+        if let Some(retired) = stored.retirement_reply.clone() {
             self.launchers.reply(launcher_id, retired);
         }
         Ok(())

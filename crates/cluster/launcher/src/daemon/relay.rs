@@ -2,7 +2,8 @@
 //!
 //! The process that the remote shell starts is only a relay between its standard streams and the
 //! agent daemon, which it starts if necessary. They meet at an abstract Unix socket, which leaves
-//! no file behind, and each side checks that the other belongs to the same user.
+//! no file behind, and each side checks that the other belongs to the same user. Messages to the
+//! user call the daemon "the agent".
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -67,6 +68,7 @@ fn reap(daemon: &mut Child, lifetime: Lifetime) -> io::Result<()> {
     let deadline = Instant::now() + REAP_TIMEOUT;
     while daemon.try_wait()?.is_none() {
         if lifetime == Lifetime::SlurmStep {
+            // This blocks until the exit, so the next `try_wait` ends the loop.
             daemon.wait()?;
         } else if Instant::now() > deadline {
             break;
@@ -87,18 +89,18 @@ fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
 }
 
 /// Connects to the daemon `name` at its abstract Unix socket. If no daemon runs, starts one, and
-/// stores its process in `daemon`. Retries until a daemon sends the first byte of its greeting,
+/// stores its process in `started`. Retries until a daemon sends the first byte of its greeting,
 /// because a daemon that is shutting down may accept a connection but never serve it. That byte is
 /// passed on to standard output, and the caller copies the rest.
-fn connect(name: &str, lifetime: Lifetime, daemon: &mut Option<Child>) -> Result<UnixStream> {
+fn connect(name: &str, lifetime: Lifetime, started: &mut Option<Child>) -> Result<UnixStream> {
     let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
         // Binding succeeds only if no daemon runs.
         if let Ok(listener) = UnixListener::bind_addr(&address) {
-            // An earlier iteration has started a daemon, and its socket is free again.
-            if let Some(daemon) = daemon {
+            // If an earlier iteration has started a daemon, the free socket shows that it has died.
+            if let Some(daemon) = started {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
             }
             let mut command = Command::new(OWN_EXECUTABLE);
@@ -107,10 +109,13 @@ fn connect(name: &str, lifetime: Lifetime, daemon: &mut Option<Child>) -> Result
             if lifetime == Lifetime::SlurmStep {
                 command.arg("--in-step");
             }
+            // The daemon inherits the listening socket as its standard input.
             command.stdin(OwnedFd::from(listener));
             command.stdout(Stdio::null()).stderr(Stdio::null());
-            *daemon = Some(command.spawn().context("cannot start the agent")?);
+            *started = Some(command.spawn().context("cannot start the agent")?);
         }
+
+        // Connect to the new or existing daemon, and wait for its greeting.
         if let Ok(mut stream) = UnixStream::connect_addr(&address) {
             ensure!(
                 is_same_user(&stream),

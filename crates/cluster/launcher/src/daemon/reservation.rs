@@ -1,4 +1,7 @@
 //! The daemon's lease on the data directory: when it is acquired, and when it is released.
+//!
+//! The *lease* is a file that reserves the directory for one run. A *launcher* is a command such as
+//! `plurix run` that is connected to the daemon. `Daemon::hosted` is this host's part of a job.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,16 +16,20 @@ use crate::threads::spawn;
 impl Daemon {
     /// Starts a thread that acquires the lease (the exclusive reservation) of the data directory
     /// `dir` for the run with the id `run`. The launcher `launcher_id` requests this after it has
-    /// found no running job. The outcome arrives as `Input::Reserved`.
+    /// found no running job. The outcome arrives as `Input::Reserved`. First releases this daemon's
+    /// own lease if its launcher is gone, because the thread would otherwise wait for that lease.
     pub(super) fn reserve(&mut self, launcher_id: u64, dir: PathBuf, run: u64) -> io::Result<()> {
         // With a reservation pending, `update_lease` stops an earlier job on this host and releases
         // its lease, unless that job's launcher is still alive.
         self.pending_reservations += 1;
+        // The latest message from a launcher is this request, so its time is the current time.
         let requested_at = self.launchers.last_seen;
         self.update_lease(requested_at);
+
         let replies = self.launchers.get(launcher_id).map(|it| it.replies.clone());
         let inputs = self.inputs.clone();
         spawn("plurix-reserve", move || {
+            // Informs the launcher of each other run for which `acquire` has to wait.
             let report = |text| {
                 if let Some(replies) = &replies {
                     replies(Reply::Waiting(text));
@@ -77,8 +84,9 @@ impl Daemon {
     }
 
     /// Updates the lease, the file that reserves the data directory for this daemon's job. Releases
-    /// it if nothing uses it, or if a new run waits for the directory and the launcher that holds
-    /// the lease is gone. Otherwise refreshes the state that other runs read from it.
+    /// it if no job or launcher uses it. Stops the job and releases the lease if a new run waits
+    /// for the directory and the launcher that holds the lease is gone. Otherwise refreshes the
+    /// state that other runs read from the lease.
     pub(super) fn update_lease(&mut self, now: Duration) {
         let is_new_run_waiting = self.pending_reservations > 0;
         let Some(held) = &self.lease else {

@@ -1,4 +1,7 @@
 //! Decides when a run that has been asked to stop takes its final checkpoint, and when it ends.
+//!
+//! The run stops as soon as `FinalCheckpoint::result` is set. To *abandon* the checkpoint is to set
+//! that result to an error, unless there already is a result.
 
 use std::time::Duration;
 
@@ -72,15 +75,17 @@ impl FinalCheckpoint {
     /// Ctrl-C that follows an earlier signal abandons the checkpoint. Other signals never do,
     /// because schedulers and shells repeat them.
     pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
-        if matches!(cause, StopCause::Interrupt | StopCause::Signal) {
-            let first = *self.signaled_at.get_or_insert(now);
+        let is_signal_to_launcher = matches!(cause, StopCause::Interrupt | StopCause::Signal);
+        if is_signal_to_launcher {
+            let first_signal_at = *self.signaled_at.get_or_insert(now);
             // A SIGINT right after the first signal is a duplicate, such as `timeout(1)` sends.
-            if *cause == StopCause::Interrupt && now - first > DUPLICATE_WINDOW {
+            if *cause == StopCause::Interrupt && now - first_signal_at > DUPLICATE_WINDOW {
                 self.abandon(CheckpointError::Interrupted);
             }
         }
 
         if self.wanted_since.is_some() {
+            // An earlier request has already called for the checkpoint.
             return false;
         }
         let is_wanted = self.is_resumable && self.program_stage != Stage::Finish;

@@ -49,22 +49,29 @@ impl StopSignal {
     /// Returns the agent's next step after a stop signal on its host, if one is due. The steps are:
     /// report the signal to the launchers, take a checkpoint once the `job` is running, and then
     /// exit if the agent itself was signaled (`is_leaving`), or else continue.
-    /// A launcher that stops the whole job takes the checkpoint itself, so the agent only reports.
+    /// The checkpoint is skipped if the job has not started within `START_TIMEOUT`. A launcher that
+    /// stops the whole job takes the checkpoint itself, so the agent only reports.
     pub(crate) fn poll(&mut self, now: Duration, job: JobState) -> Option<Reaction> {
+        // The first call counts as the time of the signal.
         let elapsed = now - *self.since.get_or_insert(now);
         let is_leaving = self.is_leaving;
 
         // If only another process was signaled, give the signal time to reach the agent too.
         let is_report_due = is_leaving || elapsed >= REPORT_AFTER;
-        let is_news = self.reported_is_leaving != Some(is_leaving);
-        if is_report_due && is_news {
+        // Report once, and again if the agent itself is signaled after the first report.
+        let is_unreported = self.reported_is_leaving != Some(is_leaving);
+        if is_report_due && is_unreported {
             self.reported_is_leaving = Some(is_leaving);
             return Some(Reaction::Report { is_leaving });
         }
+
+        // Give a launcher time to answer that it takes the checkpoint.
         let may_launcher_still_answer = elapsed < CHECKPOINT_AFTER;
         if job == JobState::LauncherStopsIt || may_launcher_still_answer {
             return None;
         }
+
+        // The last step, after the checkpoint below has ended or has proved impossible.
         let has_waited_for_job_in_vain = job == JobState::NotStarted && elapsed > START_TIMEOUT;
         if self.has_checkpoint_ended || has_waited_for_job_in_vain {
             return Some(if is_leaving {
@@ -73,6 +80,7 @@ impl StopSignal {
                 Reaction::Continue
             });
         }
+
         if job == JobState::Running && !self.is_checkpoint_requested {
             self.is_checkpoint_requested = true;
             return Some(Reaction::Checkpoint);

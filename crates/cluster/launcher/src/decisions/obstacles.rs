@@ -1,4 +1,6 @@
 //! Decides when the obstacles that stations report leave no way to run the job.
+//!
+//! An *obstacle* is a reason why a station cannot run the job's worker process on its host.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +33,7 @@ impl Obstacles {
                 self.unsuitable.insert(station);
                 (self.unsuitable.len() >= stations).then_some(Obstacle::NoHost)
             }
+            // No other host has taken the job over, or its checkpoint cannot be read.
             Obstacle::NoHost | Obstacle::CheckpointUnavailable => Some(obstacle),
         }
     }

@@ -9,6 +9,7 @@
 //! ```
 //!
 //! A *member* is a station or a page server. `Mutant`s are deliberate bugs that only tests enable.
+//! A *local* job runs only on the user's machine. A job is *committed* once it has fully started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -133,10 +134,13 @@ impl MemberTable {
             cx.commands.push(Command::Kill(member));
         } else if is_first_request {
             cx.commands.push(Command::ShutDown(member));
+            // Outside tests, this is always `Some(kill_at)`.
             process.kill_at = (!cx.simulates_bug(Mutant::WaitForever)).then_some(kill_at);
         } else if let Some(scheduled_kill) = process.kill_at {
             process.kill_at = Some(scheduled_kill.min(kill_at));
         }
+
+        // Only in tests: forget the process early, so that its successor starts before its exit.
         if cx.simulates_bug(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
             self.processes.remove(&member);
         }
@@ -183,6 +187,7 @@ impl MemberTable {
 
         // Failures are counted in two series. Quick ones recur within seconds, so a short healthy
         // run resets their count. Slow ones recur only after a while, so only a long run does.
+        // A kill by fault injection also resets the quick ones, so that it never ends the job.
         if has_progressed
             || *exit == ExitCause::Injected
             || cx.simulates_bug(Mutant::ForgetFailures)
@@ -277,15 +282,18 @@ fn classify_exit(
     cx: &Context,
 ) -> Result<Cause, Failure> {
     Ok(match exit {
+        // Fault injection or a stop signal has ended the process. Neither is fatal during a start.
         ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
         // While a local job is starting, a failure is due to the user's options or data directory.
         _ if cx.job.is_local && !cx.job.is_committed => {
             return Err(Failure::Error(reason.to_owned()));
         }
+        // The process has declared that it would fail again on this host.
         ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
             return Err(Failure::Fatal(member, reason.to_owned()));
         }
         ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
+        // The process was killed from outside, or by this host because it did not respond.
         ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
         // The process has reported an error.
         ExitCause::Code(1) => Cause::Error,

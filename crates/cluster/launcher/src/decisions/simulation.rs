@@ -1,5 +1,11 @@
 //! Runs the supervisors of all hosts against a model of processes and of the cluster, in virtual
 //! time and with seeded faults. Each oracle returns the number of a violated [invariant](super).
+//!
+//! A *supervisor* is the state machine under test. It receives events from its host's *agent*,
+//! which is simulated here, and answers with commands. A *member* is a station or a page server. A
+//! *voter* is a page server in the Raft membership, and a *store-only* server is a spare that holds
+//! only shards (pieces) of checkpoints. The *layout* assigns these roles to hosts. A *handover*
+//! moves a running station to another host. A *local* job has a single host.
 
 use std::collections::BTreeMap;
 
@@ -124,13 +130,18 @@ impl World {
         job.settings.recovery = Recovery::Checkpoint;
         job.settings.failure_timeout = FAILURE_TIMEOUT;
         job.settings.backup = seed.is_multiple_of(3).then(Default::default);
+        // The preferred host of each station.
         job.homes = (0..STATIONS).map(|it| it % host_count).collect();
 
         // A server's simulated address is its index. The hosts without a voter get a store-only
         // server.
-        let voter = |it| Server::new(it as u32 + 1, it % host_count, it, format!("server-{it}"));
+        let voter = |index| {
+            let (number, host, address) = (index as u32 + 1, index % host_count, index);
+            Server::new(number, host, address, format!("server-{index}"))
+        };
         job.servers = (0..3).map(voter).collect();
         (3..host_count).for_each(|host| job.add_store(host, host));
+
         let mut supervisors =
             Vec::from_iter((0..host_count).map(|it| Supervisor::new(job.clone(), it)));
         supervisors.iter_mut().for_each(|it| it.cx.mutant = mutant);
@@ -196,6 +207,7 @@ impl World {
     /// Passes `event` to the supervisor of host number `index`, and applies its commands to the
     /// simulated host. Fails with the invariant that a command violates.
     fn deliver(&mut self, index: usize, event: Event) -> Verdict {
+        // Read this once, because one checkpoint covers all stations that this event hands over.
         let had_checkpoint = self.hosts[index].has_unused_checkpoint;
         let host = &mut self.hosts[index];
         for command in self.supervisors[index].handle(self.now, event) {
@@ -206,17 +218,20 @@ impl World {
                     require(ORDERED_SHUTDOWN, !host.is_stopping)?;
                 }
                 Command::ShutDown(member) => {
+                    // A page server must outlive the stations of its host.
                     let has_station = host.processes.keys().any(|it| !it.is_server());
                     require(ORDERED_SHUTDOWN, !member.is_server() || !has_station)?;
                     // Outside a shutdown, this is a handover, which needs a new checkpoint.
                     require(LOSSLESS_HANDOVER, host.is_stopping || had_checkpoint)?;
                     host.has_unused_checkpoint = false;
+
                     let process = host.processes.get_mut(&member).unwrap();
                     let is_ready = *process == Process::Ready;
                     // Only a process that was ready writes a final backup.
                     if is_ready {
                         host.backed_up.insert(member);
                     }
+                    // A hung process ignores the request.
                     if is_ready || *process == Process::Starting {
                         *process = Process::Exiting(ExitCause::Code(0));
                     }
@@ -247,6 +262,7 @@ impl World {
     /// station renews its session, a starting process fails or becomes ready, and an exiting
     /// process is reported to the supervisor. Starts and exits take a random time.
     fn run_process(&mut self, index: usize, member: MemberId) -> Verdict {
+        // The host on which the cluster lists the station. A page server has no session.
         let session_host = self.sessions.get(&member).map(|it| it.host);
         let runs_elsewhere = session_host
             .is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
@@ -269,6 +285,7 @@ impl World {
                 if !member.is_server() && (failures.is_some() || runs_elsewhere) =>
             {
                 *failures = failures.map(|it| it + 1);
+                // The supervisor must give up after five failed starts of each station.
                 require(BOUNDED_RESTARTS, failures.unwrap_or(0) <= 5 * STATIONS)?;
                 host.processes
                     .insert(member, Process::Exiting(ExitCause::Code(1)));
@@ -299,11 +316,15 @@ impl World {
             is_ok &=
                 voter_replacement::next_action(&self.job, index, &self.status()) == Some(action);
         }
+
+        // `Invite` and `Remove` change the Raft membership. `Replace` changes the layout: this
+        // host's server becomes a voter instead of the one on the host `lost`.
         match task {
             Task::Checkpoint => self.hosts[index].has_unused_checkpoint = is_ok,
             Task::Voters(Action::Invite(host)) if is_ok => _ = self.voters.insert(host),
             Task::Voters(Action::Remove(host)) if is_ok => _ = self.voters.remove(&host),
             Task::Voters(Action::Replace(lost)) if is_ok => {
+                // A voter may be replaced only after a long absence of its host.
                 let absence = self.now - self.hosts[lost].seen_at;
                 require(STABLE_VOTERS, absence >= 3 * FAILURE_TIMEOUT)?;
                 self.job.replace_voter(lost, index);
@@ -389,20 +410,22 @@ impl World {
         };
         let fault = faults[self.random_below(faults.len())];
         let index = self.random_below(self.hosts.len());
-        // This selects the affected process, or the length of a partition in time steps.
-        let size = self.random_below(60);
+        // One random number selects the affected process, or the length of a partition.
+        let random = self.random_below(60);
+        let partition_length = RESOLUTION * random as u32;
         let host = &mut self.hosts[index];
-        let victim = size % host.processes.len().max(1);
+        let victim = random % host.processes.len().max(1);
         match (fault, host.processes.values_mut().nth(victim)) {
             (Fault::HangProcess, Some(process @ (Process::Starting | Process::Ready))) => {
                 *process = Process::Hung
             }
             (Fault::KillProcess, Some(process)) => *process = Process::Exiting(ExitCause::Killed),
             (Fault::PartitionHost, _) => {
-                host.offline_until = host.offline_until.max(self.now + RESOLUTION * size as u32)
+                host.offline_until = host.offline_until.max(self.now + partition_length)
             }
             (Fault::LoseHost, _) => host.offline_until = Duration::MAX,
             (Fault::FailStationStarts, _) => host.failed_starts = Some(0),
+            // The user removes the host from the job, so its stations must be handed over.
             (Fault::DrainHost, _) => {
                 self.job.states[index] = HostState::Draining;
                 self.job.revision += 1;
@@ -443,6 +466,7 @@ impl World {
     /// Runs one scenario: injects random faults into a running job, checks that the job recovers,
     /// and then shuts it down under further faults. Fails with the first violated invariant.
     fn run(mut self) -> Verdict {
+        // Let the job start.
         self.run_for(2 * FAILURE_TIMEOUT)?;
         // There are two spare hosts, so only two faults may be permanent.
         for round in 0..10 {
@@ -455,6 +479,7 @@ impl World {
             let pause = RESOLUTION * self.random_below(20) as u32;
             self.run_for(pause)?;
         }
+        // Let the job recover.
         self.run_for(30 * FAILURE_TIMEOUT)?;
         self.check_convergence()?;
         self.check_shutdown()
@@ -526,7 +551,8 @@ fn each_invariant_catches_its_mutant() {
 }
 
 /// A page server that fails every few seconds must not be restarted forever. Each case lists
-/// whether the server becomes ready before it fails, and its successive exits.
+/// whether the server becomes ready before it fails, and its successive exits. The last exit
+/// reaches a limit: three for a lack of memory, five for errors, and one for a fatal error.
 #[test]
 fn a_page_server_that_keeps_failing_slowly_is_given_up() {
     let oom = ExitCause::OutOfMemory(String::new());
@@ -540,9 +566,11 @@ fn a_page_server_that_keeps_failing_slowly_is_given_up() {
         (true, vec![&ExitCause::Signal(6); 5]),
     ] {
         // Seed 3 selects a job on several hosts with a backup.
-        let mut host = World::new(3, None).supervisors.remove(0);
+        let mut supervisor = World::new(3, None).supervisors.remove(0);
         let member = MemberId::Server(1);
-        let mut handle = |event| host.handle(host.cx.now + Duration::from_secs(3), event);
+        // Events are 3 s apart, so each process runs for several seconds before it fails.
+        let step = Duration::from_secs(3);
+        let mut handle = |event| supervisor.handle(supervisor.cx.now + step, event);
         for cause in causes {
             // Any event makes the supervisor start the server, because its restart delay has
             // passed.
@@ -552,8 +580,10 @@ fn a_page_server_that_keeps_failing_slowly_is_given_up() {
             }
             handle(Event::Exited(member, cause.clone(), String::new()));
         }
-        assert_eq!(host.phase, Phase::Failed);
-        let first = host.handle(host.cx.now, Event::Stop).remove(0);
+        assert_eq!(supervisor.phase, Phase::Failed);
+
+        // The server is down, so a shutdown must report that its final backup is missing.
+        let first = supervisor.handle(supervisor.cx.now, Event::Stop).remove(0);
         assert!(matches!(first, Command::Reply(Reply::BackupFailed(_))));
     }
 }

@@ -9,6 +9,9 @@
 //! The *agent* of each host runs this code, and joins the cluster as an observer. Its *session*
 //! ends if the host fails. A station's *home* is the host on which it runs while that host is
 //! usable. A *retired* host has given up running stations, because one could not be restarted.
+//! A *drained* host is being removed from the job. A *local* job has only one host, and a job is
+//! *committed* once its cluster has fully started. A *team* is the group of stations that runs a
+//! program's workers. `Mutant`s are deliberate bugs that only tests enable.
 
 use std::time::Duration;
 
@@ -119,6 +122,7 @@ impl Stations {
                 .into_iter()
                 .map(MemberId::number)
                 .collect(),
+            // A launcher that drains this host waits until the moved stations work again.
             is_handing_over: self.moved_at.is_some() || self.is_rebalancing,
         };
         if self.reported.as_ref() != Some(&list) {
@@ -157,7 +161,8 @@ impl Stations {
 
     /// Reconciles this host's stations with the leader's `status`, which was requested at
     /// `requested_at`: kills the stations that the cluster has dropped, moves those that belong on
-    /// another host, and starts the missing ones that belong here.
+    /// another host, and starts the missing ones that belong here. After a move, has the workers
+    /// rebalanced. Finally records whether the job is settled, which sets the polling rate.
     pub(super) fn on_status(
         &mut self,
         requested_at: Duration,
@@ -172,9 +177,9 @@ impl Stations {
             is_settled &= self.follow_placement(requested_at, status, members, cx);
         }
 
-        // A job that shrinks on failure normally does not restart failed stations. But a team
-        // cannot shrink before it has formed, so start the missing stations while it waits for
-        // them.
+        // A local job that `shrinks_on_failure` normally continues without its failed stations. But
+        // a team cannot shrink before it has formed, so start the missing stations while it waits
+        // for them.
         if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
             for number in cx.job.stations() {
                 members.start_if_due(MemberId::Station(number), cx);
@@ -189,6 +194,7 @@ impl Stations {
             self.is_rebalancing = true;
             cx.commands.push(Command::Run(Task::Rebalance));
         }
+
         // `update_poll_period` polls less often while this count is set and still current.
         let count = status.stations.iter().filter(|it| !it.observer).count();
         self.settled_count = (is_settled && self.moved_at.is_none()).then_some(count);
@@ -227,7 +233,9 @@ impl Stations {
             .is_some_and(|it| requested_at > it.joined_at + timeout);
         let may_take_over =
             cx.job.is_committed && has_waited && !cx.simulates_bug(Mutant::NoTakeover);
+        // `agent_number` is the station number under which a host's agent joins the cluster.
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
+        // `place` assigns each station of an unusable host to the least loaded usable one.
         place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
     }
 
@@ -254,6 +262,7 @@ impl Stations {
             // The next handover needs a new checkpoint.
             self.checkpoint = Checkpoint::None;
             for (member, host) in to_move {
+                // A station that only needs new page server addresses restarts on this host.
                 if host != cx.host {
                     let text = format!("moving {member} to host {}", cx.job.hosts[host]);
                     cx.reply(Reply::Notice(text));
@@ -304,7 +313,9 @@ fn is_team_incomplete(status: &Status) -> bool {
 }
 
 /// Starts the stations that are not connected to the cluster, if they have failed on this host, or
-/// if `intended_hosts` (one per station) assigns them to this host.
+/// if `intended_hosts` (one per station) assigns them to this host. Reports each station that it
+/// takes over from a failed host. Stops supervising the stations that now run on another host.
+/// `status` is the leader's, as of `requested_at`.
 fn start_missing(
     intended_hosts: &[usize],
     requested_at: Duration,
@@ -329,10 +340,11 @@ fn start_missing(
             // The station has failed on this host.
             members.start_if_due(member, cx);
         } else if *host == cx.host && !may_return {
-            // A station leaves its home (preferred) host only if that host is drained or has
-            // failed. Report a failure.
+            // A station leaves its home only if that host is drained or has failed. `Active` means
+            // that it is not drained.
             let home = cx.job.homes[number as usize - 1];
-            if home != cx.host && cx.job.states[home] == HostState::Active {
+            let has_home_failed = home != cx.host && cx.job.states[home] == HostState::Active;
+            if has_home_failed {
                 let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
                 cx.reply(Reply::Member(member, Report::Failed(cause)));
             }

@@ -10,7 +10,9 @@
 //! after any failure. The lost host runs a store-only server if it returns.
 //!
 //! The *layout* is the job's list of hosts and page servers, in which `Job::servers` are the voters
-//! and `Job::stores` the store-only servers, which hold only shards (pieces) of checkpoints.
+//! and `Job::stores` the store-only servers, which hold only shards (pieces) of checkpoints. The
+//! *agent* of each host runs this code. A host is `Active` unless the user removes it from the job.
+//! `Mutant`s are deliberate bugs that only tests enable.
 
 use std::time::Duration;
 
@@ -46,12 +48,14 @@ pub(super) struct VoterRepair {
 impl VoterRepair {
     /// Starts the next step in replacing a lost Raft voter, if the leader's `status` calls for one
     /// and no step is running. A step that has failed is repeated, because the next status calls
-    /// for it again.
+    /// for it again. `Replace` is postponed until the statuses have called for it for several
+    /// failure timeouts, and while shards are being copied.
     pub(super) fn on_status(&mut self, status: &Status, cx: &mut Context) {
         let Some(action) = next_action(&cx.job, cx.host, status) else {
             self.due = None;
             return;
         };
+        // Track for how long consecutive statuses have called for this same action.
         let needed_since = match self.due {
             Some((earlier_action, since)) if earlier_action == action => since,
             _ => cx.now,
@@ -89,11 +93,13 @@ impl VoterRepair {
 /// any. A host with a voter makes the Raft membership match the job's list of voters. A host with a
 /// store-only page server (a spare) offers that server as the replacement for a lost voter.
 pub(crate) fn next_action(job: &Job, host: usize, status: &Status) -> Option<Action> {
+    // Only a fully started (committed) job with Raft voters on several hosts replaces voters.
     let is_replicated = job.is_committed && !job.is_local && !status.servers.is_empty();
     if !is_replicated || job.states[host] != HostState::Active {
         return None;
     }
     if let Some(own_voter) = job.servers.iter().find(|it| it.host == host) {
+        // A server that the layout has just made a voter is not in the Raft membership yet.
         if !own_voter.is_member(status) {
             return Some(Action::Invite(host));
         }

@@ -1,4 +1,6 @@
-//! The checks that run on each host.
+//! The checks of `plurix doctor` that run on each host.
+//!
+//! A *station* is a compute process of a job, and a *team* is a group of stations that share pages.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -55,6 +57,8 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
         checks.push(Check::of("checkpoint and restore", &restored));
         // The launcher later has other hosts resume from this checkpoint.
         checkpoint = restored.ok();
+        // Running threads on two stations depends on the checks above, so it would only repeat
+        // their failure.
         if checks.iter().all(|it| it.status != Status::Failed) {
             checks.push(Check::of("distributed threads", &test_jobs::distribute()));
         }
@@ -106,7 +110,8 @@ pub fn probe() -> Vec<Check> {
 
 /// Checks the resource limits that a large or distributed job can exceed.
 fn limits() -> [Check; 3] {
-    let unlimited = |name, resource, option| match getrlimit(resource).current {
+    // Fails if `resource` has any soft limit. `option` is the flag of `ulimit` that lifts it.
+    let require_unlimited = |name, resource, option| match getrlimit(resource).current {
         None => Check::new(name, Status::Ok, "unlimited"),
         Some(bytes) => {
             let text = format!(
@@ -116,19 +121,21 @@ fn limits() -> [Check; 3] {
             Check::new(name, Status::Failed, text)
         }
     };
-    let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
-    let files = if files < OPEN_FILES_MIN {
+
+    // Only the hard limit of open files matters, because Plurix raises its soft limit itself.
+    let files_max = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let open_files = if files_max < OPEN_FILES_MIN {
         let text = format!(
-            "limited to {files}, which a large job can exceed; raise 'ulimit -Hn' to \
+            "limited to {files_max}, which a large job can exceed; raise 'ulimit -Hn' to \
              {OPEN_FILES_MIN} or more (nofile in /etc/security/limits.conf)"
         );
         Check::new("open files", Status::Warning, text)
     } else {
-        Check::new("open files", Status::Ok, files.to_string())
+        Check::new("open files", Status::Ok, files_max.to_string())
     };
     [
-        files,
-        unlimited("address space", Resource::As, "-v"),
-        unlimited("file size", Resource::Fsize, "-f"),
+        open_files,
+        require_unlimited("address space", Resource::As, "-v"),
+        require_unlimited("file size", Resource::Fsize, "-f"),
     ]
 }

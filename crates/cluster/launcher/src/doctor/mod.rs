@@ -1,5 +1,8 @@
 //! `plurix doctor`: checks whether hosts can run jobs. It reaches them through the same agents as
 //! `plurix run`.
+//!
+//! An *agent* is the process that executes requests on a host, through a remote shell. Its latest
+//! answer is in `Host::answer`. A host is unreachable if its state is `Closed` or `Excluded`.
 
 mod examine;
 mod test_jobs;
@@ -86,12 +89,14 @@ fn wait(
     let start = remote.clock.now();
     let mut ended_at = vec![None; remote.hosts.len()];
     while ended_at.contains(&None) {
+        // `poll` limits its wait to a fraction of a second, so `timeout` is checked regularly.
         remote.poll(Duration::MAX)?;
         let is_late = remote.clock.now() - start > timeout;
         for (host, time) in remote.hosts.iter_mut().zip(&mut ended_at) {
             if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
                 time.get_or_insert_with(SystemTime::now);
             } else if is_late {
+                // The next iteration sees the state `Excluded`, and ends the wait for this host.
                 host.exclude("it does not respond".to_owned());
             }
         }
@@ -144,6 +149,7 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
         Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
         _ => None,
     });
+    // These lists and all round-trip results have one entry for each host that has answered.
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = round_trips(&endpoints)?;
 
@@ -158,8 +164,10 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     // A job starts its program on the CPU from which it can move to the most other hosts.
     let cpus = Vec::from_iter(all_findings.iter().flatten().map(|it| &it.cpu));
     let start_cpu_index = most_portable(&cpus);
+
     let resume_checks = resume_between_kinds(remote, &all_findings)?;
 
+    // Combine each host's own findings with the checks that compare it to the others.
     let report = |(index, host): (usize, &Host)| {
         let (Some(findings), Some(received_at)) = (&all_findings[index], answered_at[index]) else {
             return unreachable_host(host);
@@ -259,10 +267,11 @@ fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
 }
 
 /// Checks whether a program can move to a host whose CPU has the extensions `own`. Lacking an
-/// extension of `first`, the CPU on which programs start, is a failure. Lacking one of any other
+/// extension of `start`, the CPU on which programs start, is a failure. Lacking one of any other
 /// CPU in `all` is only a warning.
-fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
-    if let Some(names) = missing(first, own) {
+fn check_cpu(own: &Cpu, start: &Cpu, all: &[&Cpu]) -> Check {
+    // `missing(a, b)` lists the extensions of `a` that `b` lacks, or is `None` if there are none.
+    if let Some(names) = missing(start, own) {
         let text = format!(
             "lacks extensions of the host on which programs start ({names}), so it cannot run \
              their threads or resume them; use hosts of one CPU family"

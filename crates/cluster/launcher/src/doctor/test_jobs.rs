@@ -1,4 +1,7 @@
 //! Runs small jobs on this host, with the same commands as a user.
+//!
+//! The *test program* creates the file `ready`, and then waits for the file `resumed`. To *preempt*
+//! a job is to send SIGTERM to `plurix run`, which then takes a checkpoint and exits.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
@@ -120,21 +123,21 @@ type Objects = Vec<(PathBuf, bytes::Bytes)>;
 /// files of that backup as one compressed archive, from which any host can resume the program.
 pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let workspace = Workspace::new()?;
-    let backup = "--backup-to ../backup --server-option backup-keep=1";
-    let line = format!("{RUN} --dir ../heap {backup} ./test-program");
+    let backup_options = "--backup-to ../backup --server-option backup-keep=1";
+    let line = format!("{RUN} --dir ../heap {backup_options} ./test-program");
     workspace.run(&line, EXIT_PREEMPTED)?;
 
     // Collect all files below the backup directory, with their relative paths.
-    let backup = workspace.path("../backup");
+    let backup_dir = workspace.path("../backup");
     let mut objects = Objects::new();
-    let mut pending = vec![backup.clone()];
+    let mut pending = vec![backup_dir.clone()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             for entry in fs::read_dir(path)? {
                 pending.push(entry?.path());
             }
         } else {
-            let name = path.strip_prefix(&backup).unwrap_or(&path);
+            let name = path.strip_prefix(&backup_dir).unwrap_or(&path);
             objects.push((name.to_owned(), fs::read(&path)?.into()));
         }
     }
@@ -162,9 +165,10 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     }
 
     workspace.run("restore --from ../backup --dir ../heap", 0)?;
-    // The program created `ready` before its checkpoint, and waits for `resumed`. It succeeds only
-    // if it was started before `resumed` existed, which proves that it did not start over.
+    // The program created `ready` before its checkpoint, but in another workspace.
     File::create(workspace.path("ready"))?;
+    // This lets the program finish. It fails if it finds `resumed` at its start, so a success
+    // proves that it did not start over.
     File::create(workspace.path("resumed"))?;
     workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
 }

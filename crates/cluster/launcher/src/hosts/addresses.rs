@@ -95,6 +95,7 @@ impl Drop for Responder {
 /// Listens on a random one of the [`PORTS`], on all addresses of this host, which are `own`. Tries
 /// other ports if the chosen one is in use.
 fn bind(own: &[IpAddr]) -> io::Result<TcpListener> {
+    // By Linux's default, a socket on the IPv6 wildcard address accepts IPv4 connections too.
     let any: IpAddr = if own.iter().any(IpAddr::is_ipv6) {
         Ipv6Addr::UNSPECIFIED.into()
     } else {

@@ -11,7 +11,12 @@
 //!
 //! The *layout* is the job's list of hosts, page servers and *homes* (the preferred host of each
 //! station). A *voter* is a page server that replicates the heap with Raft. Each page server has a
-//! *store* for *shards*, which are pieces of checkpoints.
+//! *store* for *shards*, which are pieces of checkpoints. A *store-only* server does not vote.
+//!
+//! The *heap* is the job's replicated memory, and a *station* is a compute process. An *agent* runs
+//! the page server and the stations of one host. `Job::update` changes the layout in the heap, and
+//! gives it the next *revision*. `Admin::wait` calls a closure with each new status of the cluster.
+//! The closure describes what is still awaited, or returns `None` to end the wait.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -109,21 +114,24 @@ impl Resize<'_> {
         };
         let status = self.admin.status()?;
         check_drain(&self.job, host, &status)?;
-        let moved_stations =
+        // The stations that the host's agent reports now, before any of them moves.
+        let stations_to_move =
             await_host(self.remote, TARGET_CONNECTION, |it| it.stations.clone())?.numbers;
         let server = self.job.server_on(host).map(Server::endpoint);
 
+        // Make the host's store refuse new shards.
         if let Some(server) = &server {
             self.admin.begin_draining(&server.to_string())?;
         }
-        // This restarts a page server, so it must be complete before the stations move and recover.
+        // A promotion restarts a page server, so complete it before the stations move and recover.
         self.promote_replacement_voter(host, &status)?;
         self.move_stations_off(host)?;
 
+        // Wait until other stores have copied the host's shards, and remove its server from Raft.
         if let Some(server) = server {
             // A checkpoint in progress may still write shards to the host, so wait for a new one.
-            // Moving a station has already done that.
-            if moved_stations.is_empty() {
+            // Stations move only after a new checkpoint, so this is needed only if none has moved.
+            if stations_to_move.is_empty() {
                 self.admin.await_checkpoint()?;
             }
             self.admin.await_shards(&server.to_string())?;
@@ -131,7 +139,7 @@ impl Resize<'_> {
         }
 
         self.stop_drained_agent(host, name)?;
-        self.admin.report(name, Some(moved_stations))
+        self.admin.report(name, Some(stations_to_move))
     }
 
     /// If the host `leaving` runs a Raft voter, promotes a store-only page server to replace it, on
@@ -155,6 +163,7 @@ impl Resize<'_> {
             job.states[host] = HostState::Draining;
             Ok(())
         })?;
+        // For a draining host, this waits until the host runs no station.
         let expected_on_host = [];
         self.await_stations(&expected_on_host)
     }
@@ -190,21 +199,22 @@ impl Resize<'_> {
         self.admin.report(name, Some(moved_stations))
     }
 
-    /// Records the host `name` as an active host of the job in the heap, and returns its index.
+    /// Records the host `name` as an active host of the job in the heap, and returns its index. A
+    /// new or drained host also gets a page server. A host that is still draining keeps its own.
     fn activate_host(&mut self, name: &str) -> Result<usize> {
-        // Only a host that is not in the job now needs an address for a new page server.
-        let is_new = |job: &Job| {
+        let needs_server = |job: &Job| {
             let host = job.host_index(name);
             host.is_none_or(|host| job.states[host] == HostState::Drained)
         };
-        let address = if is_new(&self.job) {
+        let address = if needs_server(&self.job) {
             Some(self.choose_address(name)?)
         } else {
             None
         };
         self.job.update(&mut self.admin.station, |job| {
+            // This `job` has the latest layout, which may differ from the one checked above.
             ensure!(
-                is_new(job) == address.is_some(),
+                needs_server(job) == address.is_some(),
                 Refused: "another command has added or drained host {name} meanwhile; try again"
             );
             Ok(job.activate(name, address))
@@ -217,6 +227,7 @@ impl Resize<'_> {
         let job = Box::new(self.job.clone());
         self.remote.hosts[TARGET_CONNECTION].send(Request::Start { job, host });
         let remote = &mut *self.remote;
+        // The closure returns what is still awaited, or `None` when the wait is over.
         self.admin.wait(|_, status| {
             check_connections(remote)?;
             let is_pending = !is_connected(status, agent_number(host));
@@ -225,17 +236,22 @@ impl Resize<'_> {
     }
 
     /// Assigns the added `host` its share of the stations in the heap, which makes their current
-    /// agents hand them over. Waits until they have moved, and returns their numbers.
+    /// agents hand them over. Waits until the page servers, including the host's new one, are
+    /// ready and the stations have moved. Returns the numbers of the stations on `host`.
     fn move_stations_to(&mut self, host: usize) -> Result<Vec<u32>> {
         let status = self.admin.status()?;
         let station_hosts = self.job.update(&mut self.admin.station, |job| {
             let mut usable = job.usable_hosts(|it| is_connected(&status, agent_number(it)));
+            // The added host's agent has just joined, so count it whatever `status` shows.
             usable[host] = true;
+            // Make `host` the home of some stations of the most loaded hosts.
             rehome(&mut job.homes, &usable, host);
+            // The host on which each station will run: its home, unless that is not usable.
             Ok(place(&job.homes, &usable))
         })?;
         self.await_servers(None)?;
 
+        // Stations are numbered from 1.
         let numbered = (1..).zip(station_hosts);
         let on_host = numbered.filter(|(_, station_host)| *station_host == host);
         let numbers: Vec<u32> = on_host.map(|(number, _)| number).collect();
@@ -247,12 +263,14 @@ impl Resize<'_> {
     /// and picks one of its IP addresses that both this machine and the `--via` host, which already
     /// runs the job, can connect to.
     fn choose_address(&mut self, name: &str) -> Result<SocketAddr> {
+        // The reply has the *endpoint*: the reserved port, with all of the host's IP addresses.
         let Reply::Prepared(info) = self.ask(TARGET_CONNECTION, Request::Prepare { dir: None })?
         else {
             bail!(Hosts: "the agent on host {name} sent an unexpected reply");
         };
 
-        // The `--via` host is the last of the connections.
+        // Test the addresses from the `--via` host, which is the last connection, and from here.
+        // Each result lists the reachable addresses per endpoint, so it has only the entry 0.
         let via = self.remote.hosts.len() - 1;
         let port = info.endpoint.port;
         let endpoints = [info.endpoint];
@@ -260,15 +278,16 @@ impl Resize<'_> {
             endpoints: endpoints.to_vec(),
             is_thorough: false,
         };
-        let Reply::Reached(reached) = self.ask(via, request)? else {
+        let Reply::Reached(reached_from_via) = self.ask(via, request)? else {
             bail!(Hosts: "the agent on the --via host sent an unexpected reply");
         };
         let reached_from_here = reach(&endpoints, Search::Quick)?;
 
-        // `choose_addresses` guarantees only that this machine reaches the address, so also check
-        // `via`.
-        match choose_addresses(&endpoints, &reached_from_here, &[&reached], 1)[..] {
-            [(_, address)] if reached[0].contains(&address) => Ok(SocketAddr::new(address, port)),
+        // `choose_addresses` returns the best address that this machine reaches, if there is one.
+        // It only prefers those that `via` reaches too, so check that here.
+        let count = 1;
+        match choose_addresses(&endpoints, &reached_from_here, &[&reached_from_via], count)[..] {
+            [(_, ip)] if reached_from_via[0].contains(&ip) => Ok(SocketAddr::new(ip, port)),
             _ => bail!(
                 Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \
                  {port} of {:?}; check its firewall",
@@ -298,6 +317,8 @@ impl Resize<'_> {
                     && job.states[server.host] == HostState::Active
                     && is_connected(status, agent_number(server.host))
             };
+
+            // `job.servers` lists only the voters. A new voter is a member before it votes.
             for voter in job.servers.iter().filter(is_awaited) {
                 if !voter.votes(status) {
                     if !voter.is_member(status) {
@@ -310,6 +331,8 @@ impl Resize<'_> {
                     return Ok(Some(format!("the page server on host {name} to vote")));
                 }
             }
+
+            // Both voters and store-only servers have a shard store.
             let is_missing = |server: &&Server| !server.stores_shards(status);
             let missing = job.all_servers().filter(is_awaited).find(is_missing);
             Ok(missing.map(|it| format!("the shard store on host {}", job.hosts[it.host])))
@@ -329,8 +352,12 @@ impl Resize<'_> {
         self.admin.wait(|_, status| {
             check_connections(remote)?;
             let host = &remote.hosts[TARGET_CONNECTION];
+            // The caller has already marked the host as active (added) or as draining.
             let state = job.host_index(&host.name).map(|it| job.states[it]);
             let is_being_added = state == Some(HostState::Active);
+
+            // Whether the list of stations that the host's agent has reported is the final one. A
+            // station is being handed over until it has resumed its work on another host.
             let is_final = |reported: &StationList| {
                 let has_all = expected.iter().all(|it| reported.numbers.contains(it));
                 let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
@@ -425,10 +452,12 @@ fn check_drain(job: &Job, host: usize, status: &Status) -> Result<()> {
         Refused: "cannot drain {name}, which is the job's last usable host; run 'plurix add-host' \
          first"
     );
-    let can_replace = |it: &Server| usable[it.host];
+
+    // The heap needs another voter, or a spare: a store-only server that can become a voter.
+    let is_on_usable_host = |it: &Server| usable[it.host];
     let has_other_voter = job.voters().any(|it| it.host != host);
-    // Only a replicated cluster can promote a store-only server to a voter.
-    let has_spare = job.voter_count > 1 && job.stores.iter().any(can_replace);
+    // A job that was started with a single voter is not replicated, and cannot promote a spare.
+    let has_spare = job.voter_count > 1 && job.stores.iter().any(is_on_usable_host);
     ensure!(
         has_other_voter || has_spare,
         Refused: "cannot drain {name}, which runs the only page server with the heap; stop the job \

@@ -110,15 +110,16 @@ fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
     for (number, line) in (1..).zip(text.lines()) {
         let entry = line.split('#').next().unwrap_or_default();
         let invalid = || format!("line {number} is '{line}'; expected HOST or HOST slots=N");
-        let (host, slots) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
+        // `count_text` is `None` if the second word does not begin with `slots=`.
+        let (host, count_text) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
             [] => continue,
             [host] => (host, Some("1")),
-            [host, slots] => (host, slots.strip_prefix("slots=")),
+            [host, option] => (host, option.strip_prefix("slots=")),
             _ => return Err(invalid()),
         };
-        let slots = slots.and_then(|slots| slots.parse().ok());
-        let slots = slots.filter(|slots| (1..=STATIONS_MAX).contains(slots));
-        hosts.extend(vec![host.to_owned(); slots.ok_or_else(invalid)?]);
+        let count = count_text.and_then(|it| it.parse().ok());
+        let valid_count = count.filter(|it| (1..=STATIONS_MAX).contains(it));
+        hosts.extend(vec![host.to_owned(); valid_count.ok_or_else(invalid)?]);
     }
     Ok(hosts)
 }

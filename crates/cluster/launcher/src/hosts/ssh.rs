@@ -65,6 +65,7 @@ impl Shell {
                 let ssh = ssh.as_deref().unwrap_or(DEFAULT_SSH);
                 let script = format!("trap '' TERM INT; {ssh} \"$@\"");
                 command = Command::new("sh");
+                // This "sh" is only the script's `$0`.
                 command.args(["-c", &script, "sh", host]);
             }
             Self::Slurm => {
@@ -73,6 +74,7 @@ impl Shell {
                 command.arg(format!("--nodelist={host}"));
             }
         }
+        // The remote command.
         command.arg("sh");
         command
     }
@@ -100,8 +102,9 @@ pub fn executable_identity() -> io::Result<String> {
 /// The script is one `{ ... }` command, so `sh` has read all of it before the copy is sent.
 pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
     let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
-    // Prepend the variables that `bootstrap.sh` needs. The path is in single quotes, so each quote
-    // within it must be escaped.
+    // The result has the form `{ installed='PATH' bytes=SIZE ... BODY }`, where the variables are
+    // the parameters of `bootstrap.sh`. `installed` is this executable's path, where the host may
+    // have the same file. The path is in single quotes, so each quote within it must be escaped.
     let mut script = b"{ installed='".to_vec();
     for byte in std::env::current_exe()?.as_os_str().as_bytes() {
         match byte {
@@ -109,6 +112,8 @@ pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Ve
             byte => script.push(*byte),
         }
     }
+
+    // The script prints `copy` to ask for the executable, and then reads `bytes` bytes.
     let body = include_str!("bootstrap.sh");
     let rest = format!(
         "' bytes={bytes} identity={identity} arguments='{arguments}' copy='{COPY}'\n{body}}}\n"
@@ -162,17 +167,18 @@ impl Link {
         })?;
 
         #[cfg(target_arch = "x86_64")]
-        let srun = (*shell == Shell::Slurm).then(|| child.id());
+        let srun_pid = (*shell == Shell::Slurm).then(|| child.id());
+        // This thread sends the script, and then reads the shell's output until it ends.
         spawn("plurix-link", move || {
             let emit = |event| {
                 // `srun` kills its job step on a stop signal, even an ignored or blocked one, which
-                // would prevent the final checkpoint. So once the agent runs, trace `srun` and
-                // redirect its stop signals to this process. If that fails, the launcher later
-                // reports the missing checkpoint.
+                // would prevent the final checkpoint. So once the agent runs (`Opened`), ptrace
+                // `srun` and redirect its stop signals, such as SIGTERM, to this process. If that
+                // fails, the launcher later reports the missing checkpoint.
                 #[cfg(target_arch = "x86_64")]
-                if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
+                if let (LinkEvent::Opened(_), Some(pid)) = (&event, srun_pid) {
                     let _ = spawn("plurix-srun", move || {
-                        drop(plurix_companion::redirect_stop_signals(srun))
+                        drop(plurix_companion::redirect_stop_signals(pid))
                     });
                 }
                 events(event);

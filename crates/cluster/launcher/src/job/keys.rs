@@ -57,11 +57,13 @@ impl JobKeys {
     /// directory `authority`. Returns the files of both in memory, so that they can be sent to
     /// hosts.
     fn issue(authority: &Path, addresses: Vec<String>) -> Result<Self> {
+        // The subject of the certificate.
         let machine = Machine {
             name: "plurix run".to_owned(),
             hosts: addresses,
             days: VALID_DAYS,
         };
+        // The authority writes the new key and certificate to a directory next to its own.
         let dir = authority.with_file_name("keys");
         let issued =
             Authority::open(authority).and_then(|it| it.issue(&machine, &dir, REPLACE_FILES));
@@ -107,7 +109,7 @@ fn read_files(dir: &Path) -> io::Result<Files> {
 /// open.
 fn expose(files: &Files, dir: &Path) -> io::Result<Vec<File>> {
     DirBuilder::new().mode(0o700).create(dir)?;
-    let expose = |(name, text): (&String, &String)| {
+    let link_in_memory_copy = |(name, text): (&String, &String)| {
         let mut file = File::from(memfd_create("plurix-key", MemfdFlags::CLOEXEC)?);
         file.set_permissions(Permissions::from_mode(0o600))?;
         file.write_all(text.as_bytes())?;
@@ -115,7 +117,7 @@ fn expose(files: &Files, dir: &Path) -> io::Result<Vec<File>> {
         symlink(target, dir.join(name))?;
         Ok(file)
     };
-    files.iter().map(expose).collect()
+    files.iter().map(link_in_memory_copy).collect()
 }
 
 /// A private directory. Creating it also removes those that crashed processes have left behind.

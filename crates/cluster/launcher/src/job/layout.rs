@@ -3,6 +3,9 @@
 //! `plurix drain` and `plurix add-host` store each new layout in the heap, which orders concurrent
 //! changes, and so does an agent that replaces a lost voter. Agents watch the heap, apply the
 //! layout, and forward it to their launchers.
+//!
+//! The *heap* is the job's replicated, transactional memory, and a *root* is a named object in it.
+//! A station's *home* is its preferred host. An *agent* runs the job's processes on one host.
 
 use plurix::envelope::Format;
 use plurix::{Station, Transaction};
@@ -88,10 +91,13 @@ impl Job {
         station: &mut Station,
         mut change: impl FnMut(&mut Job) -> Result<T>,
     ) -> Result<T> {
+        // `station` is this process's connection to the heap. Catch up with all earlier commits, so
+        // that `change` does not reject a stale layout.
         station.latest()?;
         let (job, result) = station.transaction(|tx| {
             // Work on a copy, because the transaction may be repeated.
             let mut job = self.clone();
+            // Adopt the layout in the heap, if it is newer.
             job.refresh(tx)?;
             let result = change(&mut job);
             if result.is_ok() {

@@ -37,21 +37,25 @@ impl Job {
     /// of the first. `cpus` has one entry per host. Returns a warning if some hosts cannot take
     /// over.
     pub(crate) fn start_on_portable_cpu(&mut self, cpus: &[&Cpu]) -> Option<String> {
-        let first = most_portable(cpus);
-        if cpus.iter().all(|it| *it == cpus[first]) {
+        let start_host = most_portable(cpus);
+        if cpus.iter().all(|it| *it == cpus[start_host]) {
             return None;
         }
 
         // Put the first station on that host, and have the program start on the first station.
-        match self.homes.iter().position(|it| *it == first) {
+        // `homes` has the host of each station. A swap preserves the number of stations per host.
+        match self.homes.iter().position(|it| *it == start_host) {
             Some(station) => self.homes.swap(0, station),
-            None => self.homes[0] = first,
+            None => self.homes[0] = start_host,
         }
         let arguments = &mut self.settings.station_arguments;
         arguments.push("--prefer-first-station".into());
 
-        let describe =
-            |(host, cpu): (_, &&Cpu)| Some(format!("{host} lacks {}", missing(cpus[first], cpu)?));
+        // List the hosts that lack extensions of the start host, and so cannot take over.
+        let describe = |(host, cpu): (_, &&Cpu)| {
+            let extensions = missing(cpus[start_host], cpu)?;
+            Some(format!("{host} lacks {extensions}"))
+        };
         let lacking = Vec::from_iter(self.hosts.iter().zip(cpus).filter_map(describe));
         let subject = match lacking.len() {
             0 => return None,
@@ -61,7 +65,7 @@ impl Job {
         Some(format!(
             "{subject} can take over the program from {}, because the CPUs differ ({}); use hosts \
              of one CPU family",
-            self.hosts[first],
+            self.hosts[start_host],
             lacking.join("; ")
         ))
     }

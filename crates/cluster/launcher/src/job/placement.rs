@@ -30,10 +30,11 @@ fn count_per_host(placed: &[usize], hosts: usize) -> Vec<usize> {
 }
 
 /// Gives a newly added `host` its share of the stations. `homes` holds the preferred host of each
-/// station. Reassigns one station at a time from the most loaded live host, until no host runs at
-/// least two more stations than `host`.
+/// station. Reassigns one station at a time from the most loaded live host, until no live host
+/// that is a station's home runs at least two more stations than `host`.
 pub(crate) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
     loop {
+        // A host's load includes the stations that it runs in place of hosts that are not alive.
         let load = count_per_host(&place(homes, alive), alive.len());
         let is_overloaded = |home: &&mut usize| alive[**home] && load[**home] > load[host] + 1;
         let movable = homes.iter_mut().filter(is_overloaded);

@@ -62,8 +62,9 @@ impl Job {
                 servers_by_dir.entry(dir).or_default().push(index);
             }
         }
-        // The seed, from whose replica the job resumes, keeps its own directory. So that
-        // directory is not assigned, but counts towards the seed's load.
+
+        // Skip a directory that a server already uses as its own (`name`). That applies only to the
+        // *seed*, the server from whose old directory the job resumes, and counts towards its load.
         servers_by_dir.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
         for (dir, eligible) in servers_by_dir {
             let load = |index: &usize| {
@@ -86,13 +87,19 @@ impl Job {
                 self.hosts.len() - 1
             }
         };
+        // A new host needs an entry in `states`, and a known one may be draining or drained.
         self.states.resize(self.hosts.len(), HostState::Active);
         self.states[host] = HostState::Active;
+
         if let Some(address) = address {
+            // The new server begins as store-only, and replaces any such server of the host.
             self.stores.retain(|it| it.host != host);
             self.add_store(host, address);
-            self.promote_store(None, |other| other == host);
-            // Remove the voter that the host may have had before it was drained.
+            // If the job lacks a voter, this moves the new server to `self.servers`.
+            let leaving_host = None;
+            self.promote_store(leaving_host, |other| other == host);
+            // Remove the voter that the host may have had before it was drained. Its address
+            // distinguishes it from the new server.
             let is_former = |it: &Server| it.host == host && it.address != address.to_string();
             self.servers.retain(|it| !is_former(it));
         }

@@ -7,6 +7,9 @@
 //!   launcher ── Unix socket ──► namespace 0: page server
 //!                               namespace n: station n, and possibly store-only page server n
 //! ```
+//!
+//! A *station* is a compute process. A *page server* stores the job's heap, except that a
+//! *store-only* one holds only pieces of checkpoints. A *member* is a station or a page server.
 
 mod run_dir;
 
@@ -51,12 +54,15 @@ impl Local {
 
     /// Plans a run on this machine. Returns the job, with all page servers and stations on host 0,
     /// and its site: the executable, directory and network that its processes use. Fails if
-    /// `config` does not match the page servers of an earlier run in the data directory.
+    /// `config` does not match the page servers of an earlier run in the data directory, and
+    /// otherwise records this run's page servers there, for the same check in the next run.
     pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
-        let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
+        let one_unnamed_host = vec![String::new()];
+        let mut job = Job::new(random(), one_unnamed_host, config.settings.clone());
         job.is_local = true;
         job.is_resumed = self.dir.has_files();
         job.dir = config.dir.clone().map(Into::into);
+        // The host of each station.
         job.homes = vec![0; config.stations as usize];
         self.dir.check_layout()?;
         self.dir.record_layout()?;
@@ -67,6 +73,7 @@ impl Local {
             1 => vec![server(0, String::new())],
             count => Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}")))),
         };
+        // The addresses of all replicated page servers, or else that of the standalone one.
         let address = self.dir.addresses().unwrap_or_else(|| self.dir.address(0));
 
         let mut site = Site {
@@ -92,6 +99,8 @@ impl Local {
 fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()> {
     // Holds the stores' directories and the secret. `site` keeps it until the run ends.
     let runtime = temporary_dir()?;
+
+    // Page server `number` listens in namespace `number`. All run on host 0, this machine.
     let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
     job.servers[0].address = address(0).to_string();
     for number in 1..servers {
@@ -113,9 +122,12 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
         "--secret-file".into(),
         file.into(),
     ];
+
+    // For each namespace, the command that runs the executable in it.
     site.namespace_wrappers =
         Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
-    site._runtime = Some((runtime, Vec::new()));
+    let open_key_files = Vec::new();
+    site._runtime = Some((runtime, open_key_files));
     Ok(())
 }
 

@@ -1,4 +1,8 @@
 //! Data directories and socket addresses of a local run's page servers.
+//!
+//! A *page server* stores the job's heap. A run has either one *standalone* server, number 0, which
+//! uses the data directory itself, or several *replicated* ones, which are numbered from 1 and each
+//! have a subdirectory. The *peers* are the replicated servers that the previous run has recorded.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -69,7 +73,7 @@ impl RunDir {
         // The file `cluster` marks a directory that has a page server's data.
         let has_data = |server: &u32| self.dir(*server).join("cluster").exists();
         let peers = self.recorded_peers()?;
-        // Number 0 is a standalone page server, and replicas count from 1.
+        // The highest number of a page server that has left data.
         let last_server = (0..=SERVERS_MAX).rfind(has_data);
 
         if self.holds_run_on_hosts() {
@@ -80,19 +84,23 @@ impl RunDir {
         match last_server {
             // No page server has left any data.
             None => Ok(()),
+            // The earlier run had a standalone page server, so this run must too.
             Some(0) if self.server_count > 1 => refuse_without_count(1),
             Some(0) => Ok(()),
-            // The recorded number of replicas matches, but some may have lost their data.
+            // From here on, the earlier run was replicated. Its recorded number of servers matches,
+            // but some may have lost their data.
             Some(_) if peers.len() == self.server_count as usize => {
                 let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.server_count).partition(has_data);
                 self.check_lost_servers(&intact, &lost, &peers)
             }
+            // The recorded number differs.
             Some(_) if !peers.is_empty() => refuse_without_count(peers.len()),
             // No number was recorded, so infer it from the directories. A replicated run has at
             // least two.
             Some(last) if last > self.server_count || self.server_count == 1 => {
                 refuse_without_count(last.max(2) as usize)
             }
+            // No number was recorded, and the directories fit this replicated run.
             Some(_) => Ok(()),
         }
     }
@@ -123,23 +131,26 @@ impl RunDir {
         if bytes.is_empty() {
             return Ok(Vec::new());
         }
+        // `payload` checks and strips the file's format header. The rest is the text of a single
+        // `Address`, which lists all servers. Text that cannot be parsed counts as no record.
         let payload = PEERS.payload(&bytes).map_err(std::io::Error::other)?;
-        let address = str::from_utf8(payload)
+        let list = str::from_utf8(payload)
             .ok()
             .and_then(|text| text.parse().ok());
-        Ok(address.map_or_else(Vec::new, Address::into_vec))
+        Ok(list.map_or_else(Vec::new, Address::into_vec))
     }
 
     /// Checks that a replicated run can resume although the page servers with the numbers `lost`
     /// have no data. The `intact` ones must be a quorum, and the first lost server must keep its
     /// address from the previous run, which `peers` lists.
     fn check_lost_servers(&self, intact: &[u32], lost: &[u32], peers: &[Address]) -> Result<()> {
-        let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
+        let (Some(first_intact), Some(lost_server)) = (intact.first(), lost.first()) else {
+            // Either no server has lost its data, or none has any data to resume from.
             return Ok(());
         };
         let dir = self.heap.display();
-        let survivor = self.dir(*survivor);
-        let survivor = survivor.display();
+        let survivor_dir = self.dir(*first_intact);
+        let survivor = survivor_dir.display();
         ensure!(
             intact.len() > lost.len(),
             Directory: "only {} of {} page servers in {dir} have their data, which is not a \
@@ -149,7 +160,8 @@ impl RunDir {
             intact.len(),
             self.server_count
         );
-        // The others accept an empty server only at the address of the one that it replaces.
+        // The others accept an empty server only at the address of the one that it replaces. All
+        // addresses derive from the data directory's path, so checking one server suffices.
         let previous = &peers[*lost_server as usize - 1];
         ensure!(
             *previous == self.address(*lost_server),

@@ -297,17 +297,20 @@ impl Block {
     /// copies them into the threads' memory.
     pub(super) fn accept(&mut self, sender: NodeId, supply: &Supply) {
         let mask = supply.pages.mask;
+        // `supply.contents` may omit pages of `mask` that this cache already has.
         let new_here = supply.contents.pages.mask & !self.valid;
         self.stage(new_here, &supply.contents);
         self.valid |= mask;
+        // Later faults ask optionally only for pages outside `ever_requested`, so exclude these.
         self.ever_requested |= mask;
 
-        // A *source* is a cache that has given this one a copy, and will invalidate that copy.
         if let Some(modified_since_checkpoint) = supply.ownership {
+            // This cache is the owner now, so any earlier copies no longer depend on `sender`.
             self.remove_source(sender, mask);
             self.owned |= mask;
             self.modified |= modified_since_checkpoint;
         } else {
+            // These are copies, which `sender` (their source) will invalidate before a write.
             self.add_source(sender, mask);
 
             // A relay only passes on copies of its own, and is not the owner.

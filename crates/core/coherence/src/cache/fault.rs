@@ -7,6 +7,12 @@
 //! again. In a *time slice*, a thrashing node keeps its pages for a while, and defers other nodes'
 //! requests. `MEMORY` is the id of the original process's address space, which acts as a cache
 //! without threads.
+//!
+//! A page is *valid* if this node has its contents. The protocol *permits* reading a valid page,
+//! and writing an owned page of which no copies exist. A page is *mapped* if the access causes no
+//! fault. A permitted page may be left unmapped, so that a fault reveals its use. A *long* time
+//! slice lasts long enough for aggressive prefetching. A *hold window* retains a page for some
+//! microseconds after a thread has waited for it, so that the thread can repeat its access.
 
 use std::ops::Range;
 
@@ -92,10 +98,12 @@ impl Cache {
         // The thread has run, so any earlier wait of it is over.
         self.waits.by_thread.remove(&fault.thread);
 
-        // The page may have arrived since the fault was raised.
-        if self.permits(fault.address, fault.access) {
+        // The page may have been mapped since the fault was raised.
+        let is_mapped = self.permits(fault.address, fault.access);
+        if is_mapped {
             return Ok(());
         }
+        // The address range of the program's mapping around the fault, which limits prefetching.
         let mapping = frames.mapping(fault.address);
 
         // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
@@ -106,7 +114,8 @@ impl Cache {
         let block = self.blocks.of(page);
         let is_cached = block.valid & page.mask != 0;
         if fault.access == Access::Read && is_cached {
-            // The page was left unmapped only so that this fault reveals its use.
+            // The page was left unmapped only so that this fault reveals its use. Map the cached
+            // pages of the group, and request the missing ones without waiting for them.
             let cached = group.with(group.mask & block.valid);
             block.map(frames, cached, Access::Read)?;
             self.prefetch(group, Claim::Read);
@@ -114,6 +123,7 @@ impl Cache {
             self.wait_for_page(fault, group, &mapping, now);
         }
 
+        // Prefetch the pages that followed this fault last time, and those ahead of a sweep.
         self.prefetch_writes_first(predicted_faults);
         self.prefetch_next_block(fault, group, &mapping);
         Ok(())
@@ -121,12 +131,15 @@ impl Cache {
 
     /// Marks the thread of `fault` as waiting, and requests its page unless that is already on its
     /// way. The request includes the neighbors in `group`, and other pages of the address range
-    /// `mapping`, which is the program's mapping around the fault.
+    /// `mapping`, which is the program's mapping around the fault. A fault that has to fetch its
+    /// page also feeds the detection of contention and thrashing.
     fn wait_for_page(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         self.waits.by_thread.insert(fault.thread, fault);
 
         // The thread has moved on, so the page of its previous fault need not be retained for it.
         self.hold_windows.close(fault.thread);
+
+        // The caller has handled reads of valid pages, so a permitted access here is a write.
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
         let is_only_write_protected = block.permitted(fault.access) & page.mask != 0;
@@ -179,6 +192,8 @@ impl Cache {
         let access = fault.access;
         let phase = self.phase;
 
+        // The time for which the threads have computed before this fault. The call also restarts
+        // that measurement if no thread waits, so it must precede the early returns.
         let computing_time = self.waits.on_fault(now);
 
         let was_lost = self.blocks.of(page).history.lost_and_unused(access) & page.mask != 0;
@@ -192,7 +207,7 @@ impl Cache {
             return Vec::new();
         };
 
-        // Learn the order of the faults.
+        // The Markov predictor learns the order of the faults, and returns this one's successors.
         let next_faults = self.markov.on_fault(position, page, access, computing_time);
 
         // Learn how many barriers after their loss the pages are needed again.
@@ -218,7 +233,8 @@ impl Cache {
     /// after another node took it, and otherwise clears that mark. Such a page bounces between
     /// nodes, so it is not prefetched.
     fn update_contention(&mut self, fault: Fault, now: Micros) {
-        // Bring the threads' useful (computing) time up to date, in which losses are timed.
+        // The time since a loss is measured on the thrashing detector's clock `useful`, which runs
+        // only while the threads compute. Report the fault first, to bring that clock up to date.
         self.thrashing.on_interruption(now);
         let page = Pages::at(fault.address);
 
@@ -227,7 +243,7 @@ impl Cache {
         if was_just_lost {
             block.contended |= page.mask;
             if fault.access == Access::Read {
-                // When the page is next invalidated, the threads may keep reading it briefly.
+                // Delay the page's next invalidation, so that the threads can read it a bit longer.
                 block.invalidate_lazily |= page.mask;
             }
         } else {
@@ -240,11 +256,14 @@ impl Cache {
     /// node keeps its pages and defers other nodes' requests.
     fn update_thrashing(&mut self, page: Pages) {
         let block = self.blocks.of(page);
-        let fetched_and_lost_again =
-            block.faulted_in_phase.get(self.phase) & block.lost_since_barrier.get(self.barriers);
+        // Each of these masks is empty again when its counter, `phase` or `barriers`, advances.
+        let fetched = block.faulted_in_phase.get(self.phase);
+        let lost = block.lost_since_barrier.get(self.barriers);
+        let is_refault = fetched & lost & page.mask != 0;
+
+        // Record this fault, so that a later one can be recognized as a refault.
         block.faulted_in_phase.insert(self.phase, page.mask);
 
-        let is_refault = fetched_and_lost_again & page.mask != 0;
         if !is_refault {
             self.thrashing.on_first_fault();
             return;
@@ -270,6 +289,7 @@ impl Cache {
     fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         let page = Pages::at(fault.address);
         let is_long_slice = self.thrashing.is_long_slice();
+        // This may be `Write` for a read fault, if a write will probably follow.
         let access = self.access_to_request(fault, now);
         let block = self.blocks.of(page);
 
@@ -278,7 +298,7 @@ impl Cache {
             .history
             .on_fault(page.mask, access, self.phase, Timing::Prompt);
 
-        // The owner sends these further pages of the block only if that is cheap.
+        // A mask of further pages of the block, which the owner sends only if that is cheap.
         let optional = block.note_fetch_and_choose_optional(access);
 
         // Prefetching around a contended page would take more pages from the competing node. That
@@ -288,11 +308,15 @@ impl Cache {
             return;
         }
 
+        // Collect the wanted pages, with one entry per block. A long time slice adds the block's
+        // pages that have already faulted in this phase (its working set).
         let mut wanted_in_block = group;
         if is_long_slice {
             wanted_in_block.mask |= block.working_set(self.phase, access);
         }
         let mut wanted = vec![wanted_in_block];
+        // Add what the sequential and stride prefetchers predict. They need the number of cached
+        // pages directly below the fault, because a sweep passes those without faulting.
         let cached_below = self.blocks.cached_pages_below(page, access);
         self.addresses
             .add_predictions(&mut wanted, fault.address, access, group, cached_below);
@@ -301,6 +325,7 @@ impl Cache {
         for (index, pages) in wanted.into_iter().enumerate() {
             let in_mapping = Pages::within(pages.block, mapping).mask;
             let prefetchable = in_mapping & !self.excluded_from_prefetch(pages, group, access);
+            // The faulting page is never excluded. This mask is empty for other blocks.
             let faulting_page = pages.overlap(page);
             let required = faulting_page | (pages.mask & prefetchable);
             let extra = if index == 0 {
@@ -320,9 +345,11 @@ impl Cache {
         let block = &self.blocks.by_number[&page.block];
         let kind = match fault.access {
             Access::Read => FaultKind::ReadMiss,
+            // A write to a page of which this node already has a readable copy.
             Access::Write if block.valid & page.mask != 0 => FaultKind::Upgrade,
             Access::Write => FaultKind::WriteMiss,
         };
+        // This is `Write` for every write fault, and for a read of a page that seems migratory.
         let predicted = self.migratory.on_fault(page, kind, now);
 
         // During a long time slice, this node defers other nodes' requests for its pages anyway. It
@@ -367,10 +394,14 @@ impl Cache {
             return;
         }
         let block = self.blocks.of(pages);
+        // Only the required pages are certain to arrive. The optional ones are recorded so that
+        // they are not asked for optionally again.
         block.requested |= pages.mask;
         block.ever_requested |= pages.mask | optional;
 
+        // The age is a Lamport timestamp, which decides conflicts with other nodes.
         let age = self.age_of_new_request();
+        // Queue the part for pages that this cache owns, and send the rest towards their owners.
         self.route_request(Request {
             requester: self.id,
             pages,
@@ -397,7 +428,8 @@ impl Cache {
     }
 
     /// Completes a request of this cache: maps `pages`, for which the protocol now permits
-    /// `access`, and ends the waits of the threads that have faulted on them.
+    /// `access`, and ends the waits of the threads that have faulted on them. A thread that
+    /// needs to write a page that has arrived read-only keeps waiting, for a new request.
     pub(super) fn map_and_wake<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -405,16 +437,19 @@ impl Cache {
         access: Access,
         now: Micros,
     ) -> Result<(), F::Error> {
+        // Take the faults of the threads that wait for one of `pages`, and form their pages' mask.
         let ended_waits = self.waits.end(pages, now);
         let mut awaited = 0;
         for fault in &ended_waits {
             awaited |= Pages::at(fault.address).mask;
         }
 
-        // A page that returns after another node took it may stay unmapped, so that the `history`
-        // learns from a fault whether it is used. The awaited pages are known to be used.
         let block = self.blocks.of(pages);
         block.requested &= !pages.mask;
+
+        // A lost page that returns may stay unmapped, so that the `history` learns from a fault
+        // whether it is used. `on_supply` omits such pages from its result. Marking the awaited
+        // pages as used first ensures that they are mapped.
         block.history.set_used(awaited, access);
         let mappable = block.history.on_supply(pages.mask, access);
         block.map(frames, pages.with(mappable), access)?;

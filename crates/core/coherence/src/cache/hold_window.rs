@@ -39,7 +39,8 @@ impl HoldWindows {
             Window {
                 page,
                 access,
-                // The end is set when the window is first checked for expiry.
+                // The window starts when it is first checked for expiry, so the time that the
+                // cache needs to map pages until then does not shorten it.
                 end: None,
             },
         );

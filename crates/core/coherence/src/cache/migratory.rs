@@ -42,6 +42,7 @@ impl Migratory {
     /// A page is *migratory* if its read fault is soon followed by a write fault (an *upgrade*).
     /// Later read faults on it request write access immediately, which saves a round trip.
     pub(super) fn on_fault(&mut self, page: Pages, kind: FaultKind, now: Micros) -> Access {
+        // A read can be upgraded only by the very next fault, so every fault consumes it.
         let last_read = self.last_read.take();
         match kind {
             FaultKind::ReadMiss => {
@@ -66,6 +67,8 @@ impl Migratory {
             }
             FaultKind::WriteMiss => {}
         }
+
+        // Both kinds of write fault need write access in any case.
         Access::Write
     }
 
@@ -86,6 +89,7 @@ impl Migratory {
                 self.last_read = Some((page, now));
                 return Access::Read;
             }
+            // Spend a guess, and treat the page like a migratory one.
             self.guesses_left -= 1;
         }
 
@@ -109,13 +113,18 @@ impl Migratory {
     /// another one.
     ///
     /// A predicted page was made writable after a mere read fault. If its checksum is still that
-    /// from its arrival, the threads have not written it, so the prediction is withdrawn.
+    /// from its arrival, the threads have not written it. The page then stops being migratory, and
+    /// the guesses for other pages are cancelled.
     pub(super) fn verify_predictions(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
+            // Each prediction is verified only once, so remove it, whatever the result.
             let leaving =
                 Vec::from_iter(self.predicted_writes.extract_if(range.clone(), |_, _| true));
             for (address, initial_checksum) in leaving {
-                if initial_checksum == Some(checksum_at(bytes, address - range.start)) {
+                // `None` means that no contents have arrived since the prediction.
+                let is_unchanged =
+                    initial_checksum == Some(checksum_at(bytes, address - range.start));
+                if is_unchanged {
                     self.forget(Pages::at(address));
                 }
             }

@@ -10,7 +10,10 @@
 //! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
 //! barriers of the program. `frames` is the memory that the node's threads access. A *supply* is
 //! the message that brings copies of pages, or their ownership. In a *time slice*, a thrashing node
-//! keeps its pages for a while, and defers other nodes' requests.
+//! keeps its pages for a while, and defers other nodes' requests. A *hold window* keeps one page
+//! briefly for the thread that has waited for it. A *pin* is a set of pages that a caller wants
+//! fetched and kept here, as for a system call. A *relay* passes its copies of widely read
+//! (*popular*) pages on to its children in a tree of nodes, which relieves the pages' owner.
 
 mod block;
 mod block_table;
@@ -276,12 +279,16 @@ impl Cache {
         message: Message,
         now: Micros,
     ) -> Result<(), F::Error> {
+        // The detector of thrashing counts the time for handling a message as wasted.
         self.thrashing.on_interruption(now);
         match message {
             Message::Request(request) => {
+                // Advance the Lamport clock, which orders the requests of all nodes.
                 self.clock.observe(request);
+                // Queue the part for owned pages, and forward the rest towards its owners.
                 self.route_request(request);
             }
+            // A child asks this node, as its relay, for copies.
             Message::Relay(request) => self.relay.on_request(request),
             Message::Invalidate(request) => {
                 self.clock.observe(request);
@@ -305,6 +312,7 @@ impl Cache {
                 // If this node had only relayed those copies, their owner waits for it in turn.
                 self.relay_confirmations();
             }
+            // `sender` wants to free memory, and asks this cache to invalidate its copies.
             Message::Evict(pages) => self.on_evict(sender, pages),
         }
         Ok(())
@@ -319,11 +327,17 @@ impl Cache {
         supply: &Supply,
         now: Micros,
     ) -> Result<(), F::Error> {
+        // Update the relay's state: no child's request needs these pages fetched any more, and
+        // those that have come through a relay are popular.
         self.relay.on_supply(supply.pages);
         self.update_popularity(supply);
+
+        // Some read faults have asked for write access. A checksum later shows if that was needed.
         self.migratory.record_checksums(&supply.contents);
         self.count_supply(supply);
 
+        // Mark the pages as valid, and buffer their contents until they are mapped below. When
+        // memory runs out, the blocks with the oldest `supplied_at` are evicted first.
         let pages = supply.pages;
         let logical_time = self.clock.tick();
         let block = self.blocks.of(pages);
@@ -376,10 +390,12 @@ impl Cache {
         self.advance_pins();
 
         // With a budget of zero, an immediate further call would achieve nothing.
-        let can_serve_more = self.serve(frames, now, send_budget)? && send_budget > 0;
+        let has_work_left = self.serve(frames, now, send_budget)?;
+        let can_serve_more = has_work_left && send_budget > 0;
 
         // Pins acquire their pages one after another. Serving may have completed one, so that the
-        // next one can begin.
+        // next one can begin. Its requests for owned pages go to this cache's own queue, and need
+        // another call to be served.
         let queued_before = self.queue.len();
         self.advance_pins();
         let has_new_requests = self.queue.len() > queued_before;
@@ -412,6 +428,8 @@ impl Cache {
 
         // All pages are kept during a time slice, which counters thrashing. The slice is suspended
         // once this node itself has waited long for a page, so that two nodes cannot deadlock.
+        // `stall_deadline` is that time, or `None` if no thread waits. It matters only while a
+        // slice defers requests.
         let suspension = self
             .waits
             .stall_deadline()

@@ -89,7 +89,10 @@ impl Cache {
     /// [`is_pinned`](Self::is_pinned) holds. Pins may overlap. A caller that has a pin must not
     /// wait for another one, which could deadlock.
     pub fn pin(&mut self, pages: impl IntoIterator<Item = (Pages, Claim)>) -> PinId {
+        // The logical clock yields increasing ids, so the pins are sorted by age.
         let id = PinId(self.clock.tick());
+
+        // `masks` has the pages to retain, and `missing` those to acquire, which at first are all.
         let mut pin = Pin::default();
         for (pages, claim) in pages {
             let masks_of_block = pin.masks.entry(pages.block).or_default();
@@ -115,8 +118,10 @@ impl Cache {
     /// request or invalidation needs. The holder of the pin should then release it soon.
     #[must_use]
     pub fn is_pin_contended(&self, id: PinId) -> bool {
+        // The queue also has this cache's own requests, which a pin never delays.
         let requests = self.queue.iter().filter(|it| it.requester != self.id);
-        let invalidations = self.invalidations.iter().map(|(_, request)| request);
+        // An invalidation carries the write request that has caused it.
+        let invalidations = self.invalidations.iter().map(|(_sender, request)| request);
         requests.chain(invalidations).any(|request| {
             let block = &self.blocks.by_number[&request.pages.block];
             let access = Access::from(request.claim);
@@ -175,6 +180,7 @@ impl Cache {
             if lacking == 0 {
                 missing.remove(in_transit);
             } else {
+                // Skip the pages that are on their way. If that leaves none, nothing is sent.
                 let unrequested = pages.with(lacking & !block.requested);
                 self.request(unrequested, claim, NO_OPTIONAL_PAGES);
                 in_transit += 1;

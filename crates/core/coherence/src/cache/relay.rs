@@ -16,6 +16,9 @@
 //! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
 //! `pages.with(mask)` selects other pages of the same block. Nodes are arranged in a fixed tree by
 //! their ids. A node acts as a *relay* for its children, and a widely read page is *popular*.
+//! That mark is stored with the number of the current *period* of `POPULAR_BARRIERS` barriers, and
+//! expires with it. A request's `optional` mask has further pages, which are sent only if that is
+//! cheap. Its `phase` is the interval between two barriers in which the pages are needed.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -90,11 +93,13 @@ impl Cache {
     /// requester's parent in the tree of nodes. The parent relays copies, so that the pages' owner
     /// does not become a bottleneck. Returns the rest, which the caller handles as usual.
     ///
-    /// This is called both at the requester and at the owner.
+    /// This is called both at the requester and at the owner. It also marks the owned pages of the
+    /// block as popular if enough nodes have copies of them.
     pub(super) fn redirect_to_relay(&mut self, request: Request) -> Request {
         let requester = request.requester;
 
-        // The root of the tree, and the original process's memory, have no parent to ask.
+        // The root of the tree has no parent to ask. Nor has `MEMORY`, the original process's
+        // address space, which acts as a cache outside the tree.
         let Some(relay) = relay_of(requester) else {
             return request;
         };
@@ -105,8 +110,7 @@ impl Cache {
 
         let is_at_requester = requester == self.id;
 
-        // An owned page becomes popular once enough nodes have copies of it. That mark lasts until
-        // the end of the current period of `POPULAR_BARRIERS` barriers.
+        // Update the marks. A node that is not the owner has its marks from relayed supplies.
         let period = self.barriers / POPULAR_BARRIERS;
         let block = self.blocks.of(request.pages);
         block
@@ -133,13 +137,13 @@ impl Cache {
     pub(super) fn update_popularity(&mut self, supply: &Supply) {
         let pages = supply.pages;
 
-        // A relayed page is popular, so this node asks its parent directly next time. That ends
-        // with the current period of barriers, or when this node becomes the page's owner.
         let period = self.barriers / POPULAR_BARRIERS;
         let popular = &mut self.blocks.of(pages).popular;
         if supply.ownership.is_some() {
+            // As the new owner, this node judges popularity by the copies that it hands out.
             popular.remove(pages.mask);
         } else if supply.is_relayed {
+            // Until the period ends, this node asks its parent for the pages instead of the owner.
             popular.insert(period, pages.mask);
         }
     }
@@ -165,7 +169,7 @@ impl Cache {
             self.route_request(request.with(owned));
             let mut unserved = request.pages.mask & !owned;
 
-            // A copy that is being invalidated must not spread further.
+            // Pass on the copies that this node has, except those that are being invalidated.
             let block = self.blocks.of(request.pages);
             let relayable = block.valid & !block.owned & !block.invalidating();
             if unserved & relayable != 0 {
@@ -179,7 +183,7 @@ impl Cache {
                 }
             }
 
-            // This also puts the unserved part back into the queue.
+            // Request the copies that this node lacks, and queue the unserved part again.
             self.fetch_for_child(request.with(unserved), requested_for_child);
         }
         Ok(is_holding_back)
@@ -198,6 +202,8 @@ impl Cache {
         let coming_for_self = block.on_their_way(request.phase);
         let coming =
             coming_for_self | requested_for_child | self.relay.requested_for_siblings(request);
+
+        // Request the rest in this node's own name, so that the copies are sent here.
         self.route_request(Request {
             requester: self.id,
             optional,
@@ -243,13 +249,15 @@ impl Cache {
     }
 
     /// Passes the invalidation `request`, which came from the cache `source`, on to the children to
-    /// which this node has relayed copies. `dropped` is the mask of the pages that this node gives
-    /// up.
+    /// which this node has relayed copies. `dropped` is the mask of the request's pages that this
+    /// node gives up. The others stay valid, because it owns them or has another source for them.
     ///
-    /// Pages of which no child has a copy are confirmed to `source` immediately. The others are
-    /// confirmed later by `relay_confirmations`, once the children have confirmed them.
+    /// Dropped pages of which a child has a copy are confirmed to `source` by
+    /// `relay_confirmations`, once the children have confirmed them. All others are confirmed now.
     pub(super) fn relay_invalidation(&mut self, source: NodeId, request: Request, dropped: u64) {
-        self.invalidate_copies(request.with(dropped), |_| true);
+        // This sends the invalidations to all children with copies, and marks those pages as
+        // `invalidating` until the children confirm.
+        self.invalidate_copies(request.with(dropped), |_child| true);
         let pages = request.pages;
         let mut awaiting_children = dropped & self.blocks.of(pages).invalidating();
 

@@ -7,7 +7,9 @@
 //! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
 //! barriers of the program. A request's `claim` is for a read-only copy, or for ownership. `frames`
 //! is the memory that the node's threads access. In a *time slice*, a thrashing node keeps its
-//! pages for a while, and defers other nodes' requests.
+//! pages for a while, and defers other nodes' requests. A *pinned* page is kept here for an access
+//! that cannot fault, such as that of a system call. An *eviction* is a write request that this
+//! cache makes up in another node's name, to move pages there and free their memory.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +26,16 @@ impl Cache {
     /// until this node's threads have arrived at that phase.
     pub(super) fn route_request(&mut self, mut request: Request) {
         if request.requester == self.id {
-            // Widely read pages are requested from this node's parent instead of their owner.
+            // Widely read pages are requested from this node's parent in the tree of nodes instead
+            // of their owner. Continue with the other pages.
             request = self.redirect_to_relay(request);
         }
         let request = self.forward_unowned(request);
         if request.pages.mask == 0 {
             return;
         }
+
+        // `arrived_phase` is `None` if the threads take no part in barriers, so nothing waits.
         let is_for_future_phase = self
             .arrived_phase
             .is_some_and(|arrived| request.phase > arrived);
@@ -62,6 +67,8 @@ impl Cache {
         } else {
             request.pages.mask & !owned
         };
+
+        // `owners` splits the mask into one part for each probable owner.
         for owner in self.blocks.by_number[&request.pages.block].owners(foreign) {
             let message = Message::Request(request.with(owner.mask));
             self.messages.push_back((owner.node, message));
@@ -76,8 +83,8 @@ impl Cache {
         let access = Access::from(request.claim);
 
         // During a time slice, which counters thrashing, all pages count as in use for requests
-        // that were made after the slice began (`age` is a timestamp). Otherwise, only the pages
-        // that have just arrived for a thread do.
+        // that were made after the slice began (`age` and `slice_age` are Lamport timestamps).
+        // Otherwise, only the pages that have just arrived for a thread (in a hold window) do.
         let is_deferred = self.is_slice_deferring(now) && request.age > self.slice_age;
         let in_use = if is_deferred {
             pages.mask
@@ -85,7 +92,7 @@ impl Cache {
             self.hold_windows.held(pages)
         };
 
-        // Another reader takes only write access from the threads.
+        // Sending a copy only write-protects a page, so a reader must wait only for writable ones.
         let block = &self.blocks.by_number[&pages.block];
         let needed_by_threads = match access {
             Access::Read => in_use & block.writable,
@@ -115,7 +122,8 @@ impl Cache {
             }
 
             // A child may still wait for pages that were just invalidated here. This second pass
-            // requests those pages again.
+            // requests those pages again. It covers all waiting children, so its result replaces
+            // that of the first.
             can_relay_more = self.relay_copies(frames, &mut send_budget)?;
         }
         let can_serve_more = self.serve_queue(frames, now, send_budget)?;
@@ -141,16 +149,21 @@ impl Cache {
         let staying_valid = block.owned | block.copies_received_from(|node| node != source);
         let affected = request.pages.mask & !staying_valid;
 
+        // Postpone the pages that are pinned or in use.
         let retained = self.retained(request.with(affected), now);
         if retained != 0 {
             self.invalidations.push((source, request.with(retained)));
         }
 
+        // All other pages are confirmed, so they no longer count as copies from `source`.
         let to_confirm = request.with(request.pages.mask & !retained);
-        let dropped = affected & !retained;
         self.blocks
             .of(request.pages)
             .remove_source(source, to_confirm.pages.mask);
+
+        // This invalidates the relayed copies of the `dropped` pages, and sends the confirmation,
+        // either now or once those copies are gone. Then drop this node's own copies.
+        let dropped = affected & !retained;
         self.relay_invalidation(source, to_confirm, dropped);
         self.drop_copies(frames, request.with(dropped), now)
     }
@@ -203,8 +216,8 @@ impl Cache {
     /// Serves as much of a `request` for owned pages as is possible now, and returns the mask of
     /// the served pages. The size of the sent contents is deducted from `send_budget`.
     ///
-    /// The mask `reserved` has the pages that earlier requests wait for. Those that this request
-    /// must wait for are added.
+    /// The mask `reserved` has the pages that earlier requests wait for. A write request adds those
+    /// for which it must wait until other nodes' copies are invalidated.
     fn serve_request<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -225,6 +238,8 @@ impl Cache {
             let invalidating = self.blocks.of(allowed.pages).invalidating();
             allowed.with(allowed.pages.mask & !invalidating)
         } else {
+            // A writer gets only the pages of which no other node has a copy. This also starts to
+            // invalidate the copies of the rest.
             self.make_exclusive(frames, allowed, reserved)?
         };
         if ready.pages.mask == 0 {
@@ -232,8 +247,10 @@ impl Cache {
         }
 
         if is_own {
+            // The pages are already here, so only map them and wake the threads that wait for them.
             self.map_and_wake(frames, ready.pages, ready.claim.into(), now)?;
         } else {
+            // Send copies of the pages, or their ownership.
             let sent_bytes = self.supply(frames, ready, now)?;
             *send_budget = send_budget.saturating_sub(sent_bytes);
         }
@@ -244,19 +261,21 @@ impl Cache {
     /// writer needs the only copy. Returns the part of the request that can be served already.
     ///
     /// The pages that wait for an invalidation are added to the mask `reserved`, so that later
-    /// requests do not overtake this one.
+    /// requests do not overtake this one. The other pages are about to change, so they are first
+    /// saved for a checkpoint in progress.
     fn make_exclusive<F: Frames>(
         &mut self,
         frames: &mut F,
         mut request: Request,
         reserved: &mut u64,
     ) -> Result<Request, F::Error> {
-        // This node has reached the barrier after which the pages are needed, but not all have.
+        // A request can be made in advance for the next phase. This node may have arrived at the
+        // barrier before that phase while slower nodes are still in the current one.
         let is_ahead_of_barrier =
             request.phase > self.phase && self.arrived_phase == Some(request.phase);
         let requester = request.requester;
         let block = self.blocks.of(request.pages);
-        let invalidating = block.invalidating();
+        let already_invalidating = block.invalidating();
         let mut other_copies = block.copies(|node| node != requester);
 
         if is_ahead_of_barrier {
@@ -270,8 +289,10 @@ impl Cache {
                 .retain(|holder| holder.node == requester || holder.invalidating != 0);
             other_copies = block.copies(|node| node != requester);
         }
+
+        // A page stays shared until each holder of a copy has confirmed its invalidation.
         self.invalidate_copies(request, |node| node != requester);
-        let still_shared = request.pages.mask & (other_copies | invalidating);
+        let still_shared = request.pages.mask & (other_copies | already_invalidating);
         *reserved |= still_shared;
 
         // A checkpoint's snapshot must copy its pages before they change. If its buffer is full,

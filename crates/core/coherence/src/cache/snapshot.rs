@@ -154,11 +154,13 @@ impl Cache {
             state.protect(frames, whole_block)?;
             state.modified = 0;
         }
-        for pages in pages {
-            let block = self.blocks.of(pages);
-            block.unsaved |= pages.mask & block.owned;
+
+        // The snapshot consists of the pages that are marked as unsaved here.
+        for selected in pages {
+            let block = self.blocks.of(selected);
+            block.unsaved |= selected.mask & block.owned;
             if block.unsaved != 0 {
-                self.snapshot.unsaved_blocks.insert(pages.block);
+                self.snapshot.unsaved_blocks.insert(selected.block);
             }
         }
         self.snapshot.capacity = capacity;
@@ -171,12 +173,13 @@ impl Cache {
         self.snapshot.next_saved(&mut self.blocks, frames)
     }
 
-    /// Discards the rest of the snapshot.
+    /// Discards the rest of the snapshot: the unsaved pages may now change without being copied,
+    /// and the buffer of saved pages is freed.
     pub fn end_snapshot(&mut self) {
-        for number in std::mem::take(&mut self.snapshot.unsaved_blocks) {
+        for block_number in std::mem::take(&mut self.snapshot.unsaved_blocks) {
             self.blocks
                 .by_number
-                .entry(number)
+                .entry(block_number)
                 .and_modify(|it| it.unsaved = 0);
         }
         self.snapshot.buffer = VecDeque::new();

@@ -5,6 +5,10 @@
 //! barriers of the program. `frames` is the memory that the node's threads access. The threads
 //! *lose* a page, or write access to it, when another cache needs it. `MEMORY` is the id of the
 //! original process's address space, which acts as a cache without threads.
+//!
+//! A block's `history` learns from faults when lost pages are needed again, so that they can be
+//! requested in advance. An *eviction* is a write request that this cache makes up in another
+//! node's name, to move pages there and free their memory.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -41,7 +45,8 @@ impl Cache {
         request: Request,
         now: Micros,
     ) -> Result<usize, F::Error> {
-        // Widely read pages are left to the requester's parent, which relays copies of them.
+        // Widely read pages are left to the requester's parent in the tree of nodes, which relays
+        // copies of them. Continue with the other pages.
         let request = self.redirect_to_relay(request);
         if request.pages.mask == 0 {
             return Ok(0);
@@ -67,8 +72,9 @@ impl Cache {
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
         let block = &self.blocks.by_number[&request.pages.block];
 
-        // The requester's optional pages are added only if that disturbs nothing: they are not
-        // being invalidated, not in use here, and not bouncing between nodes (contended).
+        // `request.optional` has further pages that the requester would like to prefetch. They are
+        // offered only if that disturbs nothing: they are not being invalidated, not in use here,
+        // and not bouncing between nodes (contended).
         let candidates = request.optional & block.owned & !block.invalidating();
         let in_use = self.retained(request.with(candidates), now);
         let optional = candidates & !in_use & !block.contended;
@@ -77,6 +83,7 @@ impl Cache {
         // Pages that this cache has no use for, such as the anonymous memory of the original
         // process, move even to a reader, unless they are pinned or another cache has a copy.
         let pinned = self.pins.denied(block, offered, Access::Write, |_| true);
+        // Writing is permitted exactly for the owned pages of which no other cache has a copy.
         let without_copies = block.permitted(Access::Write);
         let unneeded = frames.unneeded(offered) & without_copies & !pinned;
 
@@ -87,6 +94,7 @@ impl Cache {
                 moved: unneeded,
                 lacking,
             },
+            // A writer gets optional pages only if they are unneeded here.
             Claim::Write => Answer {
                 copied: 0,
                 moved: request.pages.mask | unneeded,
@@ -113,10 +121,13 @@ impl Cache {
         let pages = request.pages;
         let block = self.blocks.of(pages);
         let protected = protect_and_read(block, frames, pages, lacking)?;
+
+        // Record the copies, so that they are invalidated before the next write.
         block.add_copies(request.requester, pages.mask);
 
         // Some pages were left unmapped, so that the `history` learns from a fault whether they are
-        // used. Reading has mapped them, so that fault will never come.
+        // used. `protect_and_read` maps the pages that it copies, so that fault will never come.
+        // Count them as used instead.
         let newly_mapped = pages.mask & !protected.was_mapped;
         block.history.set_used(newly_mapped, Access::Read);
 
@@ -162,7 +173,8 @@ impl Cache {
         let size = self.send_supply(request, Some(modified), protected.contents);
         self.invalidate_locally(frames, pages.with(lost), now)?;
 
-        // Request the pages that the threads had access to for when they will need them again.
+        // The threads have lost even read access to the pages that were mapped. Request those for
+        // when they will probably be needed again.
         self.on_loss(request.with(lost & protected.was_mapped), Access::Read);
         Ok(size)
     }
@@ -178,7 +190,8 @@ impl Cache {
         ownership: Option<u64>,
         contents: Contents,
     ) -> usize {
-        // The outgoing contents show whether the pages with a predicted write were really written.
+        // Some pages were fetched for writing after a mere read fault, because a write was
+        // predicted. Their outgoing contents show the predictor whether that write has happened.
         self.migratory.verify_predictions(&contents);
         let size = contents.pages.bytes();
 
@@ -226,7 +239,10 @@ impl Cache {
         pages: Pages,
         now: Micros,
     ) -> Result<(), F::Error> {
+        // This counter tracks how much memory the cache occupies.
         self.gained_pages -= i64::from(pages.mask.count_ones());
+
+        // Valid pages may be only buffered. Only the mapped ones are in the frames.
         let block = self.blocks.of(pages);
         let mapped = pages.mask & block.mapped(Access::Read);
         let delayed = match self.invalidation {
@@ -252,6 +268,8 @@ impl Cache {
         if pages.mask == 0 {
             return;
         }
+
+        // If the threads soon fault on the pages again, this record reveals contention.
         self.note_loss(pages);
 
         // A request that was made in advance takes the pages for a later phase, so the loss counts
@@ -264,6 +282,7 @@ impl Cache {
 
         // Pages that the program has unmapped, or that leave for lack of memory, must not return.
         let is_final = cause.claim == Claim::Discard || cause.is_eviction();
+        // Advance requests are served at barriers, so the threads must take part in those.
         let has_barriers = self.arrived_phase.is_some();
         if has_barriers && !is_final {
             self.request_in_advance(pages, access, phase);
@@ -275,10 +294,12 @@ impl Cache {
     /// owner then sends them at the barrier before that phase, which saves the faults.
     fn request_in_advance(&mut self, pages: Pages, access: Access, phase: Phase) {
         // Losses are comparable only at the same position in the program, which the call sites of
-        // the recent barriers identify.
+        // the recent barriers identify. `None` means that the threads have not arrived at `phase`.
         let Some(position) = self.arrivals.position(phase) else {
             return;
         };
+
+        // The history records this loss, and predicts which pages need which access in which phase.
         let history = &mut self.blocks.of(pages).history;
         for prediction in history.on_loss(pages.mask, access, position, phase) {
             self.route_request(Request {

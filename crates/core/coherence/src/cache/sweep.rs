@@ -7,7 +7,8 @@
 //! A *block* is 64 consecutive pages. A `u64` *mask* has one bit for each page of a block, and
 //! `pages.with(mask)` selects other pages of the same block. A *phase* is the interval between two
 //! barriers of the program. A *sweep* is a series of faults that moves through memory in one
-//! direction. A page is *lost* when another node takes it.
+//! direction. A page is *lost* when another node takes it. A block's `history` records the losses,
+//! and predicts when the pages are needed again.
 
 use std::ops::Range;
 
@@ -44,6 +45,9 @@ impl Cache {
     pub(super) fn track_sweep_and_group(&mut self, fault: Fault, mapping: &Range<u64>) -> Pages {
         let page = Pages::at(fault.address);
         self.phase_faults += 1;
+
+        // The direction comes from this phase's previous such fault in the block, or in the block
+        // below. Without such a fault, there is no sweep.
         let Some(sweep) = self.blocks.track_sweep(page, fault.access, self.phase) else {
             return page;
         };
@@ -78,9 +82,12 @@ impl Cache {
         if self.has_other_node_faulted_on(next.block) {
             return;
         }
+
+        // Nothing is prefetched unless the first page was lost and has not been used since.
         if let Some(block) = self.blocks.by_number.get(&next.block)
             && let Some(lost_together) = block.history.lost_together_with(FIRST_PAGE, fault.access)
         {
+            // Other nodes have requested these pages in advance for this phase.
             let needed_by_others = block.pushed_away.get(self.phase);
             let wanted = next.mask & lost_together & !needed_by_others;
             self.prefetch(next.with(wanted), fault.access.into());
@@ -92,7 +99,8 @@ impl Cache {
 /// fault on `page` (a mask with one bit): those ahead of `page` that were lost to another
 /// node along with it, or that, like it, are about to be written for the first time.
 fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -> u64 {
-    // These pages must fault one by one, to show whether an earlier prediction for them holds.
+    // The history tests its predictions with a few pages. Those must fault one by one, because
+    // only a fault shows that a page is really used.
     let under_test = block.history.checked;
     if under_test & page != 0 {
         return 0;
@@ -106,7 +114,8 @@ fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -
     let ahead = match sweep {
         Sweep::Descending => lower_pages,
         Sweep::Ascending => !lower_pages,
-        // The first fault in a block is weak evidence, so it counts only for a page that returns.
+        // This is the block's first fault, after one in the block below, so the whole block is
+        // ahead. That is weak evidence of a sweep, so it counts only if `page` was lost.
         Sweep::EnteringFromBelow if lost_together.is_some() => ALL_PAGES,
         Sweep::EnteringFromBelow => 0,
     };

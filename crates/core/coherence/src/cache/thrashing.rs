@@ -8,6 +8,9 @@
 //! A slice should be long enough to amortize the transfer of the working set, but no longer,
 //! because the node may only be polling for the result of a node that is deferred. It ends early
 //! when the threads block, spin or complete a barrier.
+//!
+//! A node is `Idle` if all its threads are blocked or spin, `Stalled` if at least half of the other
+//! threads wait for pages, and otherwise `Running`.
 
 use super::NodeState;
 use crate::Micros;
@@ -77,6 +80,7 @@ impl Thrashing {
         self.clock.useful += spent.useful;
         self.update_buckets(spent);
 
+        // `split_elapsed` needs this to recognize the beginning of an idle period.
         self.time_in_state = if node_state == self.node_state {
             self.time_in_state + elapsed
         } else {
@@ -101,7 +105,8 @@ impl Thrashing {
                 spent.useful = elapsed.saturating_sub(uncounted);
             }
             NodeState::Running => {
-                // Each message that the node has handled costs the threads a little time.
+                // After a message or a fault has interrupted the threads, their first `SWITCH_COST`
+                // of running counts as wasted.
                 spent.wasted = elapsed.min(self.remaining_switch_cost);
                 spent.useful = elapsed - spent.wasted;
                 self.remaining_switch_cost -= spent.wasted;
@@ -170,9 +175,10 @@ impl Thrashing {
             return false;
         }
 
-        // Estimate what the transfers of one slice cost. A high estimate decays by half per slice.
-        let wasted_since_last_slice = self.clock.wasted - self.clock_at_slice_start.wasted;
-        self.transfer_cost = wasted_since_last_slice.max(self.transfer_cost / 2);
+        // Estimate what the transfers of one slice cost, from the time wasted since the previous
+        // slice began. A higher earlier estimate decays by half per slice.
+        let wasted_since_previous_start = self.clock.wasted - self.clock_at_slice_start.wasted;
+        self.transfer_cost = wasted_since_previous_start.max(self.transfer_cost / 2);
         self.clock_at_slice_start = self.clock;
 
         // The slice should amortize those transfers, but it delays other nodes. It is therefore no

@@ -108,9 +108,11 @@ impl Rule {
     /// still holds, removes them from the rule's `mask`, and returns them. They will arrive
     /// unmapped, and rejoin the rule only if a fault shows that a thread uses them.
     ///
-    /// To save faults, a test begins with a few pages, the *probes*.
+    /// To save faults, a test begins with a few pages, the *probes*. If a probe is not used, it has
+    /// *failed*, and the rule's next use tests all pages.
     fn remove_pages_to_check(&mut self, predicted: u64, phase: Phase) -> u64 {
         if self.used_in != phase {
+            // Count this use in `uses`, and set `failed_probes` from the previous use's probes.
             self.begin_use(phase);
         }
 
@@ -121,7 +123,6 @@ impl Rule {
         let new_probes = if is_check_due { range_ends } else { 0 };
         self.probes |= new_probes;
 
-        // A failed probe casts doubt on all pages.
         let has_failed = self.failed_probes != 0;
         let to_check = if has_failed { predicted } else { new_probes };
         self.mask &= !to_check;
@@ -202,7 +203,8 @@ impl History {
     /// begun at `position` in the program. The pages count as unused until their next fault, which
     /// then reveals how many phases after such a loss they are needed.
     ///
-    /// All losses of one phase share an entry.
+    /// All losses of one phase share an entry. Its `unused` masks shrink as the pages are used,
+    /// whereas `unreadable` keeps all pages that have lost read access.
     fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
         match self.losses.last_mut() {
             Some(last) if last.phase == phase => {
@@ -223,6 +225,7 @@ impl History {
     /// to another node a page is needed again, so that it can be requested in advance next time.
     /// `page` is a mask with one bit. Only the first such `access` after a loss counts.
     pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
+        // Find the loss after which the page has not had this access yet.
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
             return;
         };
@@ -234,14 +237,16 @@ impl History {
         let is_late_after_predicted_read = timing == Timing::LateWrite
             && loss.unreadable & page != 0
             && self.predicts_read(page, position, distance);
-        let distance = if is_late_after_predicted_read {
+        let learned_distance = if is_late_after_predicted_read {
+            // This distance has no rule, so the page only leaves its current rule for writing.
             UNPREDICTED
         } else {
             distance
         };
 
+        // Stop waiting for this fault, and store the distance in the rule for the position.
         self.set_used(page, access);
-        self.move_to_rule(page, access, position, distance, phase);
+        self.move_to_rule(page, access, position, learned_distance, phase);
     }
 
     /// Returns whether a rule states that `page` is read `distance` phases after its loss at
@@ -318,6 +323,8 @@ impl History {
         }
         self.predictions.retain(|it| it.mask != 0);
 
+        // A lost page stays unmapped until it counts as used. Marking the trusted pages as used
+        // therefore excludes them from `must_fault`.
         self.set_used(trusted, access);
         let must_fault = self.lost_and_unused(access);
         mask & !must_fault

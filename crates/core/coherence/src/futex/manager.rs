@@ -1,6 +1,9 @@
 //! The decisions of a futex's manager, which knows its waiters on all nodes.
 //!
 //! Each method returns the waits that it has ended.
+//!
+//! An *ordinary* waiter has called `FUTEX_WAIT`. An *arrival* is a thread that waits at a barrier
+//! whose threads the manager counts, instead of the program counting them in memory.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -25,29 +28,33 @@ impl Manager {
     /// `remaining` others are woken, and returned.
     ///
     /// If a resumed waiter is no longer queued, the manager has woken it concurrently, so two
-    /// wake-ups have chosen the same thread. All waiters are then woken, so that neither wake-up is
-    /// lost. Futexes permit such spurious wake-ups.
+    /// wake-ups have chosen the same thread. All ordinary waiters are then woken, so that neither
+    /// wake-up is lost. Futexes permit such spurious wake-ups.
     pub(super) fn on_wake(
         &mut self,
         futex: Futex,
         resumed: &[Waiter],
         remaining: usize,
     ) -> Vec<(Waiter, Outcome)> {
-        let mut has_crossed = false;
+        let mut has_raced = false;
         for waiter in resumed {
             if !self.queues.remove(*waiter) {
-                has_crossed = true;
+                has_raced = true;
             }
         }
-        let woken = if has_crossed && !mutant::triggers(Mutant::LoseCrossedWake) {
+
+        // The mutant is a deliberate bug that only mutation tests enable: it ignores the race.
+        let woken = if has_raced && !mutant::triggers(Mutant::LoseCrossedWake) {
             self.take_ordinary(futex.address)
         } else {
             self.queues
                 .take(futex.address, remaining, |it| it.bitset & futex.bitset != 0)
         };
+
+        // Both flags serve the statistics. A call for exactly one waiter is probably an unlock.
+        let requested_count = resumed.len() + remaining;
         let outcome = Outcome::Woken {
-            // A call that wakes exactly one waiter is probably an unlock.
-            is_lock: resumed.len() + remaining == 1,
+            is_lock: requested_count == 1,
             is_managed: true,
         };
         with_outcome(woken, outcome)
@@ -78,12 +85,13 @@ impl Manager {
             self.queues.push(arrival);
         }
 
-        // An ordinary futex waiter has entered the same barrier through its counter in memory. The
-        // two kinds would not count each other, so the arrivals are refused.
+        // An ordinary waiter at this address has entered the same barrier through its counter in
+        // memory. The two kinds would not count each other, so all arrivals end as `Refused`.
         if !self.queues.at(address).iter().all(|it| it.is_arrival()) {
             return self.refuse_arrivals(address);
         }
 
+        // Release the complete groups, in order of arrival. The minimum avoids a division by zero.
         let count = count.max(1);
         let waiting = self.queues.at(address).len();
         let in_complete_groups = waiting - waiting % count;

@@ -242,19 +242,24 @@ impl Futexes {
     pub fn wake(&mut self, thread: ThreadId, futex: Futex, count: usize) {
         self.wakes += 1;
 
-        // Now and then the choice is left to the manager, so that other nodes' waiters do not
-        // starve.
+        // Every `FAIRNESS_PERIOD`th call selects no local waiter, and so leaves the choice to the
+        // manager. Otherwise, the waiters on other nodes could starve.
         let prefers_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
         let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
         let resumed = self.local_waiters.take(futex.address, count, is_selected);
+
+        // The two flags serve the statistics: a call for one waiter is probably an unlock, and this
+        // wake-up has not come through the manager.
+        let is_probably_unlock = count == 1;
         let outcome = Outcome::Woken {
-            is_lock: count == 1,
+            is_lock: is_probably_unlock,
             is_managed: false,
         };
         for waiter in &resumed {
             self.resume(waiter.thread, outcome);
         }
 
+        // `thread` returns now if enough waiters were woken, or else when the manager answers.
         let woken_locally = resumed.len();
         let remaining = count - woken_locally;
         let pending = if remaining == 0 {
@@ -308,6 +313,7 @@ impl Futexes {
         });
         combining.arrivals.push(waiter);
 
+        // Expect as many local threads as at the previous barrier, unless this one is for fewer.
         // Count all of this node's waiting threads, including those that an earlier message has
         // reported, so that the last thread never waits for the deadline.
         let expected = self.local_threads_at_last_barrier.min(count);
@@ -344,15 +350,14 @@ impl Futexes {
     /// Ends the wait of `waiter` with a timeout, and has it removed from the queue of the futex's
     /// manager, the node that tracks the waiters of all nodes.
     fn time_out(&mut self, waiter: Waiter) {
-        // The waiter may be gone, because handling an earlier timeout can wake all of a futex's
-        // waiters.
+        // A waiter that is no longer queued here has been resumed, which must not happen twice.
         if !self.local_waiters.remove(waiter) {
             return;
         }
         self.resume(waiter.thread, Outcome::TimedOut);
 
         // There is no message for cancelling a wait. A wake-up that lists the waiter as already
-        // resumed, and selects no others, has that effect.
+        // resumed, and selects no others (an empty `bitset`), has that effect.
         let wake = FutexMessage::Wake {
             futex: Futex {
                 address: waiter.address,
@@ -438,10 +443,12 @@ impl Futexes {
     /// Handles the confirmation of this node's oldest unanswered request to `manager`, the node
     /// that queues a futex's waiters, and performs the action that was waiting for it.
     ///
-    /// The waits that the request has `ended` are remembered for [`stop`](Self::stop), because the
-    /// waiters' nodes may stop before their wake-ups arrive.
+    /// The waits that the request has `ended` are remembered. If all threads are stopped before the
+    /// wake-ups reach the waiters' nodes, [`stop`](Self::stop) returns those waits, so that no
+    /// wake-up is lost.
     fn on_done(&mut self, manager: NodeId, ended: Vec<(Waiter, Outcome)>) {
         match self.pending.entry(manager).or_default().pop_front() {
+            // The manager now knows the waiter, so the page of the futex word may leave this node.
             Some(Pending::Unpin(pin)) => self.commands.push_back(FutexCommand::Unpin(pin)),
             Some(Pending::Resume {
                 thread,
@@ -455,6 +462,7 @@ impl Futexes {
             }
             Some(Pending::Nothing) | None => {}
         }
+
         for wait @ (waiter, _) in ended {
             // Keep only the latest wait of each thread, which has the highest sequence number
             // (`ticket`). The answers of two managers can arrive in either order.
@@ -462,7 +470,8 @@ impl Futexes {
                 .ended_waits
                 .entry((waiter.node, waiter.thread))
                 .or_insert(wait);
-            if waiter.ticket >= known.0.ticket {
+            let (known_waiter, _) = *known;
+            if waiter.ticket >= known_waiter.ticket {
                 *known = wait;
             }
         }

@@ -35,25 +35,26 @@ impl Cpus {
     ///
     /// Equal entries belong to nodes on the same machine. Those nodes get disjoint parts of its
     /// CPUs, so that they do not compete, unless there are more such nodes than CPUs.
+    /// The result's `exclusive` is the size of the node's part, or zero in that last case.
     pub(super) fn share(nodes: &[&Self], node: usize) -> Self {
         let machine = nodes[node];
         let count_on_machine = |nodes: &[&Self]| nodes.iter().filter(|it| **it == machine).count();
 
         // This node's index among those on its machine, and their number.
         let rank = count_on_machine(&nodes[..node]);
-        let shares = count_on_machine(nodes);
-        let cpus = machine.count();
+        let node_count = count_on_machine(nodes);
+        let cpu_count = machine.count();
 
         // The boot id identifies the machine. Without one, nodes with the same CPU numbers may be
         // on different machines, so each keeps all of its CPUs.
-        let has_enough_cpus = shares <= cpus;
+        let has_enough_cpus = node_count <= cpu_count;
         let range = if has_enough_cpus && !machine.boot_id.is_empty() {
-            rank * cpus / shares..(rank + 1) * cpus / shares
+            rank * cpu_count / node_count..(rank + 1) * cpu_count / node_count
         } else {
-            0..cpus
+            0..cpu_count
         };
 
-        // The number of CPUs that the node has to itself.
+        // Without a boot id, the node is assumed to have all of its CPUs to itself.
         let exclusive = if has_enough_cpus { range.len() } else { 0 };
         Self {
             boot_id: machine.boot_id.clone(),

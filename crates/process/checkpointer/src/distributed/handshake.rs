@@ -137,19 +137,20 @@ pub(super) fn accept_offer(connection: &mut Connection) -> Result<Offer> {
     };
     offer.cpu.check_host()?;
 
-    // The sample with the shortest round trip has the smallest error (Cristian's algorithm).
+    // Each sample has two clocks in nanoseconds: `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. The sample
+    // with the shortest round trip has the smallest error (Cristian's algorithm).
     let mut fastest = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
         let before = monotonic_clocks();
         let reply = exchange(connection, Some(&Handshake::GetClocks))?;
         let round_trip = monotonic_clocks()[0] - before[0];
-        if let Handshake::Clocks(clocks) = reply
+        if let Handshake::Clocks(program_clocks) = reply
             && round_trip < fastest
         {
             fastest = round_trip;
             // The home has read its clocks about halfway through the round trip.
             offer.clock_shifts =
-                std::array::from_fn(|clock| clocks[clock] - before[clock] - round_trip / 2);
+                std::array::from_fn(|clock| program_clocks[clock] - before[clock] - round_trip / 2);
         }
     }
     Ok(offer)

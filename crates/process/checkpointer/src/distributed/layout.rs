@@ -1,4 +1,7 @@
-//! The mapped address ranges of the program, which every shadow process mirrors.
+//! The mapped address ranges of the program, which every node mirrors.
+//!
+//! A *node* runs some of the program's threads in a local process, and caches the program's pages.
+//! The *stub* is code that the tracer injects into the program, within the addresses `RESERVED`.
 
 use std::ops::Range;
 
@@ -34,10 +37,11 @@ pub(super) struct Layout {
 impl Layout {
     /// Reads the mappings of process `pid` that the nodes must mirror to run its threads. That
     /// excludes the kernel's mappings, the `vdso` and the range of the injected stub. The main
-    /// stack counts as fully grown, because it cannot grow on demand on a node.
+    /// stack counts as fully grown, because it cannot grow on demand on a node. Also records the
+    /// ranges of that `stack` and of the `anonymous` memory.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if a mapping can change without a store by the program's threads.
+    /// [`Error::Unsupported`] if a mapping is shared, so that other processes could change it.
     pub(super) fn read(pid: Pid, vdso: &Range<u64>) -> Result<Self> {
         let mut layout = Self::default();
         let mut previous_end = 0;
@@ -49,9 +53,10 @@ impl Layout {
             }
             previous_end = vma.range.end;
 
-            // The prefix matches `[vdso]`, `[vvar]` and `[vsyscall]`.
+            // `is_named` tests for a prefix, so this matches `[vdso]`, `[vvar]` and `[vsyscall]`.
             let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
-            if is_kernel || RESERVED.contains(&vma.range.start) {
+            let is_stub = RESERVED.contains(&vma.range.start);
+            if is_kernel || is_stub {
                 continue;
             }
 
@@ -66,7 +71,7 @@ impl Layout {
         }
 
         // After a restore, the vDSO is anonymous memory that may have merged with its neighbors, so
-        // it is cut out by its address.
+        // it is cut out by its address. Applying a region without a protection unmaps it.
         layout.apply(Region {
             range: vdso.clone(),
             protection: None,
@@ -105,8 +110,8 @@ impl Layout {
 
         // The indices of the regions that overlap the range.
         let first = self.regions.partition_point(|it| it.range.end <= start);
-        let last = self.regions.partition_point(|it| it.range.start < end);
-        let overlapping = first..last.max(first);
+        let after_last = self.regions.partition_point(|it| it.range.start < end);
+        let overlapping = first..after_last.max(first);
 
         // The regions that contain the range's first and last byte keep their parts outside of it.
         let before = self.find(start).map(|old| Region {
@@ -119,6 +124,7 @@ impl Layout {
             protection: old.protection,
         });
 
+        // Replace the overlapping regions with those remainders and the new region.
         let parts = [before, Some(region), after].into_iter().flatten();
         let mapped_parts = parts.filter(|it| it.protection.is_some() && !it.range.is_empty());
         self.regions.splice(overlapping, mapped_parts);

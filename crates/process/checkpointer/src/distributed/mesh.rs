@@ -1,11 +1,15 @@
 //! The connections of a remote node to the home and to the other nodes.
+//!
+//! The *home* is the host of the original process, and a *node* runs some of its threads. Node 0
+//! (`HOME_NODE`) is on the home, and all others are *remote*. A `Peer` message is addressed to a
+//! node, or to the original process's memory (`MEMORY`).
 
 use plurix_coherence::{MEMORY, NodeId};
 use plurix_net::{Connection, NetError};
 
 use super::handshake::{Handshake, exchange, lost};
 use super::message::{ToHome, ToNode};
-use super::{HOME_NODE, receive};
+use super::{HOME_NODE, receive as read_messages};
 use crate::error::{Error, Result};
 
 /// Connects to the node at an address, or accepts a connection if there is none.
@@ -31,10 +35,10 @@ impl Mesh {
     /// indexed by their ids. So that each pair has one connection, a node connects to those with
     /// lower ids, and accepts those with higher ones.
     ///
-    /// `connect` dials the given address, or accepts a connection if it gets `None`.
+    /// `open` dials the given address, or accepts a connection if it gets `None`.
     pub(super) fn connect(
         &mut self,
-        connect: Connect<'_>,
+        open: Connect<'_>,
         id: NodeId,
         addresses: &[String],
     ) -> Result<()> {
@@ -43,14 +47,15 @@ impl Mesh {
         // Node 0 is skipped, because it is reached through the existing connection to its host.
         let lower_nodes = addresses.iter().enumerate().take(id.into());
         for (node, address) in lower_nodes.skip(1) {
-            let mut connection = connect(Some(address))?;
+            let mut connection = open(Some(address))?;
             connection.send(&Handshake::Hello(id)).map_err(lost)?;
             self.nodes[node] = Some(connection);
         }
 
-        // The connections arrive in any order, so each starts with its node's id.
+        // The connections arrive in any order, so each starts with its node's id. `exchange` with
+        // `None` sends nothing, and only waits for that message.
         for _ in usize::from(id) + 1..addresses.len() {
-            let mut connection = connect(None)?;
+            let mut connection = open(None)?;
             let Handshake::Hello(node) = exchange(&mut connection, None)? else {
                 return Err(Error::NodeLost("the handshake is invalid".to_owned()));
             };
@@ -99,6 +104,8 @@ impl Mesh {
             // Compress any page contents for the network.
             envelope.pack();
         }
+
+        // A node emits all of its messages as `ToHome`, but another node expects a `ToNode`.
         match message {
             ToHome::Peer(envelope) if !matches!(envelope.receiver, HOME_NODE | MEMORY) => self
                 .with_connection_to(envelope.receiver.into(), |it| {
@@ -132,11 +139,11 @@ impl Mesh {
         let mut ready = ready.iter().copied();
         let mut messages = Vec::new();
         if ready.next() == Some(true) {
-            messages = receive(&mut self.home).map_err(lost)?;
+            messages = read_messages(&mut self.home).map_err(lost)?;
         }
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_some() && ready.next() == Some(true) {
-                messages.extend(self.with_connection_to(node, receive)?);
+                messages.extend(self.with_connection_to(node, read_messages)?);
             }
         }
         Ok(messages)

@@ -6,6 +6,10 @@
 //! [`Barrier`](plurix_coherence::Barrier), and then stores the released phase. The copies are
 //! merged whenever the threads stop. At home, the threads release each other.
 //!
+//! A *node* runs some of the program's threads, and the *home* is the host of the original process.
+//! A *phase* is a count of barriers. The *primary thread* is thread 0, which alone runs the serial
+//! code between two parallel regions. The *companion* is the process that traces the program.
+//!
 //! **Invariant**: in every copy, a slot's phase is at most the true one, and the released phase is
 //! at most the lowest true one. A thread can therefore continue with any other copy.
 
@@ -132,6 +136,8 @@ impl Team {
         if is_in_parallel_region {
             return HOME_NODE;
         }
+
+        // The word is nonzero, so it is not among the trailing zeros that the vector omits.
         self.0[SERIAL] = if wanted == HOME_NODE {
             AT_HOME
         } else {
@@ -157,11 +163,14 @@ impl Team {
         };
         let mut words = Vec::from_iter(base.words());
         for id in 0..base.size() {
-            // A copy can only lag behind, so the highest phase is the thread's true one.
+            // A copy can only lag behind, so take the thread's phase and call site from the copy in
+            // which its phase is highest.
             let latest = copies.iter().max_by_key(|copy| copy.get(slot(id, PHASE)));
             for index in [slot(id, PHASE), slot(id, SITE)] {
                 words[index] = latest.unwrap_or(base).get(index);
             }
+
+            // All threads are on the same host again.
             words[slot(id, IS_REMOTE)] = 0;
         }
 
@@ -175,6 +184,8 @@ impl Team {
         // On one host, there is no node to which the threads must report their arrival, so every
         // phase counts as reported.
         words[REPORTED] = u64::MAX;
+
+        // A thread may spin at a barrier only if that takes no core from another thread.
         let has_core_per_thread = base.size() <= cpus;
         words[MAY_SPIN] = has_core_per_thread.into();
 

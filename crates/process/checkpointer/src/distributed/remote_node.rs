@@ -3,6 +3,9 @@
 //! The *home* is the host of the original process, and a *node* runs some of its threads. The
 //! *mesh* has the connections to the home and to the other nodes. The *uploader* stores a
 //! *snapshot* of the node's pages for a checkpoint.
+//!
+//! `Node` is a state machine without network I/O. Its `receive` executes a `ToNode` command,
+//! whether that comes from another host or from this loop, and its `poll` returns its output.
 
 use std::os::fd::BorrowedFd;
 
@@ -115,6 +118,7 @@ impl Remote<'_> {
     /// Does all of the node's work that needs no waiting, and sends the resulting messages. Returns
     /// the time at which to call this again, unless an event comes first.
     fn advance(&mut self) -> Result<Option<Micros>> {
+        // Handle the `ptrace` stops that were set aside during a wait for one particular thread.
         while let Some((tid, stop)) = self.events.next_deferred() {
             self.node.on_event(self.events, tid, stop)?;
         }
@@ -152,7 +156,7 @@ impl Remote<'_> {
     fn wait_for_events(&mut self, namespaces: &Namespaces, deadline: Option<Micros>) -> Result<()> {
         // The indices in `fds`.
         const FAULTS: usize = 0;
-        const CHILDREN: usize = 1;
+        const PTRACE_STOPS: usize = 1;
         const UPLOADER: usize = 2;
         const CONNECTIONS: usize = 3;
         let mut fds = vec![
@@ -175,14 +179,16 @@ impl Remote<'_> {
                 self.on_upload_request(number, request)?;
             }
         }
-        // A handshake with another node may have buffered further messages, which `poll` would not
-        // report.
+
+        // `on_message` may have connected to other nodes. Those handshakes may have buffered
+        // further messages, which `poll` would not report.
         self.mesh
             .drain(|message| self.node.receive(self.events, message))?;
+
         if ready[FAULTS] {
             self.node.on_faults()?;
         }
-        if ready[CHILDREN] {
+        if ready[PTRACE_STOPS] {
             // Clear the notification first, so that an event during the loop sets it again.
             namespaces.reset_children();
             while let Some((tid, stop)) = self.events.try_next()? {
@@ -193,11 +199,12 @@ impl Remote<'_> {
     }
 
     /// Handles a message from another host. The node's state machine does no I/O, so the parts that
-    /// concern the checkpoint uploader or the connections to other nodes (`mesh`) are done here
-    /// first.
+    /// concern the checkpoint uploader or the connections to other nodes (`mesh`) are done here.
+    /// The node then gets every message but `Upload`.
     fn on_message(&mut self, message: ToNode) -> Result<()> {
         match message {
             ToNode::Upload(number, order) => {
+                // `order` is an encoded instruction from the home, which only the uploader reads.
                 self.uploader.submit(number, UploadEvent::Order(order));
                 return Ok(());
             }
@@ -220,17 +227,21 @@ impl Remote<'_> {
 
     /// Handles a request of the background uploader, which stores the pages of this node's snapshot
     /// number `snapshot` for a checkpoint. The uploader either asks for more pages, or has a report
-    /// for the coordinating host.
+    /// for the home.
     fn on_upload_request(&mut self, snapshot: u64, request: UploadRequest) -> Result<()> {
-        let is_current = self.node.snapshot() == Some(snapshot);
+        // The node forgets a snapshot's number once it has handed out or discarded all its pages.
+        let has_pages_left = self.node.snapshot() == Some(snapshot);
         match request {
-            UploadRequest::Pages if is_current => self.node.receive(self.events, ToNode::SendSaved),
+            // Command the node to queue the next pages, which `advance` passes to the uploader.
+            UploadRequest::Pages if has_pages_left => {
+                self.node.receive(self.events, ToNode::SendSaved)
+            }
             // The snapshot has ended meanwhile, so there are no more pages.
             UploadRequest::Pages => Ok(()),
             UploadRequest::Report { report, is_last } => {
                 // If the node still has pages after the last report, the upload has failed. Discard
                 // them, or the threads could wait forever for room in the snapshot's buffer.
-                if is_last && is_current {
+                if is_last && has_pages_left {
                     self.node.receive(self.events, ToNode::EndSnapshot)?;
                 }
                 self.mesh.queue(ToHome::Uploaded {

@@ -34,7 +34,8 @@ pub(crate) fn new_owner(call: &Syscall) -> Option<Owner> {
 }
 
 /// Returns whether a `chown` of `file` to `owner` would change nothing, but would still fail in the
-/// program's user namespace. The caller then skips the call and reports success.
+/// program's user namespace. The caller then skips the call and reports success. `recorder`
+/// is used only to log a warning.
 ///
 /// The namespace maps only the user's primary group. Every other group appears as the overflow id
 /// (usually 65534), which the kernel rejects when a program passes it back to `chown`. If the call
@@ -43,11 +44,13 @@ pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bo
     let Ok(metadata) = file.metadata() else {
         return false;
     };
-    let keeps_own_user =
-        metadata.uid() == geteuid().as_raw() && [UNCHANGED, metadata.uid()].contains(&owner.user);
+
+    // Only an unmapped group on a file that stays the user's own needs help. The kernel decides
+    // the rest.
+    let is_own_file = metadata.uid() == geteuid().as_raw();
+    let keeps_user = [UNCHANGED, metadata.uid()].contains(&owner.user);
     let is_group_mapped = [UNCHANGED, getegid().as_raw()].contains(&owner.group);
-    // Only an unmapped group on the user's own file needs help. The kernel decides the rest.
-    if !keeps_own_user || is_group_mapped {
+    if !is_own_file || !keeps_user || is_group_mapped {
         return false;
     }
 

@@ -196,12 +196,15 @@ impl Request {
     /// Classifies an `open` call with `flags`. Returns `None` if it neither creates nor truncates.
     fn open(path: PathArgument, flags: c_int) -> Option<Self> {
         if flags & (O_CREAT | O_TRUNC) == 0 || flags & O_PATH != 0 {
+            // With `O_PATH`, the kernel ignores both flags.
             None
         } else if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL {
+            // The call fails if the name exists, so it can only create a file.
             Some(Self::Create(path, Creation::Open(flags)))
         } else if flags & O_NOFOLLOW != 0 {
             Some(Self::Open(path.no_follow(), flags))
         } else {
+            // Whether the call creates or truncates depends on what `look_up` finds at the path.
             Some(Self::Open(path, flags))
         }
     }
@@ -321,13 +324,16 @@ pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, S
 /// Returns `None` if the kernel will reject the arguments, so that there is nothing to record.
 pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
     let [_, address, count, offset, _, flags] = call.arguments;
+
+    // Collect the buffers with the data. A plain write has one, of `count` bytes at `address`.
     let mut buffers = vec![Buffer {
         address,
         length: count,
     }];
     let is_vectored = !matches!(call.number, SYS_write | SYS_pwrite64);
     if is_vectored {
-        // Here `address` points to an array of `count` buffers (`struct iovec`).
+        // Here `address` points to an array of `count` buffers (`struct iovec`), which replaces the
+        // single buffer.
         if count > UIO_MAXIOV as u64 {
             return Ok(None);
         }
@@ -393,12 +399,14 @@ fn read_from_buffers(
 /// returns a path through `/proc/TID` by which this process reaches the same file. Returns `None`
 /// if the path is unreadable.
 ///
-/// An absolute path is wrong for a thread that has changed its root directory. Such a thread
-/// prevents checkpoints, so use this function only for information that checkpoints need.
+/// The result ignores a `chroot` of the tracee. That is harmless as long as it is used only for
+/// checkpoints, which are refused for such a process.
 pub(crate) fn reachable_path(tracee: Tracee, directory: c_int, address: u64) -> Option<PathBuf> {
     let path = tracee.read_path(address).ok()?;
     let task = PathBuf::from(format!("/proc/{}", tracee.tid));
-    // These paths refer to the process that looks them up, so redirect them to the tracee.
+
+    // These paths refer to the process that looks them up, so replace each with its equivalent
+    // below the tracee's `/proc/TID`.
     let aliases = [
         ("/proc/self", ""),
         ("/proc/thread-self", ""),

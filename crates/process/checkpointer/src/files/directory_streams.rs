@@ -137,7 +137,8 @@ impl Listing {
         let mut stream = Dir::new(reopened.or_else(|_| directory.try_clone())?)?;
         stream.rewind();
 
-        // The path is needed only to translate process ids in the names of `/proc`.
+        // After a restore, processes may have other ids than the program knows. Only then is the
+        // path needed, to recognize a directory of `/proc`, whose names must be translated.
         let path = translates_ids().then(|| fs::read_link(procfs::path_of(directory)));
         let mut listing = Self {
             slot,
@@ -153,6 +154,7 @@ impl Listing {
         if must_read_all {
             listing.read_to_end()?;
         } else {
+            // Read the first entry, so that an unreadable directory fails now.
             listing.read_up_to(0)?;
         }
         Ok(listing)
@@ -178,7 +180,8 @@ impl Listing {
             let inode = entry.ino();
             let mut name = entry.file_name().to_bytes().to_vec();
             // After a restore without a PID namespace, processes have new ids. List them in `/proc`
-            // under the ids that the program knows.
+            // under the ids that the program knows: `map_proc_path` converts a name that is a
+            // process or thread id with `visible`.
             if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
                 let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
                 name = mapped.into_os_string().into_vec();
@@ -263,7 +266,8 @@ impl Listings {
 
     /// Emulates a `getdents` or `getdents64` call of `tracee`, and returns the number of bytes
     /// stored in its buffer. `directory` is a duplicate of the call's descriptor, and shares its
-    /// offset.
+    /// offset, which this advances past the returned entries. `recorder` knows which entries to
+    /// hide from the program.
     pub(crate) fn read(
         &self,
         tracee: Tracee,
@@ -278,10 +282,13 @@ impl Listings {
             return Err(Errno::NOTDIR.into());
         }
 
-        let listings = self.listings_of(stat.id);
-        let mut listings = lock(&listings);
+        // The offset identifies the listing, and the next entry in it.
+        let shared_listings = self.listings_of(stat.id);
+        let mut listings = lock(&shared_listings);
         let offset = directory.stream_position()?;
         let listing = self.continue_or_start(&mut listings, offset, &directory, recorder)?;
+
+        // `prune` keeps the listings of a directory that has just been read.
         listing.used_at = Instant::now();
 
         // The kernel takes the size of the buffer as a 32-bit argument.
@@ -334,19 +341,21 @@ impl Listings {
             current_slots,
         } = self.find_open_directories(processes);
 
-        lock(&self.directories).retain(|id, listings| {
+        lock(&self.directories).retain(|id, shared_listings| {
             // If another thread holds the `Arc`, it is reading this directory right now.
-            let Some(Ok(listings)) = Arc::get_mut(listings).map(Mutex::get_mut) else {
+            let Some(Ok(listings)) = Arc::get_mut(shared_listings).map(Mutex::get_mut) else {
                 return true;
             };
-            if listings.iter().any(|it| it.used_at >= snapshot_at) {
+            let is_read_since_snapshot = listings.iter().any(|it| it.used_at >= snapshot_at);
+            if is_read_since_snapshot {
                 return true;
             }
 
-            // Keep the newest listings, to which the program may return with `seekdir`. Keep an
-            // older one only if a descriptor is positioned in it.
+            // Keep the newest listings, which come first, because the program may return to them
+            // with `seekdir`. Keep an older one only if a descriptor is positioned in it.
             let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
             listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
+
             // Drop all listings of a directory that is no longer open.
             paths.contains_key(id)
         });
@@ -408,8 +417,9 @@ impl Listings {
     pub(crate) fn restore(&self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
             // The directory's inode may have changed, so identify it through the saved
-            // `/proc/PID/fd/N`, with the id of the restored process substituted for `PID`.
-            let path = map_proc_path("".as_ref(), listing.descriptor.as_ref(), restored);
+            // `/proc/PID/fd/N`, in which `restored` replaces `PID` with the process's new id.
+            let no_base_directory = "".as_ref();
+            let path = map_proc_path(no_base_directory, listing.descriptor.as_ref(), restored);
             let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
             lock(&self.listings_of(id)).push(Listing {
                 slot: listing.slot,

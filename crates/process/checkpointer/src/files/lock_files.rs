@@ -36,17 +36,17 @@ impl LockFiles {
     /// them to the undo log's `recorder`.
     ///
     /// A lock file is a directory or an empty file that the job has locked with `flock` to guard
-    /// other files. Once it is released, other processes may use those files, which matters for a
-    /// rollback.
+    /// other files. Once it is released, other processes may use those files. If the job has
+    /// changed files, the recorder then requests a checkpoint, so that no rollback undoes that.
     pub(crate) fn poll(&mut self, processes: &[Pid], recorder: &Recorder) {
         // If the job has locked none, skip the scan of `/proc`.
         if self.locked_at.is_empty() {
             return;
         }
-        let held = locked_inodes(processes);
+        let held_inodes = locked_inodes(processes);
         let released = self
             .locked_at
-            .extract_if(.., |id, _| !held.contains(&id.inode));
+            .extract_if(.., |id, _| !held_inodes.contains(&id.inode));
         for (id, _) in released {
             recorder.on_unlocked(id);
         }

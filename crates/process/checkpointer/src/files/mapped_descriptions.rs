@@ -1,6 +1,7 @@
 //! Retains the open file descriptions behind large shared mappings.
 //!
-//! A [`Survey`] needs them to prove that no other process can store to a file. The program may
+//! A [`Survey`] finds the unchanged bytes of mapped files, which a checkpoint can skip. It needs
+//! the descriptions to prove that no process outside the job can store to a file. The program may
 //! close its descriptor after `mmap`, and a mapping does not give access to its description.
 //!
 //! A description holds the program's `flock` locks, and keeps a file from being executed. It is
@@ -57,11 +58,12 @@ impl MappedDescriptions {
 
     /// Observes an `munmap`, `connect`, `bind` or socket creation that `tracee` is about to make.
     ///
-    /// The tracer keeps the files of large shared mappings open, to prove that no outside process
-    /// can write them. It closes those that an `munmap` unmaps. A Unix socket could pass such a
-    /// file to an outside process, which defeats the proof and sets `may_be_shared`.
+    /// For `munmap`, closes the retained descriptions whose mappings end. For the socket calls,
+    /// sets `may_be_shared` if the job gains a Unix socket through which it could pass a mapped
+    /// file to an outside process (`SCM_RIGHTS`).
     ///
-    /// Returns `true` if the caller must await the call's result, and set that flag on success.
+    /// A `connect` gives the job such a socket only if it succeeds. In that case this returns
+    /// `true`, and the caller awaits the result and sets the flag on success.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
         // A socket address starts with its two-byte family. `AF_UNIX` is 1, and a path follows it.
         let is_unix = |address| matches!(tracee.read::<[u8; 2]>(address), Ok([1, 0]));
@@ -73,8 +75,10 @@ impl MappedDescriptions {
             }
             (libc::SYS_connect, [_, address, ..]) if is_unix(address) => {
                 let path = tracee.read_path(address + 2).unwrap_or_default();
+                // User and host lookups connect to Unix sockets too, but share no writable files.
                 return !is_name_service(&path);
             }
+            // Other address families cannot pass descriptors.
             (libc::SYS_connect, _) => {}
             (libc::SYS_bind, [_, address, ..]) => self.may_be_shared |= is_unix(address),
             // The seccomp filter reports only one other call: the creation of a Unix datagram

@@ -1,5 +1,8 @@
 //! Connects a traced process to the [undo log](plurix_undo), and emulates the system calls through
 //! which it could notice that its files were rolled back or re-created.
+//!
+//! The undo log records the job's changes to files, so that a *rollback* can undo those that follow
+//! a checkpoint. A file that the program deletes may survive under a hidden *backup* name.
 
 mod caller;
 pub(crate) mod chown;
@@ -94,7 +97,7 @@ impl FileCalls {
 
     /// Observes a `call` of `getsockopt(SO_PEERCRED)`, and warns once if the program will get a
     /// wrong answer. The kernel reports the process that created a connection, and for a restored
-    /// socket that is this process instead of the program's real peer.
+    /// socket that is the tracer (this process) instead of the program's real peer.
     pub(crate) fn on_peer_credentials(
         &mut self,
         host: &mut dyn Host,
@@ -104,6 +107,7 @@ impl FileCalls {
         // The option's value is a `struct ucred`, of which only the leading pid is read.
         const PID_BYTES: u32 = 4;
         let option = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+        // Ask a duplicate of the program's socket, to learn which answer the program will get.
         if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
             && let Ok(peer_pid) = crate::sys::socket::option(socket, option, PID_BYTES)
             && peer_pid == std::process::id().to_ne_bytes()
@@ -115,11 +119,12 @@ impl FileCalls {
     }
 }
 
-/// Returns the files that the job has changed to their state in `checkpoint`, or at the start of
-/// the job if there is none. `root` is the job's working directory, and `host` stores the undo log.
+/// Undoes the job's changes to files since `checkpoint`, or since the start of the job if that is
+/// `None`. Returns the undo log that records further changes. Warns if the program held file locks.
 ///
-/// This adapts a checkpoint's image and pages to [`Files::roll_back`], whose result records the
-/// further changes of the job.
+/// This adapts a checkpoint's image and pages to [`Files::roll_back`], which does the work. `root`
+/// is the job's working directory, and `host` stores the undo log. `policy` says how to treat files
+/// that other processes use too. The program's `environment` names its temporary directories.
 pub fn roll_back_files(
     root: Root,
     host: Arc<dyn plurix_undo::Host>,
@@ -127,7 +132,8 @@ pub fn roll_back_files(
     checkpoint: Option<(&Image, &mut dyn PageSource)>,
     environment: &[OsString],
 ) -> Result<Files> {
-    // Let the rollback re-create a directory below a read-only parent, by mounting it there.
+    // The rollback may have to re-create a directory whose parent is read-only. It then creates the
+    // directory elsewhere, and calls `graft` to mount it in place.
     let root = root.with_graft(namespaces::graft);
     let Some((image, source)) = checkpoint else {
         return Ok(Files::roll_back(root, host, policy, None, environment)?);
@@ -136,7 +142,8 @@ pub fn roll_back_files(
         snapshot: image.files(),
         open: &Vec::from_iter(image.open_files()),
         writable: &Vec::from_iter(image.writable_files()),
-        // Through this callback, the rollback fetches file contents that the checkpoint stores.
+        // The checkpoint stores the contents of some files as pages. The rollback calls this with
+        // the `pages` that it needs, and receives their bytes through `write`.
         pages: &mut |pages, write| {
             Ok(memory::load(source, pages, |range, bytes| {
                 write(range, bytes);
@@ -171,21 +178,23 @@ pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> 
     Ok(maps)
 }
 
-/// Returns an `O_PATH` descriptor of a mapped file, unless it has neither a name nor a backup.
+/// Returns an `O_PATH` descriptor of the file that `tracee` has mapped as `vma`, or `None` if no
+/// known path leads to that file.
 pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Option<File> {
-    // Try the mapping's name in our root and in the thread's, and then another name that the undo
-    // log knows for the inode. A name may lead to another file by now, so compare the inodes.
+    // Try the mapping's name in our root and in the thread's, and then a hard link or a backup that
+    // the undo log's `recorder` knows for the inode.
     let in_container =
         PathBuf::from(format!("/proc/{}/root", tracee.tid)).join(vma.name.strip_prefix("/").ok()?);
     let paths = [vma.name.clone(), in_container]
         .into_iter()
         .chain(recorder.other_path(vma.inode));
     let mut files = paths.filter_map(|it| crate::sys::open(it, rustix::fs::OFlags::PATH).ok());
-    files.find(|it| it.metadata().is_ok_and(|it| it.ino() == vma.inode))
+    // A name may lead to another file by now, so compare the inodes.
+    files.find(|file| file.metadata().is_ok_and(|it| it.ino() == vma.inode))
 }
 
 /// Reports to the undo log in `files` which files the paused `processes` have open or mapped, so
-/// that it can recognize those that the program has deleted but still uses.
+/// that it can recognize those that the program has deleted but that survive under a hidden name.
 ///
 /// Also notes whether a shared file mapping is read-only but could be made writable. Only in that
 /// case do later `mprotect` calls have to be examined.

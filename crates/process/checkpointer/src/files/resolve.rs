@@ -3,6 +3,9 @@
 //!
 //! The thread's root, working directory and descriptors are reached through `/proc/TID`. Symbolic
 //! links are followed here, because the kernel would interpret their targets for this process.
+//!
+//! The *system call's own directory* is where its relative paths start: the thread's working
+//! directory, or the descriptor that it has passed to a call such as `openat`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -86,17 +89,17 @@ impl DirectoryCache {
     fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
         // Build the equivalent path relative to the thread's directory in `/proc`. `path` is empty
         // or ends with a slash, so the appended `.` names the directory itself.
-        let mut link = match start {
+        let mut via_proc = match start {
             _ if path.has_root() => "root/".into(),
             AT_FDCWD => "cwd/".into(),
             number => std::ffi::OsString::from(format!("fd/{number}/")),
         };
-        link.extend([path.as_os_str(), ".".as_ref()]);
+        via_proc.extend([path.as_os_str(), ".".as_ref()]);
         // An error and a missing directory both count as a miss.
-        let stat = Stat::at(&self.proc_directory, link).ok().flatten()?;
+        let stat = Stat::at(&self.proc_directory, via_proc).ok().flatten()?;
 
-        // The cache is keyed by inode. Accept only the path under which the directory was cached,
-        // because another one may contain a link that resolves differently for the thread.
+        // That `stat` has followed symbolic links for this process, and they may lead elsewhere for
+        // the thread. So accept only the path under which the inode was cached, which had no links.
         let (cached_path, directory) = self.directories.get(&stat.id)?;
         (cached_path.as_os_str() == path).then(|| (Arc::clone(directory), stat))
     }
@@ -241,7 +244,8 @@ impl<'a> Resolver<'a> {
             return self.open_existing(start, path).map(Resolved::Existing);
         }
 
-        // The cache holds only paths that are relative to the system call's own directory.
+        // Open the parent. Only `open_directory` uses the cache, whose relative paths all start at
+        // the system call's own directory.
         let directory = if start.is_none() && self.cache.is_some() {
             let (directory, _stat) = self.open_directory(parent)?;
             directory
@@ -266,8 +270,9 @@ impl<'a> Resolver<'a> {
         match self.read_link(&directory, name)? {
             // A link such as `/proc/PID/fd/N` leads directly to a file instead of a path.
             Target::Object(file) => Ok(Resolved::Existing(file)),
-            Target::Path(path) => {
-                self.resolve_from(Some(directory.try_clone()?), &path, FinalLink::Follow)
+            // A relative target starts at the directory of the link.
+            Target::Path(target) => {
+                self.resolve_from(Some(directory.try_clone()?), &target, FinalLink::Follow)
             }
         }
     }

@@ -173,12 +173,13 @@ impl Splice {
         Ok(Write {
             file: self.target.file.try_clone()?,
             length: self.length,
-            // The data comes from another descriptor, so the undo log cannot read it.
-            // `copies_from_descriptor` means that only the call itself can write the data.
+            // The undo log calls this to fetch the bytes to be written. Here they are not in the
+            // program's memory, so it always fails.
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
             offset: self.target.offset,
             flags: 0,
             size_limit,
+            // The undo log must leave the writing to the call itself, because it lacks the bytes.
             copies_from_descriptor: true,
         })
     }
@@ -188,12 +189,13 @@ impl Splice {
     pub(crate) fn execute(&self) -> io::Result<usize> {
         let (source, target) = (&self.source.file, &self.target.file);
         // The explicit offsets, or `None` where the call uses the descriptor's position.
-        let (mut from, mut to) = (self.source.offset, self.target.offset);
-        let (from, to) = (from.as_mut(), to.as_mut());
+        let (mut source_offset, mut target_offset) = (self.source.offset, self.target.offset);
+        let (from, to) = (source_offset.as_mut(), target_offset.as_mut());
         let length = self.length as usize;
         let count = match self.number {
             SYS_sendfile => rustix::fs::sendfile(target, source, from, length)?,
             SYS_splice => {
+                // Whatever flags the program has passed, the tracer must never wait for a pipe.
                 rustix::pipe::splice(source, from, target, to, length, SpliceFlags::NONBLOCK)?
             }
             _ => rustix::fs::copy_file_range(source, from, target, to, length)?,

@@ -1,4 +1,12 @@
 //! Checks the paths that a restored program uses, if some may no longer lead to the same files.
+//!
+//! A restore can leave three kinds of stale paths:
+//!
+//! - A *former path* of the job's directory, which has moved. A symbolic link repairs it.
+//! - A *lost file*, which was in `TMPDIR` at the job's start but is missing after the restore. The
+//!   program must not continue without it.
+//! - A *leftover directory*, which did not exist at the checkpoint but which the rollback could not
+//!   delete. It is hidden until the program creates it again.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,13 +24,13 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::Tracee;
 use crate::tracer::syscall_policy::{Translated, Treatment};
 
-/// Checks the path arguments of a restored program's `call`, and returns whether the call proceeds
-/// or gets a result without running.
+/// Handles stale paths in a `call` that a restored program is about to make.
 ///
-/// After a restore, a path may not lead to the same file as at the checkpoint. `check_path` repairs
-/// such a path if it can. Otherwise it returns an error, and the call must not proceed.
+/// Repairs former paths, and lets the call proceed. For a path through a leftover directory, makes
+/// the call return `ENOENT` without running. Fails if a repair is impossible, or if the call looks
+/// up a lost file or lists its directory.
 pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
-    // Usually all paths are as they were.
+    // Usually, the restore has left no stale paths.
     if !files.checks_paths() {
         return Ok(Outcome::Proceed);
     }
@@ -38,16 +46,18 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // The target of a new symbolic link is only text, and need not exist.
         let is_link_target = number == SYS_symlinkat && argument.path == 0;
-        // A rollback may have left a directory on disk that did not exist at the checkpoint. Hide
-        // it until the program creates it again.
-        let is_absent = match number {
+        // `is_absent` means that the path is, or leads through, a leftover directory.
+        let must_hide = match number {
             _ if is_link_target => false,
+            // `mkdir` may name the leftover directory itself, in order to create it again.
             SYS_mkdirat => files.is_parent_absent(&path),
             _ => files.is_absent(&path),
         };
-        if is_absent {
+        if must_hide {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
+
+        // This repairs a former path, and fails for a lost file.
         files.check_path(&path)?;
         // To execute a script, the kernel also looks up the interpreter in its `#!` line.
         if let SYS_execve | SYS_execveat = number

@@ -1,8 +1,20 @@
 //! Gives the processes of a restored job their mappings and pages.
 //!
+//! A checkpoint stores each page at a 64-bit *checkpoint address*. Its page index assigns a range
+//! of these addresses, which starts at a *base*, to each of the following:
+//!
+//! - The private pages of a process, at the base plus their virtual address.
+//! - The *pool* of a *family*, likewise. A family is the set of processes forked from one `execve`,
+//!   and its pool has the private pages that they still share copy-on-write.
+//! - An *object*: a code file or shared memory, which is stored once for all of its mappings.
+//! - An *unnamed file*: a deleted file or a memfd that the job has open.
+//!
 //! Only `fork` shares private pages. The first process therefore loads the pools of all families
 //! into a *staging area* before it creates the others. Each process then moves its parts of the
 //! area to their addresses. CRIU calls this technique premapping.
+//!
+//! A `Batch` collects system calls, which `process.run` injects into the stopped process.
+//! `memory::load` fetches pages by address, and passes each range with its bytes to a closure.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -91,8 +103,9 @@ impl<'a> MemoryRestorer<'a> {
             pending.remaining_mappings += 1;
         }
 
-        for (index, file) in unnamed {
-            restorer.load_file(file, memory::file_address(*index))?;
+        for (file_number, file) in unnamed {
+            let base = memory::file_address(*file_number);
+            restorer.load_file(file, base)?;
         }
         restorer.load_segments()?;
         restorer.load_pools(process)?;
@@ -102,20 +115,20 @@ impl<'a> MemoryRestorer<'a> {
     /// Chooses pages that this restore does not load, if the job's stored pages exceed the `room`
     /// bytes that this host may use. They are later loaded onto other hosts.
     ///
-    /// The pages come from the large anonymous mappings of a single process: the one that has the
-    /// most such pages. The choice is recorded in `self.unloaded`.
+    /// The choice, which is recorded in `self.unloaded`, is all the stored pages in the large
+    /// anonymous mappings of a single process: the one that has the most such pages.
     pub(super) fn choose_unloaded_pages(&mut self, room: u64) {
         if self.index.pages.len() <= room {
             return;
         }
 
-        // The index stores the pages of a process at `base` plus their virtual address.
+        // For each process, find the virtual addresses of the pages that could be left out.
         let candidates = self.image.processes.iter().map(|image| {
             let pid = image.pid();
             let base = self.index.spaces[&pid].base;
             let stored = relative_to(&self.index.pages, base).collect();
-            let in_large_mappings =
-                RangeSet::from_iter(lazy_ranges(&image.mappings, &stored)).intersection(&stored);
+            let large_mappings = RangeSet::from_iter(lazy_ranges(&image.mappings, &stored));
+            let in_large_mappings = large_mappings.intersection(&stored);
             // The restore or the kernel accesses some pages before they could be fetched.
             let pages = in_large_mappings.difference(&image.pages_needed_at_start());
             Unloaded { pid, base, pages }
@@ -128,8 +141,9 @@ impl<'a> MemoryRestorer<'a> {
     /// process ids and the new in-memory files replace the saved ones. Also returns the pages that
     /// were left out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
-        let spaces = self.index.spaces.iter();
-        let spaces = spaces.map(|(pid, space)| (restored_id(*pid), space.clone()));
+        // `spaces` locates the pages of each process. `restored_id` maps a saved id to the new one.
+        let saved = self.index.spaces.iter();
+        let spaces = saved.map(|(pid, space)| (restored_id(*pid), space.clone()));
         let index = PageIndex {
             objects: self.created_objects,
             spaces: spaces.collect(),
@@ -145,8 +159,9 @@ impl<'a> MemoryRestorer<'a> {
         let segments = mappings.filter_map(|mapping| mapping.segment().zip(mapping.object()));
         // The map removes duplicates, so that a segment with several mappings is loaded once.
         for (id, object) in BTreeMap::from_iter(segments) {
+            // Attach the segment to this process, in order to fill it.
             let mut segment = Attachment::new(id).context(ACTION)?;
-            // This is the range of the checkpoint's addresses that holds the segment's pages.
+            // These are the checkpoint addresses of the segment's pages.
             let addresses = &self.index.objects[object];
             let pages = self.index.pages.within(addresses.clone()).collect();
             memory::load(self.source, &pages, |range, bytes| {
@@ -170,7 +185,8 @@ impl<'a> MemoryRestorer<'a> {
         })
     }
 
-    /// Returns the addresses of `mapping` in the pool, if `process` has pooled pages in it.
+    /// Returns the checkpoint addresses of `mapping` in the pool of the family of `process`, or
+    /// `None` if the process has no pooled pages in that mapping.
     fn pool_range(&self, process: &ProcessImage, mapping: &Mapping) -> Option<Range<u64>> {
         let pooled = &self.index.spaces[&process.pid()].pooled;
         pooled.within(mapping.range.clone()).next()?;
@@ -184,6 +200,7 @@ impl<'a> MemoryRestorer<'a> {
     /// `fork` can share them again, so they are loaded before the other processes are created. Each
     /// process later moves its parts of the inherited area to their final addresses.
     fn load_pools(&mut self, process: &mut Target<'_>) -> Result<()> {
+        // Collect the checkpoint addresses of all mappings that have pooled pages.
         let mut pool_ranges = RangeSet::default();
         for image in &self.image.processes {
             for mapping in &image.mappings {
@@ -206,6 +223,7 @@ impl<'a> MemoryRestorer<'a> {
         process.run(&mut batch)?;
         self.staging_area = start..end;
 
+        // Write the stored pages into the staging area.
         let pages = self.index.pages.intersection(&pool_ranges);
         memory::load(self.source, &pages, |range, bytes| {
             let address = staging_address(&self.staging_addresses, range.start);
@@ -242,12 +260,13 @@ impl<'a> MemoryRestorer<'a> {
         main_thread.restore_huge_page_setting(process)?;
         let loader = self.load_pages(image, process)?;
 
-        // Give the tracer the saved program's description. The one that it replaces locates this
-        // kernel's vDSO, to which the program's calls to its saved vDSO must be connected.
+        // `executable` is the tracer's record of what the process runs, including where its vDSO
+        // is. Replace the record of the empty process with the saved one.
         let empty_executable =
             std::mem::replace(&mut process.state.executable, image.executable.clone());
-        let saved_vdso = &image.executable.vdso;
-        saved_vdso.restore(process, &empty_executable.vdso)?;
+        // The program still calls the saved vDSO, so make those calls work on this kernel.
+        let (saved_vdso, host_vdso) = (&image.executable.vdso, &empty_executable.vdso);
+        saved_vdso.restore(process, host_vdso)?;
 
         // Guard regions, locks and seals come last, because they could hinder the steps above.
         mappings::restore_late_attributes(process, &image.mappings)?;
@@ -264,17 +283,21 @@ impl<'a> MemoryRestorer<'a> {
         channel: &Channel,
     ) -> Result<()> {
         let mut batch = Batch::default();
-        // Protection keys, for example, must be allocated before a mapping can use them.
+        // First repeat what the program has registered for the whole process, such as protection
+        // keys, which must exist before a mapping can use them.
         mapping_attributes::restore_registrations(process, &mut batch);
         for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
             for mapping in mappings {
-                if self.pool_range(image, mapping).is_none() {
+                let is_already_mapped = self.pool_range(image, mapping).is_some();
+                if !is_already_mapped {
+                    // Send the mapped file, if any, to the process, which needs it for `mmap`.
                     let descriptor = match self.open_backing(mapping, process)? {
                         Some(file) => Some(channel.pass(process, &mut batch, file.as_fd())?),
                         None => None,
                     };
                     mapping.map(&mut batch, descriptor);
                 }
+                // The advice and the NUMA policy must be set before pages are allocated.
                 mapping
                     .attributes
                     .restore_placement(&mut batch, mapping.span());
@@ -302,6 +325,7 @@ impl<'a> MemoryRestorer<'a> {
     /// `execve`. `process` has inherited all pools in a temporary staging area. It moves each
     /// mapping that has pooled pages from there to its final address, and unmaps the rest.
     fn move_pooled_mappings(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
+        // Both sets of pages have virtual addresses.
         let pool_base = self.index.pools[&image.executable.family];
         let pool_pages = RangeSet::from_iter(relative_to(&self.index.pages, pool_base));
         // The pool also has pages that only other members of the family share. They move with the
@@ -310,11 +334,12 @@ impl<'a> MemoryRestorer<'a> {
 
         let mut calls = Vec::new();
         for mapping in &image.mappings {
-            let Some(range) = self.pool_range(image, mapping) else {
+            let Some(in_pool) = self.pool_range(image, mapping) else {
+                // This mapping has no pooled pages, and is created later.
                 continue;
             };
             let [start, length] = mapping.span();
-            let from = staging_address(&self.staging_addresses, range.start);
+            let from = staging_address(&self.staging_addresses, in_pool.start);
             let flags = (MREMAP_MAYMOVE | MREMAP_FIXED) as u64;
             calls.push((SYS_mremap, vec![from, length, length, flags, start]));
             // The staging area is writable, so set the mapping's own protection.
@@ -371,11 +396,12 @@ impl<'a> MemoryRestorer<'a> {
             .context(ACTION)?;
         self.load_file(&file, addresses.start)?;
 
+        // An id has the device and the inode, and for a code file also the path.
         let new_id = id.of_copy(&file).context(ACTION)?;
         self.created_objects
             .insert(new_id.clone(), addresses.clone());
-        // Checkpoints read code from its file, and could not open a memfd by its name, so keep it
-        // open. Shared memory, whose id has no name, is read through its mappings instead.
+        // Checkpoints read code from the open files in `process.code`. Add the memfd, which they
+        // could not open by name. Shared memory is read through its mappings instead.
         let is_code = !new_id.name.is_empty();
         if is_code {
             process.code.insert(new_id, Arc::clone(&file));
@@ -401,6 +427,7 @@ impl<'a> MemoryRestorer<'a> {
         {
             pages = pages.difference(&unloaded.pages);
         }
+        // From here on, `source` takes virtual addresses too.
         let source = &mut Shifted(self.source, base);
 
         let lazy_mappings = lazy_ranges(&image.mappings, &pages);
@@ -415,8 +442,9 @@ impl<'a> MemoryRestorer<'a> {
             && let Some(userfault) = process.events.userfault(process.pid, no_features)?
             && let Ok(mut loader) = Loader::new(userfault, base, lazy_mappings.clone(), &pages)
         {
-            // The restore or the kernel accesses these pages, so they cannot wait.
+            // Some pages cannot wait, because the restore or the kernel accesses them.
             loader.preload(source, &image.pages_needed_at_start())?;
+            // The loader covers only the lazy mappings, so write all other pages now.
             let eager = pages.difference(&lazy_mappings.into_iter().collect());
             write_pages(&image.mappings, process, source, &eager)?;
             return Ok(Some(loader));

@@ -2,6 +2,12 @@
 //!
 //! The kernel state is read first, because it may prevent the checkpoint. Only then does the
 //! [`Tracker`] learn the new mappings, and the undo log start a new epoch.
+//!
+//! - The *tracker* finds the pages that the program has changed since the last checkpoint.
+//! - The *undo log* records changes to files, so that they can be rolled back. An *epoch* is its
+//!   part between two checkpoints.
+//! - A *survey* compares large mapped files with the undo log's backups while the program runs, so
+//!   that the next checkpoint need not compare them entirely during its pause.
 
 use std::fs::File;
 
@@ -28,10 +34,12 @@ impl Image {
             KernelState::capture(tree, &mut Collector::default())?;
         }
 
-        let mappings = tree.for_each(|process| mappings::capture(process, &[]))?;
+        // Descriptors are not captured here, so no open deleted files or memfds are known.
+        let no_unnamed_files = &[];
+        let mappings = tree.for_each(|process| mappings::capture(process, no_unnamed_files))?;
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
-        // Also start to compare the mapped files with their backups, to shorten the later pause.
+        // Also start a survey, to shorten the later pause. The undo log stays in its current epoch.
         tracker.begin_survey(tree, &mappings, Epoch::Current);
         Ok(())
     }
@@ -49,8 +57,10 @@ impl Image {
         tree: &mut ProcessTree,
         tracker: &mut Option<Tracker>,
     ) -> Result<(Self, Unsynced)> {
+        // Read the kernel's state. `collector` gathers the open files of all processes.
         let mut collector = Collector::default();
         let state = KernelState::capture(tree, &mut collector)?;
+        // The kernel assigns the next process id after this one.
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
         let mut image = Self {
             hierarchy: state.hierarchy,
@@ -62,14 +72,17 @@ impl Image {
             open_files: collector.files,
             listings: tree.file_calls.listings.capture(&tree.processes.ids())?,
             last_pid: last_pid.trim().parse().unwrap_or(tree.id()),
+            // This converts real process ids to those that the job knows.
             ids: Permutation::current(),
             // This placeholder is replaced below, once the new epoch has started.
             files: files::Snapshot::default(),
         };
         image.assert_consistent();
+
+        // Tell the undo log which files are open or mapped.
         files::inspect(&mut tree.files, &tree.processes.ids())?;
 
-        // Tell the tracker, which finds the changed pages, about the current mappings.
+        // Tell the tracker about the current mappings, and take the result of the survey.
         let mappings: Mappings = image
             .processes
             .iter()
@@ -77,20 +90,19 @@ impl Image {
             .collect();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
-        // A *survey* has compared the mapped files with their backups while the program ran, so
-        // that the undo log need not compare them entirely in this pause.
         let survey = tracker.end_survey(tree, &mappings);
 
-        // The contents of unnamed files (deleted files and memfds) are stored as pages too.
+        // The contents of unnamed files (deleted files and memfds) are stored as pages too. So
+        // give the tracker those files, with the bytes that the undo log has seen written to them.
         let is_mapped = |index| image.mappings().any(|it| it.unnamed_file() == Some(index));
         let unnamed = tree.files.take_unnamed(collector.unnamed, is_mapped);
         tracker
             .set_unnamed_files(unnamed)
             .context("inspect an unnamed file")?;
 
-        // Later changes to named files belong to the next epoch of the undo log.
-        let (files, unsynced) = tree.files.checkpoint(image.writable_files(), survey)?;
-        image.files = files;
+        // Start the new epoch and its survey. `snapshot` is what a rollback to this point needs.
+        let (snapshot, unsynced) = tree.files.checkpoint(image.writable_files(), survey)?;
+        image.files = snapshot;
         tracker.begin_survey(tree, &mappings, Epoch::New);
         Ok((image, unsynced))
     }
@@ -147,12 +159,18 @@ impl ProcessImage {
         descriptors: Descriptors,
         unnamed: &[(usize, File)],
     ) -> Result<Self> {
+        // These are the threads, timers, signals, clocks, working directory and so on.
         let resources = Resources::capture(process)?;
         let mut mappings = mappings::capture(process, unnamed)?;
+
+        // Refuse shared memory that cannot be stored, and too many descriptors or mappings.
         mappings::check_shared(&mappings)?;
         limits::check(descriptors.required_limit(), mappings.len())?;
+
+        // Add the advice, locks and NUMA policy of each mapping.
         mapping_attributes::capture(process, &mut mappings)?;
         Ok(Self {
+            // The tracer has recorded these two at `execve` and from the program's system calls.
             executable: process.state.executable.clone(),
             observed: process.state.observed.clone(),
             mappings,

@@ -3,7 +3,7 @@
 //! The monotonic clocks start at each host's boot. A time namespace or the companion shifts them,
 //! so that they show the failure as a period in which the process did not run. The CPU-time clocks
 //! restart at zero, so the companion adds the saved times to the results of the system calls that
-//! read them.
+//! read them. The *companion* is the Plurix process that traces the program.
 
 use std::io;
 use std::ops::Add;
@@ -91,17 +91,18 @@ impl Clocks {
     /// Returns the nanoseconds that a restore must add to this host's monotonic clock and boot
     /// clock, so that the program sees them continue from their saved values plus the downtime.
     pub(super) fn shifts(&self) -> [i64; 2] {
+        // The downtime is the wall-clock time since the checkpoint.
         let downtime = (now(ClockId::Realtime) - self.realtime).max(0);
         let [host_monotonic, host_boot] = monotonic_clocks();
         let monotonic_shift = self.monotonic + downtime - host_monotonic;
         let boot_shift = self.boot + downtime - host_boot;
 
         // Without a time namespace, a shift turns each read of a clock into a system call. So omit
-        // shifts of up to a second, as after a restore on the same host. Omitting a positive one
-        // sets the clock back, which the downtime must cover.
+        // shifts of up to a second, as after a restore on the same host. A positive shift must also
+        // be at most the downtime, or else the clock would resume below its saved value.
         let is_negligible = |shift: i64| (-SECOND..=downtime.min(SECOND)).contains(&shift);
-        if !namespaces::is_isolated() && is_negligible(monotonic_shift) && is_negligible(boot_shift)
-        {
+        let has_namespaces = namespaces::is_isolated();
+        if !has_namespaces && is_negligible(monotonic_shift) && is_negligible(boot_shift) {
             return [0; 2];
         }
 
@@ -116,11 +117,13 @@ impl Resource for Clocks {
     /// Reads the clocks and the CPU times inside the process, as the program sees them.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
-        // The last argument of `query` is the position of the system call's output pointer.
+        // `batch.query` adds a system call for the process to run, and returns the address of its
+        // output buffer. The `1` is the position of that pointer among the call's arguments.
         let [realtime, monotonic, boot] = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME]
             .map(|clock| batch.query::<timespec>(SYS_clock_gettime, &[clock as u64], 1));
-        let own_time = CpuTime::query(&mut batch, RUSAGE_SELF);
-        let children_time = CpuTime::query(&mut batch, RUSAGE_CHILDREN);
+        // These two return closures that read the result from the batch after it has run.
+        let read_own_time = CpuTime::query(&mut batch, RUSAGE_SELF);
+        let read_children_time = CpuTime::query(&mut batch, RUSAGE_CHILDREN);
         process.run(&mut batch)?;
 
         let nanoseconds = |address| {
@@ -136,8 +139,8 @@ impl Resource for Clocks {
             monotonic: nanoseconds(monotonic) + clock_shift(CLOCK_MONOTONIC),
             boot: nanoseconds(boot) + clock_shift(CLOCK_BOOTTIME),
             cpu_time: [
-                own_time(&batch) + own_earlier,
-                children_time(&batch) + children_earlier,
+                read_own_time(&batch) + own_earlier,
+                read_children_time(&batch) + children_earlier,
             ],
         })
     }

@@ -1,5 +1,8 @@
 //! Passes files to a process that is being restored. They are passed one at a time, so that neither
 //! process needs many more descriptors than the program had.
+//!
+//! A `Batch` collects system calls, which `process.run` injects into the stopped process. `put`
+//! places data in the process and returns its address, and `get` reads it back after the run.
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
@@ -57,17 +60,19 @@ impl Channel {
         // Make the process receive the file. The control buffer is filled with ones, so that the
         // number reads as -1 if the process has no free descriptor and the kernel writes none.
         let mut batch = std::mem::take(batch);
-        let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
+        let control_address = batch.put(&[u8::MAX; CONTROL_BYTES]);
         let header = batch.put(&MessageHeader {
-            control,
+            control: control_address,
             control_length: CONTROL_BYTES as u64,
             ..MessageHeader::default()
         });
         let arguments = [self.number, header, libc::MSG_DONTWAIT as u64];
         batch.call(ACTION, SYS_recvmsg, &arguments);
         process.run(&mut batch)?;
-        let number: i32 = batch.get(control + size_of::<cmsghdr>() as u64);
-        let number = u64::try_from(number).map_err(|_| rustix::io::Errno::MFILE);
+
+        // The received descriptor number follows the header of the control message.
+        let received: i32 = batch.get(control_address + size_of::<cmsghdr>() as u64);
+        let number = u64::try_from(received).map_err(|_| rustix::io::Errno::MFILE);
         number.context(ACTION)
     }
 }

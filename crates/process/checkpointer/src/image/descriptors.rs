@@ -1,5 +1,8 @@
 //! The descriptor table of a process. Its entries refer to the job's
 //! [open files](super::open_files).
+//!
+//! The *companion* is this process, which traces the program. A `Batch` collects system calls,
+//! which `process.run` injects into the stopped process.
 
 use std::os::fd::AsFd;
 
@@ -47,7 +50,8 @@ impl Descriptors {
 
     /// Rebuilds the descriptor table of a new, stopped `process`. `opener` opens each file in the
     /// companion, and `channel` passes it to the process, which moves it to its former number.
-    /// Closes the process's end of `channel` afterwards.
+    /// Then closes the process's end of `channel`, and restores epoll interests, `O_ASYNC`,
+    /// close-on-exec flags and file locks.
     pub(super) fn restore(
         &self,
         process: &mut Target<'_>,

@@ -29,24 +29,28 @@ impl Lock {
     /// lock again. Returns `None` for a malformed line, and for any lease (`F_SETLEASE`) but an
     /// active read lease, because those cannot be restored.
     fn parse(line: &str) -> Option<Self> {
-        let kind = line.split_whitespace().skip(1).take(3);
-        if kind.eq(["LEASE", "ACTIVE", "READ"]) {
+        // A lease has a line such as `1: LEASE ACTIVE READ 359 08:01:11691 0 EOF`.
+        let words = line.split_whitespace().skip(1).take(3);
+        if words.eq(["LEASE", "ACTIVE", "READ"]) {
             return Some(Self::ReadLease);
         }
+
+        // `Locks` parses a list of lines, which here has one entry.
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
         // The same lock mode, as an operation of `flock` and as a lock type of `fcntl`.
-        let (operation, kind) = match lock.kind {
+        let (operation, fcntl_type) = match lock.kind {
             LockKind::Write => (LOCK_EX | LOCK_NB, F_WRLCK),
             _ => (LOCK_SH | LOCK_NB, F_RDLCK),
         };
         let command = match lock.lock_type {
             LockType::FLock => return Some(Self::Whole { operation }),
             LockType::Posix => F_SETLK,
+            // This is the parser's spelling of OFD, an open file description lock.
             LockType::ODF => F_OFD_SETLK,
             LockType::Other(_) => return None,
         };
         let range = FileLock {
-            kind: kind as i16,
+            kind: fcntl_type as i16,
             start: lock.offset_first,
             // A length of zero extends to the end of the file.
             length: lock.offset_last.map_or(0, |it| it + 1 - lock.offset_first),
@@ -56,7 +60,7 @@ impl Lock {
     }
 
     /// Adds the call that takes this lock through descriptor `number`, without blocking.
-    fn take(&self, batch: &mut Batch, number: u64) {
+    fn add_call(&self, batch: &mut Batch, number: u64) {
         let (call, command, argument) = match self {
             Self::Whole { operation } => (SYS_flock, *operation, 0),
             Self::Range { command, range } => (SYS_fcntl, *command, batch.put(range)),
@@ -74,8 +78,8 @@ pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
     let mut locks = Vec::new();
     for line in file.info.lines().filter_map(|it| it.strip_prefix("lock:")) {
         match Lock::parse(line) {
-            // The kernel grants no read lease while a file is open for writing, and the companion
-            // has a deleted file open for writing while it restores the file.
+            // The kernel grants no read lease while a file is open for writing, and a restore
+            // has a deleted file open for writing while it re-creates the contents.
             Some(Lock::ReadLease) if is_unlinked(&file.path) => return refuse(),
             Some(lock) => locks.push(lock),
             None => return refuse(),
@@ -95,12 +99,13 @@ pub(super) fn restore<'a>(
     let mut batch = Batch::default();
     for (number, locks) in descriptors {
         for lock in locks {
-            lock.take(&mut batch, number as u64);
+            lock.add_call(&mut batch, number as u64);
         }
     }
     // Taking a lock again has no effect, so the whole batch can be repeated.
     loop {
         match process.run(&mut batch) {
+            // A call of the batch has failed, presumably because its lock is still held.
             Err(Error::System { .. }) if start.elapsed() < LOCK_TIMEOUT => {
                 // The delay grows with the time waited, up to one second.
                 std::thread::sleep(Duration::from_secs(1).min(start.elapsed() / 4));

@@ -48,6 +48,7 @@ impl ProcessImage {
     /// Fails if the process already uses more than a hard limit of this host. Otherwise, returns a
     /// warning for each limit that will be lower than before.
     pub(super) fn check_limits(&self) -> Result<Vec<String>> {
+        // This checks the numbers of descriptors and mappings.
         check(self.descriptors.required_limit(), self.mappings.len())?;
         let host = sys::limits().context(ACTION)?;
         let size = self.mapped_bytes();
@@ -85,15 +86,17 @@ impl Image {
         const STACK: usize = RLIMIT_STACK as usize;
         const UNLIMITED: Limit = Limit { soft: !0, hard: !0 };
 
-        // With randomization, the largest stack limit suffices, because the kernel adds room for
-        // the random offset of a stack.
+        // Compute the stack limit for both layouts. With randomization, the largest limit of any
+        // process suffices, because the kernel adds room for the random offset of a stack.
         let stack_limits = self.processes.iter().map(|it| it.limits[STACK].soft);
         let randomized_limit = stack_limits.fold(initial[STACK].soft, u64::max);
         let fixed_limit = self.stack_limit_for_fixed_layout(randomized_limit);
 
-        // Prefer a fixed layout, so that repeated work gets the same pointers from `mmap`.
+        // Prefer a fixed layout, so that the work that the program repeats after each restore gets
+        // the same pointers from `mmap`. Some sandboxes forbid turning randomization off.
         let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
         let has_fixed_layout = fixed_limit <= hard_limit && sys::can_fix_layout();
+        // The caller caps each limit at this host's hard limit when it starts the process.
         let mut limits = vec![UNLIMITED; initial.len()];
         limits[STACK].soft = if has_fixed_layout {
             fixed_limit
@@ -115,7 +118,8 @@ impl Image {
         let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
         let needed_limit = stack_bytes.saturating_add(gaps.max().unwrap_or(0));
 
-        // Reproduce the former base of the largest process, if it is known and low enough.
+        // Prefer the limit that reproduces the former base of the largest process, so that its new
+        // mappings go where they would have gone. A limit below `needed_limit` is not usable.
         let largest = processes().max_by_key(|process| process.mapped_bytes());
         let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
             Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),

@@ -1,5 +1,8 @@
 //! The attributes of memory mappings: advice, locks, seals, guard regions, protection keys and NUMA
 //! policies. A flag in `/proc/PID/smaps` that is not listed here prevents a checkpoint.
+//!
+//! A `Batch` collects system calls, which `process.run` injects into the stopped process. A failure
+//! of a `try_call` is ignored, whereas that of a `call` is an error.
 
 use std::fs::File;
 use std::io;
@@ -118,8 +121,7 @@ impl Attributes {
 
     /// Adds the system calls to `batch` that restore those attributes of a mapping that must wait
     /// until its pages are loaded: `MAP_DROPPABLE`, guard regions, the memory lock, the protection
-    /// key and the seal. A failure of a `try_call` is ignored, whereas that of a `call` ends the
-    /// restore.
+    /// key and the seal. The seal is last, because it forbids further changes to the mapping.
     pub(super) fn restore_after_loading(
         &self,
         batch: &mut Batch,
@@ -127,8 +129,9 @@ impl Attributes {
         protection: u64,
     ) {
         if self.is_droppable {
-            // Replacing the mapping loses its contents, which the program must expect of droppable
-            // memory anyway. Before Linux 6.11, the call fails and leaves ordinary memory.
+            // Only `mmap` sets this flag, so replace the mapping. That loses its contents, which
+            // the program must expect of droppable memory anyway. Before Linux 6.11, the call
+            // fails, and leaves ordinary memory with the loaded pages.
             let no_descriptor = u64::MAX;
             let flags = (abi::MAP_DROPPABLE | MAP_ANONYMOUS | MAP_FIXED) as u64;
             batch.try_call(SYS_mmap, &[start, length, protection, flags, no_descriptor]);
@@ -246,7 +249,8 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
     let no_entry = Entry::default();
     for mapping in mappings.iter_mut() {
         // The kernel sets the attributes of its vDSO itself.
-        if mapping.range != process.state.kernel_code {
+        let is_vdso = mapping.range == process.state.kernel_code;
+        if !is_vdso {
             let entry = smaps.find(&mapping.range).unwrap_or(&no_entry);
             mapping.attributes = capture_mapping(process, mapping, entry)?;
         }

@@ -3,6 +3,12 @@
 //! A restore executes the program again, stops it before its first instruction, and empties its
 //! address space. That process forks the [others](super::tree). All of them then get their memory
 //! and threads, their descriptors, and their remaining [resources](super::resource).
+//!
+//! The *job* is the tree of processes that is checkpointed. The *companion* is the process that
+//! runs this code, and its *tracer* supervises the job with `ptrace`. A `Target` is one stopped
+//! process together with the tracer's state, and a `Batch` is a list of system calls that such a
+//! process is made to execute. A *channel* is a socket that passes files to a process. An *unnamed*
+//! file is a deleted file or a memfd. A *family* is the set of processes forked from one `execve`.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -55,19 +61,24 @@ impl Image {
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
 
-        // The first process loads the pages that several processes share, and then forks.
+        // `MemoryRestorer::new` loads the pages that several processes share, so that the forks of
+        // the first process inherit them. Pages beyond `launch.room` are left to other hosts.
         let mut memory =
             MemoryRestorer::new(self, pages, source, &unnamed, &mut tree.target(tree.id()))?;
         memory.choose_unloaded_pages(launch.room);
+
+        // Fork the other processes, and give each its own memory and threads.
         self.hierarchy
             .restore(&mut tree, &self.terminals, &self.ids)?;
+        // This is the tracer's record of the signals that can end the job, with the new ids.
         tree.stop_signals = self.stop_signals.restored();
         let (channels, loader) =
             self.restore_memory_and_threads(&mut tree, launch, memory, &socket)?;
         // Repeat `IPC_RMID` only now, because it would destroy a segment that is not yet attached.
         self.system_v.remove_marked()?;
 
-        // Restore the descriptors, and then the remaining state of files and processes.
+        // Restore the descriptors. Only then come the modes and seals of unnamed files, which could
+        // forbid opening them, the unfinished `readdir` listings, and the other process state.
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         self.restore_descriptors(&mut tree, channels, &mut opener)?;
         for (saved, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
@@ -79,7 +90,7 @@ impl Image {
         }
 
         // Close the companion's own descriptors before inotify watches and signal-driven I/O are
-        // enabled, so that the program gets no events for that.
+        // enabled, so that the program gets no events for that. `finish` closes those of `opener`.
         let notifications = opener.finish();
         drop(unnamed);
         notifications.enable(&self.open_files, &mut self.processes[0].target(&mut tree))?;
@@ -88,9 +99,9 @@ impl Image {
         Ok((tree, loader))
     }
 
-    /// Asserts that the index `pages` is consistent, and has addresses for all memory of this
-    /// image: for each process, for the pages that it shares with its family (the forks of one
-    /// `execve`), and for each mapped object. This is invariant 7 of the [image](super).
+    /// Asserts that the index `pages` is consistent, and assigns a place in the checkpoint to all
+    /// memory of this image: to each process, to the pages that it shares with its family, and to
+    /// each mapped object (code or shared memory). This is invariant 7 of the [image](super).
     fn assert_covered_by(&self, pages: &PageIndex) {
         pages.assert_consistent();
         for process in &self.processes {
@@ -130,6 +141,7 @@ impl Image {
             has_fixed_layout,
         } = self.limits_while_restoring(&launch.limits)?;
         // The working directory, the umask and the limits are placeholders until later steps.
+        // The process should get the id by which the program knew it, which `visible` returns.
         let skeleton = Skeleton {
             pid: self.ids.visible(self.hierarchy.root),
             descriptors: vec![(0, peer.as_fd())],
@@ -140,6 +152,7 @@ impl Image {
             clock_shifts: Some(self.clock_shifts()),
         };
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
+        // If the first process had exited before the checkpoint, this is how it ended.
         tree.exit = self.exit;
 
         // The tracer numbers address spaces with the counter `last_space`. A saved `family` is such
@@ -147,11 +160,14 @@ impl Image {
         let families = self.processes.iter().map(|it| it.executable.family);
         tree.processes.last_space += families.max().unwrap_or(0);
 
+        // Make the process unmap its memory.
         let mut process = tree.target(tree.id());
         let mut batch = clear_address_space(process.pid, &mut process.state.executable.vdso)?;
-        // Clear `ADDR_NO_RANDOMIZE`, so that programs executed later get a randomized layout again.
+        // `has_fixed_layout` may have set `ADDR_NO_RANDOMIZE`. Clear it, so that programs executed
+        // later get a randomized layout again.
         batch.try_call(libc::SYS_personality, &[0]);
-        // The batch moves the vDSO, and the tracer must know where the kernel's code is.
+        // The batch also moves the vDSO, and `clear_address_space` has stored its new range. The
+        // tracer needs that range, because it must not pause a thread in the vDSO.
         process.state.kernel_code = process.state.executable.vdso.range.clone();
         process.run(&mut batch)?;
         Ok((tree, socket.into()))
@@ -173,7 +189,9 @@ impl Image {
         let mut loader = None;
         for image in &self.processes {
             let process = &mut image.target(tree);
+            // This is what the tracer had learned from the program's system calls.
             process.state.observed = image.observed.clone();
+            // The channel moves to a descriptor number that the program does not use.
             let channel = Channel::new(process, Arc::clone(socket), image.descriptors.spare())?;
             // Only a job with a single process gets a loader, so none is overwritten here.
             loader = memory.restore(image, process, &channel)?;
@@ -185,7 +203,8 @@ impl Image {
             channels.push(channel);
         }
 
-        // Later steps need to know where the pages are stored, and which have been left out.
+        // The next checkpoint needs to know where the pages are stored. The `unloaded` pages did
+        // not fit on this host, and the caller loads them onto other hosts.
         let (page_index, unloaded) = memory.finish();
         tree.restored = page_index;
         tree.unloaded = unloaded;
@@ -225,8 +244,10 @@ impl Image {
     ) -> Result<()> {
         // From now on, the program sees its former process ids, even if the real ones differ.
         translation::activate(&self.ids);
+        // This installs the seccomp filter, and makes new ids continue after `last_pid`.
         tree.confine(launch, Start::Restored, self.last_pid)?;
         for image in &self.processes {
+            // This repeats the program's `mlockall(MCL_FUTURE)`, if any.
             mapping_attributes::restore_future_locks(&mut image.target(tree))?;
             set_limits(restored_id(image.pid()), &image.limits)?;
         }
@@ -253,6 +274,8 @@ impl ProcessImage {
         let file = File::open(&self.executable.path)
             .or_else(|_| memfd_create("missing", MemfdFlags::CLOEXEC).map(File::from))
             .context("open an executable")?;
+
+        // Pass the file to the process, which sets it with `prctl(PR_SET_MM)` and then closes it.
         let mut batch = Batch::default();
         let number = channel.pass(process, &mut batch, file.as_fd())?;
         let call = self
@@ -261,8 +284,8 @@ impl ProcessImage {
             .set_executable(&mut batch, number);
         batch.try_call(libc::SYS_close, &[number]);
         process.run(&mut batch)?;
-        // If the kernel has refused, the tracer corrects the program's accesses to the link
-        // instead.
+        // The call fails without namespaces, for example. The tracer then corrects the program's
+        // accesses to the link instead.
         process.state.executable.has_wrong_link = batch.result(call).is_err();
         Ok(())
     }

@@ -3,6 +3,8 @@
 //! The kernel does not show them, and tracing `semop(2)` would slow the program down. However, the
 //! call fails with `ERANGE` if an adjustment would leave the range of an `i16`, and a failed call
 //! has no effect. That permits a binary search.
+//!
+//! Adjustments belong to a process, so the stopped process itself makes the calls, from a `Batch`.
 
 use std::ops::Range;
 
@@ -33,7 +35,8 @@ impl Semaphore {
     /// Returns the arguments of one atomic `semop` that adds `change` to this semaphore's
     /// `SEM_UNDO` adjustment (what the kernel adds to it when the process exits), and leaves the
     /// semaphore at `value`. The operations are stored in `batch`, which copies them into the
-    /// process.
+    /// process. A probe passes -1 as `value`, which makes the last operation fail, so that the
+    /// whole call has no effect.
     fn semop_arguments(self, batch: &mut Batch, change: i32, value: i16) -> [u64; 3] {
         // Each operation is a `struct sembuf`: the semaphore, an amount to add, and flags. First
         // lower the value to zero, so that raising it cannot overflow.
@@ -53,6 +56,7 @@ impl Semaphore {
             operations.push([self.index, -amount, lower_flags]);
         }
 
+        // The semaphore is at zero again, so adding `value` sets it.
         operations.push([self.index, value, NOWAIT]);
         let address = batch.put(&operations[..]);
         [self.set as u64, address, operations.len() as u64]
@@ -87,11 +91,12 @@ fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
     let mut probes = Vec::new();
     for search in searches.iter_mut().filter(|it| it.is_unfinished()) {
         let bound = match search.candidates.start {
-            // The first step has excluded negative values. Nearly all adjustments are zero, and the
-            // bound 1 confirms that in one more step.
+            // The range starts at 0 once the first step, with the midpoint 0, has excluded negative
+            // values. Nearly all adjustments are zero, and the bound 1 confirms that in one step.
             0 => 1,
             start => i32::midpoint(start, search.candidates.end),
         };
+        // This adds the probe to `batch`, and returns a closure that reads its result later.
         let is_below = search.semaphore.probe_is_below(&mut batch, bound);
         probes.push((search, bound, is_below));
     }

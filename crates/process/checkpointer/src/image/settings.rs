@@ -1,4 +1,8 @@
 //! Settings of threads and of the process that one system call reads and another one sets.
+//!
+//! A `Batch` is a list of system calls that a stopped thread is made to execute. Its `put` stores
+//! an argument and returns its address in that thread, and `get` reads it back afterwards. A failed
+//! `call` fails the batch, whereas a `try_call` may fail.
 
 use std::collections::BTreeSet;
 
@@ -118,6 +122,7 @@ impl Value {
         let mut queries = Vec::new();
         for &setting in settings {
             // These are the addresses at which a call can store its output.
+            // A `NodeMask` is also large enough for a `struct sched_attr`.
             let number = batch.put(&0_u64);
             let structure = batch.put(&NodeMask::default());
             // A process id of 0 stands for the calling thread.

@@ -1,4 +1,7 @@
 //! The signal handlers and pending signals of a process.
+//!
+//! A `Batch` is a list of system calls that the stopped process is made to execute. Its `put`
+//! stores an argument and returns its address in that process.
 
 use libc::*;
 use serde::{Deserialize, Serialize};
@@ -58,12 +61,13 @@ impl Resource for Signals {
         let mut batch = Batch::default();
         let query = |signal| {
             // Without a new action, `rt_sigaction` only stores the old one, through argument 2.
+            // `query` points that argument to a buffer, and returns the buffer's address.
             batch.query::<SignalAction>(SYS_rt_sigaction, &[signal, 0, 0, SIGSET_BYTES], 2)
         };
-        let actions = Vec::from_iter(catchable().map(query));
+        let buffers = Vec::from_iter(catchable().map(query));
         process.run(&mut batch)?;
         Ok(Self {
-            actions: actions.into_iter().map(|it| batch.get(it)).collect(),
+            actions: buffers.into_iter().map(|it| batch.get(it)).collect(),
             pending: pending_signals(process.pid, Queue::Process)?,
         })
     }

@@ -3,6 +3,9 @@
 //! A job has its own IPC namespace. Its ids and keys are therefore free on every host, and the
 //! kernel removes its objects however the job ends. A job that needs objects of other processes
 //! sets [`SHARE_VARIABLE`], and has no checkpoints while it uses any object.
+//!
+//! The *job* is the tree of processes that is checkpointed. The *image* is its saved state, except
+//! for the memory pages, which are stored separately.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -76,8 +79,10 @@ pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
 
     let is_named = |object: &Object| key_or_id == if is_id { object.id } else { object.key };
     let has_object = |objects: Vec<Object>| objects.iter().any(is_named);
+    // `list_outside` lists the host's objects, or returns `None` if the job shares its namespace.
     let exists_on_host = list_outside(class).is_some_and(has_object);
-    if exists_on_host && !list(class).is_ok_and(has_object) {
+    let exists_in_job = || list(class).is_ok_and(has_object);
+    if exists_on_host && !exists_in_job() {
         host.warn(format!(
             "the program cannot see the System V object {key_or_id:#x} of a process outside the \
              job; set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while \
@@ -238,6 +243,7 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
     let mut fillers = Vec::new();
     for object in objects {
         while last_id < object.id {
+            // The kernel must wrap around until it reaches the wanted sequence number.
             let must_wrap_around = last_id / SLOTS != object.id / SLOTS;
             let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
             if must_wrap_around {
@@ -249,7 +255,8 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
                 fillers.push(last_id);
                 continue;
             }
-            // The next id may be the right one, so create the real object, and remove it if not.
+            // Create the real object, because the next id may be the right one. If it is not,
+            // remove the object; the attempt has still advanced the kernel's cycle.
             last_id = class.create(object.key, object.size, object.mode & 0o777)?;
             if last_id != object.id {
                 class.remove(last_id)?;

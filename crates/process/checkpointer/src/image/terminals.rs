@@ -2,6 +2,10 @@
 //!
 //! A restored job gets its own instance of `/dev/pts`, in which the terminals' names are free.
 //! Queued data cannot be examined in place, so a capture reads it and writes it back.
+//!
+//! The *job* is the tree of processes that is checkpointed, and the *companion* is the process that
+//! runs this code. *Input* is written to the master and read from the slave, and *output* flows the
+//! other way. `readiness` returns the events that `poll(2)` reports for a side at present.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -89,6 +93,7 @@ impl Terminals {
         sides: &[Terminal],
         processes: impl Iterator<Item = &'a Pid>,
     ) -> Result<Self> {
+        // Capture each terminal through its master.
         let mut terminals = BTreeMap::new();
         for side in sides {
             if let Terminal::Master(index, descriptor) = *side {
@@ -102,6 +107,7 @@ impl Terminals {
             }
         }
 
+        // A slave without a captured terminal has its master outside the job.
         for side in sides {
             if let Terminal::Slave(index) = side
                 && !terminals.contains_key(index)
@@ -110,6 +116,7 @@ impl Terminals {
             }
         }
 
+        // Find the session that each terminal controls.
         if !terminals.is_empty() {
             let stats: Vec<Stat> = processes
                 .map(|pid| procfs::stat(*pid))
@@ -199,6 +206,8 @@ fn inject_ioctl(
     saved_group: Pid,
 ) -> Result<()> {
     let [pid, group] = [saved_pid, saved_group].map(crate::tracer::translation::restored);
+
+    // A batch is a list of system calls, which `events.run` makes the process execute.
     let mut open = Batch::default();
     let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
     let arguments = [libc::AT_FDCWD as u64, path, (O_RDWR | O_NOCTTY) as u64];
@@ -240,6 +249,7 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
         return refuse("in packet or exclusive mode, or with a special line discipline");
     }
 
+    // A side that is not writable has been stopped by flow control, or its buffers are full.
     let has_room = |side: &File, limit| {
         readiness(side).contains(PollFlags::OUT)
             && ioctl_fionread(side).is_ok_and(|unread| unread < limit as u64)
@@ -296,6 +306,7 @@ impl State {
         TCSETS2.call(slave, state.raw_modes())?;
         state.input.extend(drain(slave)?.concat());
         state.output = drain(master)?.concat();
+        // This puts the data back, and also restores the modes.
         state.fill(master, slave)?;
         Ok(state)
     }
@@ -333,7 +344,8 @@ impl State {
         let mut modes = self.raw_modes();
         modes.input = IXON;
         modes.local = ICANON | IEXTEN;
-        // Any distinct control characters will do, so each gets the value of its index.
+        // Raw mode defines no control characters, so define the four that are needed. Any distinct
+        // values will do, so each gets its own index in `characters` as its value.
         let [end_of_file, literal, stop, start] = [VEOF, VLNEXT, VSTOP, VSTART].map(|index| {
             modes.characters[index] = index as u8;
             index as u8
@@ -354,8 +366,9 @@ impl State {
             master.write_all(&keys)?;
         }
 
-        // The kernel processes input asynchronously. So append the stop character: once it has made
-        // the slave unwritable, all earlier input has been processed. Then restart the output.
+        // Write the incomplete line. The kernel processes input asynchronously, so append the stop
+        // character (like Ctrl-S): once it has made the slave unwritable, all earlier input has
+        // been processed. Then undo it with the start character.
         master.write_all(&quote(&self.input, stop))?;
         wait_until(|| !readiness(slave).contains(PollFlags::OUT))?;
         master.write_all(&[start])?;

@@ -1,4 +1,8 @@
 //! The registers of a thread, and what the kernel stores about it.
+//!
+//! This code runs in the *tracer*, the process that controls the job with `ptrace`. A `Batch` is a
+//! list of system calls that the tracer makes a stopped thread run. A restored thread may have a
+//! new id, which `restored_id` looks up by the saved one.
 
 use libc::*;
 use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
@@ -80,7 +84,7 @@ pub(super) struct Thread {
     /// The address and size of the head of the list of robust mutexes.
     robust_list: [u64; 2],
     rseq: Rseq,
-    /// The CPU mask, if it differs from that of the companion.
+    /// The CPU mask, if it differs from that of the tracer.
     affinity: Option<Vec<usize>>,
     /// The result of `getpriority(2)`, which is 20 minus the nice value.
     priority: u64,
@@ -111,35 +115,37 @@ impl Thread {
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
         let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
         let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
-        let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
+        let read_cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
         // `get_robust_list` stores two words: the address of the list's head, and its size.
         let robust_list = batch.put(&[0_u64; 2]);
         let arguments = [0, robust_list, robust_list + 8];
         batch.call(CAPTURE, SYS_get_robust_list, &arguments);
-        let may_use_optional_registers = optional_registers::query_permission(&mut batch);
-        let priority = batch.call(CAPTURE, SYS_getpriority, &[]);
+        // Ask whether the thread may use the AMX registers. The closure extracts the answer.
+        let read_permission = optional_registers::query_permission(&mut batch);
+        let priority_call = batch.call(CAPTURE, SYS_getpriority, &[]);
         process.events.run(tracee, &mut batch)?;
 
         check_robust_mutexes(tracee, batch.get(robust_list))?;
 
         Ok(Self {
-            priority: batch.result(priority).context(CAPTURE)?,
+            priority: batch.result(priority_call).context(CAPTURE)?,
             tid,
             name: batch.get(name),
             context,
-            may_use_optional_registers: may_use_optional_registers(&batch),
+            may_use_optional_registers: read_permission(&batch),
             signal_mask: ptrace::signal_mask(tid).context(CAPTURE)?,
             pending_signals: pending_signals(tid, Queue::Thread)?,
             signal_stack: batch.get(signal_stack),
             clear_tid: batch.get(clear_tid),
             robust_list: batch.get(robust_list),
             rseq,
+            // Of settings such as the `prctl` options, only those that the job changed are saved.
             settings: Value::capture(process.events, tracee, &process.state.observed.settings)?,
             // A mask that equals that of the calling thread (id 0) was only inherited from this
             // host, and is not saved.
             affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
-            // The tracer knows the time that the thread had used before the last restore.
-            cpu_time: cpu_time(&batch) + process.tasks.get(tid).cpu_time,
+            // The kernel counts only since the last restore. The tracer has the time before that.
+            cpu_time: read_cpu_time(&batch) + process.tasks.get(tid).cpu_time,
         })
     }
 
@@ -157,8 +163,9 @@ impl Thread {
         process.run(&mut batch)
     }
 
-    /// Gives a newly created, stopped thread the state of this saved one. The registers and the
-    /// signal mask come last, because the thread first has to make system calls for the restore.
+    /// Gives a newly created, stopped thread the state of this saved one, drops its temporary
+    /// capabilities, and updates the tracer's record of it. The registers and the signal mask come
+    /// last, because the thread first has to make system calls for the restore.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let tid = restored_id(self.tid);
         let tracee = Tracee {
@@ -174,7 +181,8 @@ impl Thread {
         }
 
         // Update the tracer's record of the thread. A job control stop (`is_suspended`) applies to
-        // the whole process, and so far only the main thread's record has it.
+        // the whole process, and so far only the main thread's record has it. The thread stays
+        // stopped as for a checkpoint (`is_paused`), until the whole job is resumed.
         let is_suspended = process.tasks.get(process.pid).is_suspended;
         let task = process.tasks.get(tid);
         task.cpu_time = self.cpu_time;
@@ -256,7 +264,8 @@ fn check_robust_mutexes(tracee: Tracee, list_head: u64) -> Result<()> {
 }
 
 /// Returns the registers with which a restored copy of `tracee` continues. `rseq_area` is the
-/// address of its `struct rseq`.
+/// address of its `struct rseq`. If the thread is inside a restartable sequence, this also moves
+/// the live thread to the sequence's abort handler.
 fn capture_context(process: &mut Target<'_>, tracee: Tracee, rseq_area: u64) -> Result<Context> {
     let tid = tracee.tid;
     let mut registers = ptrace::registers(tid).context(CAPTURE)?;
@@ -268,15 +277,17 @@ fn capture_context(process: &mut Target<'_>, tracee: Tracee, rseq_area: u64) -> 
         ptrace::set_registers(tid, registers).context(CAPTURE)?;
     }
 
-    // The kernel's state for `restart_syscall` cannot be saved. So make the saved registers repeat
-    // the original call from its start.
+    // An interrupted call such as `nanosleep` continues through `restart_syscall`, from kernel
+    // state that cannot be saved. If the thread has reached `restart_syscall` already, make the
+    // saved registers show the original call, which the tracer has recorded.
     process.tasks.get(tid).resolve_restart(&mut registers);
     if registers.needs_restart_block() {
+        // Unlike `ERESTART_RESTARTBLOCK`, this makes the kernel repeat the call from its start.
         registers.set_result(-ERESTARTNOHAND);
     }
 
     let context = Context::read(tid, registers)?;
-    // Refuse the checkpoint if the thread uses registers that cannot be saved.
+    // Refuse the checkpoint if the thread uses the AMX registers, which are not saved.
     optional_registers::check_unused(&context)?;
     Ok(context)
 }

@@ -1,4 +1,7 @@
 //! The interval timers and POSIX timers of a process.
+//!
+//! A `Batch` is a list of system calls that the paused process is made to run. `put` adds data for
+//! those calls, and returns its address in the process.
 
 use libc::*;
 use serde::{Deserialize, Serialize};
@@ -69,8 +72,8 @@ impl Resource for Timers {
             if kind == ITIMER_REAL as u64 && setting.remaining == Time::default() {
                 setting.remaining = setting.interval;
             }
-            let setting = batch.put(&setting);
-            batch.call(ACTION, SYS_setitimer, &[kind, setting]);
+            let setting_address = batch.put(&setting);
+            batch.call(ACTION, SYS_setitimer, &[kind, setting_address]);
         }
 
         // The kernel assigns ids in sequence, so temporary timers use up those in between.
@@ -83,6 +86,9 @@ impl Resource for Timers {
                 batch.call(ACTION, SYS_timer_create, &arguments);
                 batch.call(ACTION, SYS_timer_delete, &[unused]);
             }
+
+            // Restored threads may have new ids. `restored_id` converts that of the signaled
+            // thread, and `map_cpu_clock` the one that is encoded in a CPU-time clock.
             let thread = restored_id(timer.event.thread);
             let event = batch.put(&SignalEvent {
                 thread,
@@ -126,7 +132,8 @@ impl Timer {
     /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
     /// one of the process's `threads`. Refuses the checkpoint if that thread is unknown.
     fn bind_clock_to_thread(&mut self, threads: &[Pid]) -> Result<()> {
-        // This is the encoded form of `CLOCK_THREAD_CPUTIME_ID`.
+        // The calling thread's clock has two names. Use the encoded one (id 0, with `PER_THREAD`),
+        // so that one test finds both.
         const CALLING_THREAD_CLOCK: i32 = -2;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;
@@ -142,6 +149,7 @@ impl Timer {
         if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
             return unsupported("has a timer for the CPU time of an unknown thread");
         }
+        // Encode the signaled thread's id in place of the 0, and keep the flags.
         self.clock = (!self.event.thread << 3) | (self.clock & CLOCK_FLAGS);
         Ok(())
     }
@@ -172,6 +180,7 @@ impl Timer {
     /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `. The remaining lines look
     /// like `signal: 27/00ff`, `notify: signal/tid.8` and `ClockID: -2`.
     fn parse(text: &str) -> Option<Self> {
+        // The value of each line is its last word.
         let mut values = text.lines().filter_map(|it| it.rsplit(' ').next());
         let id = values.next()?.parse().ok()?;
         let (signal, value) = values.next()?.split_once('/')?;

@@ -3,6 +3,9 @@
 //! The program has cached the addresses of its functions, but the code works only with the kernel
 //! that provided it. On another kernel, a restored process therefore gets a copy of the old vDSO,
 //! in which every function jumps to the new one.
+//!
+//! A *clock shift* is the amount by which a restored job's clock must be ahead of this host's, so
+//! that it does not jump. A `Batch` is a list of system calls for a stopped process to run.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,8 +42,11 @@ impl Vdso {
         let range = vma.range.clone();
         let mut bytes = vec![0; (range.end - range.start) as usize];
         tracee.read_bytes(range.start, &mut bytes).context(ACTION)?;
-        let file = object::File::parse(&bytes[..]).map_err(io::Error::other);
-        let file = file.context(ACTION)?;
+        let parsed = object::File::parse(&bytes[..]).map_err(io::Error::other);
+        let file = parsed.context(ACTION)?;
+
+        // `FUNCTIONS` pairs each known function's name with its system call. The vDSO is linked at
+        // address 0, so a symbol's address is its offset.
         let offsets = file.dynamic_symbols().filter_map(|symbol| {
             let (_, call) = FUNCTIONS
                 .iter()
@@ -55,19 +61,23 @@ impl Vdso {
     /// of which is at its former address, and `new` is this kernel's vDSO.
     ///
     /// If both have the same code, the kernel's vDSO is moved over the copy. Otherwise, the
-    /// functions of the copy are patched to jump to `new`.
+    /// functions of the copy are patched to jump to `new`. In a job with clock shifts, they are
+    /// patched to make system calls instead.
+    ///
+    /// `kernel_code` is updated to the range in which vDSO code now runs, because a checkpoint must
+    /// not pause a thread there. After a redirection, it remains the range of `new`.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let main = Tracee::main(process.pid);
         let maps = procfs::maps(process.pid)?;
-        // Without a time namespace, the kernel's vDSO would return this host's clocks. The copy is
-        // patched to add the job's shifts instead.
+        // The job has clock shifts that no time namespace applies, so the kernel's vDSO would
+        // return the wrong time.
         if shifts_clocks() {
             process.state.kernel_code = self.range.clone();
             return self.shift_clocks(main);
         }
 
-        // The kernel's vDSO has data pages directly in front of its code, from the address `VDSO`
-        // on. They would have to move along, so there must be room in front of the copy.
+        // The restore has parked the kernel's vDSO at the address `VDSO`: first its data pages, and
+        // then its code. The data would have to move along, so it needs room in front of the copy.
         let data_bytes = new.range.start.saturating_sub(VDSO);
         let data_target = self.range.start.saturating_sub(data_bytes)..self.range.start;
         let has_room = !maps.iter().any(|vma| vma.overlaps(&data_target));
@@ -94,12 +104,16 @@ impl Vdso {
         if self.range.is_empty() {
             return Ok(());
         }
-        // The new `clock_gettime` is followed by a table with a `timespec` for each clock. Both go
-        // just before the trampolines, which `redirect` puts at the end of the vDSO.
+
+        // `SHIFTED_CLOCK` is the machine code of the new `clock_gettime`. It is followed by a table
+        // that has the shift of each clock id, converted from nanoseconds to a `timespec`.
         let shifts = (0..stub::CLOCKS).map(clock_shift);
         let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
         let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
-        let start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES - code.len() as u64;
+
+        // Write both just before the trampolines, which `redirect` puts at the end of the vDSO.
+        let trampolines_start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES;
+        let start = trampolines_start - code.len() as u64;
         tracee.write(start, &code[..]).context("patch the vDSO")?;
 
         // Treat that code as a vDSO with one function. The others become plain system calls.
@@ -114,20 +128,19 @@ impl Vdso {
     /// `new` lacks makes a system call instead.
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         const ACTION: &str = "redirect the vDSO";
-        for (index, (call, offset)) in (1..).zip(&self.offsets) {
+        for (slot_from_end, (call, offset)) in (1..).zip(&self.offsets) {
             // `getrandom` becomes a system call too, because the program holds a state for it whose
             // layout depends on the kernel.
-            let target = new.offsets.get(call);
-            let target = target.filter(|_| *call != libc::SYS_getrandom);
-            let code = match target {
-                Some(offset) => far_jump(new.range.start + offset),
+            let may_forward = *call != libc::SYS_getrandom;
+            let code = match new.offsets.get(call).filter(|_| may_forward) {
+                Some(new_offset) => far_jump(new.range.start + new_offset),
                 None => syscall_function(*call),
             };
 
             // A function may be too short for `code`. So `code` goes into a trampoline at the end
             // of the vDSO, and the function starts with a near jump to it.
             let entry = self.range.start + offset;
-            let trampoline = self.range.end - index * TRAMPOLINE_BYTES;
+            let trampoline = self.range.end - slot_from_end * TRAMPOLINE_BYTES;
             tracee.write(trampoline, &code[..]).context(ACTION)?;
             let jump = near_jump(entry, trampoline);
             tracee.write(entry, &jump[..]).context(ACTION)?;

@@ -1,4 +1,7 @@
 //! The working directory and the file mode creation mask of a process.
+//!
+//! The *companion* is the process that runs this code and traces the job. A `Batch` is a list of
+//! system calls that it makes a paused process run.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -38,6 +41,7 @@ impl Place {
         const ACTION: &str = "read the program's working directory";
         let link = format!("/proc/{}/cwd", process.pid);
         let path = fs::read_link(&link).context(ACTION)?;
+        // `is_of_process` tests whether the path is in some `/proc/PID`.
         if !is_unlinked(&path) && !is_of_process(&path) {
             return Ok(Self::Named(process.files.root().locate(&path)));
         }
@@ -48,9 +52,12 @@ impl Place {
         };
         let descriptors = OpenFile::list(process.pid)?;
         if is_of_process(&path) {
+            // `describe` checks that a restore can open the directory, which it does with `O_PATH`.
             return match Proc::describe(path, &metadata, libc::O_PATH) {
+                // The directory has vanished with its process, so every access fails.
                 Some(Proc::Reaped { .. }) => Ok(Self::Stale),
                 Some(entry) => Ok(Self::Proc(entry)),
+                // A restore would not re-create it, as for a thread of the companion.
                 None => unsupported("has its working directory in Plurix's part of /proc"),
             };
         }
@@ -92,8 +99,9 @@ impl Resource for WorkingDirectory {
         let root = process.files.root();
         let main = Tracee::main(process.pid);
         let directory = match &self.place {
-            // A stale directory has no location, and is replaced with a deleted one.
+            // For `Stale`, the location is `None`, for which a deleted directory is opened.
             Place::Named(_) | Place::Stale => root.open_directory(self.location())?,
+            // Duplicate the process's descriptor, which has already been restored.
             Place::Open(number) => main.descriptor(*number).context(ACTION)?,
             Place::Proc(entry) => entry.open(libc::O_PATH).context(ACTION)?.into(),
             Place::Deleted(deleted) => deleted.open(root).context(ACTION)?,

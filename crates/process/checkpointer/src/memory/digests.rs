@@ -79,7 +79,7 @@ impl Digests {
     pub fn split_off(&mut self, pages: &RangeSet) -> Self {
         let mut part = BTreeMap::new();
         // Digests are stored in one array for each aligned block of pages, so visit the addresses
-        // block by block.
+        // block by block. `Pages::covering` splits a range into its pages within each block.
         for in_block in pages.iter().flat_map(Pages::covering) {
             if let Some(digests) = self.blocks.get_mut(&in_block.block) {
                 let moved = part.entry(in_block.block).or_insert_with(empty_block);

@@ -5,6 +5,10 @@
 //! creates it, so that it becomes a child of the companion, and the program gets no SIGCHLD. The
 //! fork has no descriptors and maps no files, because it would keep pipes open and locks held.
 //!
+//! The *companion* is the process that runs this code, traces the job and adopts its orphans. A
+//! `Batch` is a list of system calls that it makes a stopped process run. A checkpoint puts all
+//! pages into one address space, in which each process's memory starts at its *base*.
+//!
 //! **Invariant**: if [`Snapshot::release`] succeeds, the pages that were read before the call had
 //! their contents of the pause.
 
@@ -59,11 +63,12 @@ impl Snapshot {
         space: &Space,
         pages: &RangeSet,
     ) {
-        let is_our_child =
+        let is_child_of_companion =
             procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
-        // The fork must not become a child of the program, so it is orphaned and we adopt it. A
-        // subreaper among the process's ancestors would adopt it first.
-        if !is_our_child && may_have_subreaper(tree) {
+        // The fork must not become a child of the program, so it is orphaned for the companion to
+        // adopt. A subreaper of the job would adopt it first, unless the process is the companion's
+        // own child, for which `CLONE_PARENT` below avoids that.
+        if !is_child_of_companion && may_have_subreaper(tree) {
             return;
         }
         // The fork's memory would count against a fixed limit, and could make allocations fail.
@@ -71,15 +76,20 @@ impl Snapshot {
             return;
         }
 
-        // A short-lived helper makes the fork. With `CLONE_PARENT` the helper is our own child, so
-        // the orphan comes to us even if the process itself is a subreaper.
-        let helper_flags = if is_our_child { CLONE_PARENT } else { 0 };
+        // A short-lived helper makes the fork. With `CLONE_PARENT` the helper is a child of the
+        // companion, and so has no process of the job among its ancestors.
+        let helper_flags = if is_child_of_companion {
+            CLONE_PARENT
+        } else {
+            0
+        };
         // The usual cause of a failure is a limit on the number of processes.
         let Ok(pid) = tree.events.fork_detached(space.pid, helper_flags) else {
             return;
         };
         match Fork::new(&mut tree.events, pid, base, space) {
             Ok(fork) => {
+                // The tree lists the live forks, so that `release` can tell if one was killed.
                 tree.snapshot_forks.0.insert(pid);
                 self.forks.push(fork);
                 extend_shifted(&mut self.pages, pages, base);
@@ -200,7 +210,8 @@ impl Fork {
     /// snapshot, and opens its memory for reading. `base` is the address of that memory in the
     /// checkpoint.
     fn new(events: &mut Events, pid: Pid, base: u64, space: &Space) -> Result<Self> {
-        // Keep only anonymous memory. A mapping of a file would keep the program's locks held.
+        // Keep only the `forkable` mappings, which are private anonymous memory. A mapping of a
+        // file would keep the program's locks held.
         unmap(events, pid, space.unforkable())?;
         // If memory runs out, the kernel should kill this fork rather than the program.
         fs::write(format!("/proc/{pid}/oom_score_adj"), "1000").context(ACTION)?;
@@ -227,11 +238,11 @@ impl Events {
     ///
     /// This is a double fork, so that the program never sees a new child: the process clones a
     /// helper, with the additional `helper_flags`, and the helper forks and is killed. All steps
-    /// are system calls that the tracer injects.
+    /// are system calls that the companion injects.
     fn fork_detached(&mut self, pid: Pid, helper_flags: c_int) -> Result<Pid> {
-        // The helper shares the process's memory. `CLONE_VM` also drops the registration for
-        // restartable sequences (rseq), through which the kernel would otherwise write to the
-        // fork's memory.
+        // The helper shares the process's memory and descriptors, so that nothing is copied for it.
+        // With `CLONE_VM`, neither it nor its fork inherits the registration for restartable
+        // sequences (rseq), through which the kernel would write to the fork's memory.
         let flags = CLONE_VM | CLONE_FILES | helper_flags;
         let helper = self.spawn_stopped(pid, flags)?;
 
@@ -248,8 +259,9 @@ impl Events {
         // Without any flags, the clone is a plain fork. An error is returned after the cleanup.
         let fork = detached.and_then(|()| self.spawn_stopped(helper, 0));
 
-        // Killing the helper orphans the fork, which the tracer adopts. Process `pid` must then
-        // reap the helper, so that no zombie remains.
+        // Killing the helper orphans the fork, which the companion adopts. Process `pid` must then
+        // reap the helper, so that no zombie remains. With `CLONE_PARENT`, the helper was not its
+        // child, and the `wait4` fails harmlessly.
         self.kill_and_wait(helper);
         let mut batch = Batch::default();
         batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);

@@ -2,9 +2,10 @@
 //! Gopalan, VEE 2009).
 //!
 //! Without privileges, userfaultfd intercepts only the program's own accesses, and a system call
-//! that touches a missing page fails. The companion therefore stops the program at every system
-//! call until loading is complete. For some common calls it loads the pages that the arguments
-//! point to. Any other call, and any signal handler, waits until all pages are loaded.
+//! that touches a missing page fails. The *companion*, the process that traces the program,
+//! therefore stops it at every system call until loading is complete. For some common calls it
+//! loads the pages that the arguments point to. Any other call, and any signal handler, waits until
+//! all pages are loaded.
 
 use std::io;
 use std::ops::Range;
@@ -36,6 +37,7 @@ pub(crate) fn load(
     pages: &RangeSet,
     mut write: impl FnMut(Range<u64>, &[u8]) -> io::Result<()>,
 ) -> Result<()> {
+    // Each block is a set of ranges, and its `len` is in bytes.
     let mut blocks = pages.chunks(BLOCK_BYTES).into_iter();
     let mut bytes_in_flight = 0;
     loop {
@@ -109,6 +111,7 @@ impl Progress {
             | SYS_clock_gettime | SYS_getrusage | SYS_times | SYS_getpid | SYS_gettid
             | SYS_openat | SYS_newfstatat | SYS_fstat | SYS_lseek | SYS_fsync | SYS_close
             | SYS_rt_sigprocmask => 0..0,
+            // This is `pause(2)`, which not every architecture has.
             number if is_pause(number) => 0..0,
             _ => return false,
         };
@@ -226,7 +229,7 @@ impl Loader {
                 self.request_or_zero(source, whole_pages(fault.address..fault.address + 1))?;
             }
 
-            // Request the pages that system calls need. The tracer announces those through an
+            // Request the pages that system calls need. `wait_for_pages` announces those through an
             // eventfd, which this read resets. It fails harmlessly if nothing was announced.
             let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
             let wanted = std::mem::take(&mut self.progress.state().wanted);

@@ -1,7 +1,8 @@
 //! Finds the pages of mapped files that the job modifies during a [`Survey`].
 //!
 //! A *survey* compares large mapped files with their backups while the job runs, so that the next
-//! checkpoint's pause has to compare only the pages that were written meanwhile.
+//! checkpoint's pause has to compare only the pages that were written meanwhile. A *backup*
+//! has the file's contents at the last checkpoint. A `Space` is the write tracking of one process.
 //!
 //! **Invariant**: a page counts as unmodified only if it is still write-protected in every writable
 //! mapping, and no such mapping was added, removed or inherited since the survey began.
@@ -45,9 +46,9 @@ pub(super) struct MappedFiles {
 /// and the number of times that this address space has been forked.
 fn writable_mappings(tree: &ProcessTree, mappings: &Mappings) -> Vec<WritableMapping> {
     let mut writable = Vec::new();
-    for (&pid, mappings) in mappings {
+    for (&pid, process_mappings) in mappings {
         let process = &tree.processes.by_id[&pid];
-        for mapping in mappings {
+        for mapping in process_mappings {
             if let Some(file) = mapping.writable_file() {
                 writable.push(WritableMapping {
                     pid,
@@ -68,7 +69,8 @@ impl MappedFiles {
     ///
     /// The files' writable mappings are write-protected, so that `end` can tell which pages the job
     /// has modified meanwhile. Returns `None` if the kernel cannot track those writes. `epoch` is
-    /// `New` if a checkpoint has just been taken in this pause.
+    /// `New` if a checkpoint has just been taken in this pause, so that the files are known to
+    /// equal their backups.
     pub(super) fn begin(
         tree: &mut ProcessTree,
         spaces: &BTreeMap<u64, Space>,
@@ -76,12 +78,14 @@ impl MappedFiles {
         epoch: Epoch,
     ) -> Option<Self> {
         let writable = writable_mappings(tree, mappings);
-        // Close the descriptors that the tracer still retains for mappings that have ended.
+        // The tracer retains descriptors for shared file mappings, with which `end` checks
+        // that no other process has the file open. Close those whose mappings have ended.
         for pid in mappings.keys() {
             let no_pending_munmap = 0..0;
             tree.events.mapped.release_unmapped(*pid, no_pending_munmap);
         }
 
+        // The survey covers only the large files, so only their mappings are write-protected.
         let files = writable.iter().map(|it| &it.file);
         let survey = tree.files.begin_survey(files, epoch);
         for mapping in writable.iter().filter(|it| survey.covers(&it.file)) {
@@ -123,12 +127,15 @@ impl MappedFiles {
             return None;
         }
 
-        // Write protection misses the writes of system calls and of outside processes, so drop the
-        // files that may have had any. The survey remains useful for the others.
+        // Write protection misses the writes of system calls and of outside processes, so exclude
+        // the files that may have had any. The survey remains useful for the others, so the
+        // returned flag is ignored.
         self.exclude_otherwise_written(tree);
-        self.writable.retain(|it| self.survey.covers(&it.file));
 
+        // `begin` has write-protected only the mappings of the large files that the survey covers.
+        self.writable.retain(|it| self.survey.covers(&it.file));
         for mapping in self.writable {
+            // `can_precopy` is set if write protection reliably shows all writes of the process.
             let is_tracked = |it: &&Space| it.pid == mapping.pid && it.can_precopy;
             let space = spaces.values().find(is_tracked)?;
             let file_offset = |address| address - mapping.addresses.start + mapping.offset;

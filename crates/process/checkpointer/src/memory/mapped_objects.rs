@@ -1,4 +1,8 @@
 //! Mapped objects that a checkpoint stores once for all processes: code and shared memory.
+//!
+//! A checkpoint puts all pages into one 64-bit address space, in which each object has a range. A
+//! *source* is the file from which a part of that range is read: the code file itself, or the
+//! `/proc/PID/mem` of a process that maps the shared memory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -42,13 +46,13 @@ impl ObjectId {
     pub(crate) fn of_copy(&self, file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         let path = fs::read_link(procfs::path_of(file))?;
-        // The id of a code file includes its path, but that of shared memory has an empty name. The
-        // copy's id must be of the same kind.
-        let is_code = !self.name.is_empty();
+        // The id of a code file includes its path, but that of most shared memory has an empty
+        // name. The copy's id must be of the same kind.
+        let has_name = !self.name.is_empty();
         Ok(Self {
             device: metadata.dev(),
             inode: metadata.ino(),
-            name: if is_code {
+            name: if has_name {
                 path.into()
             } else {
                 OsString::new()
@@ -169,6 +173,7 @@ impl Objects {
         code: &mut CodeFiles,
         mappings: impl Iterator<Item = (&'a Mapping, &'a Arc<File>)>,
     ) -> io::Result<()> {
+        // Group the mappings by object. Other mappings, such as anonymous memory, have none.
         let mut mappings_by_object = BTreeMap::<_, Vec<_>>::new();
         for (mapping, proc_mem) in mappings {
             if let Some(id) = mapping.object() {
@@ -188,9 +193,10 @@ impl Objects {
         self.needed = RangeSet::default();
         self.shared = RangeSet::default();
 
-        for (id, mappings) in mappings_by_object {
+        for (id, mappings_of_id) in mappings_by_object {
             let mapped_offsets =
-                RangeSet::from_iter(mappings.iter().map(|(mapping, _)| mapping.offsets()));
+                RangeSet::from_iter(mappings_of_id.iter().map(|(mapping, _)| mapping.offsets()));
+
             // Code is read from its file, as far as it is mapped and within the file's size.
             if let Some(file) = code.0.get(id) {
                 let metadata = file.metadata()?;
@@ -200,20 +206,19 @@ impl Objects {
                 }
                 continue;
             }
-            // Shared memory is read through the processes that map it. Its size is taken to be the
-            // highest mapped offset.
+
+            // An object without a code file is shared memory, and is read through the processes
+            // that map it. Its size is taken to be the highest mapped offset.
             let size = mapped_offsets
                 .iter()
                 .last()
                 .map_or(0, |offsets| offsets.end);
             let base = self.assign_addresses(id, size, None);
             extend_shifted(&mut self.shared, &mapped_offsets, base);
-            for (mapping, proc_mem) in mappings {
-                self.add_source(
-                    shift(mapping.offsets(), base),
-                    proc_mem,
-                    mapping.range.start,
-                );
+            for (mapping, proc_mem) in mappings_of_id {
+                let addresses = shift(mapping.offsets(), base);
+                // An offset in `/proc/PID/mem` is an address of the process.
+                self.add_source(addresses, proc_mem, mapping.range.start);
             }
         }
         Ok(())
@@ -239,7 +244,7 @@ impl Objects {
         allocation.addresses.start
     }
 
-    /// Records that the pages at `addresses` are in `file`, from `offset` on.
+    /// Records that the pages at `addresses` are needed, and are in `file` from `offset` on.
     fn add_source(&mut self, addresses: Range<u64>, file: &Arc<File>, offset: u64) {
         let source = Source {
             file_index: self.files.len(),

@@ -253,17 +253,20 @@ impl Events {
         let mut batch = Batch::default();
         let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
         self.run(main, &mut batch)?;
-        let Ok(number) = batch.result(call) else {
+        let Ok(fd_in_process) = batch.result(call) else {
             return Ok(None);
         };
 
         // Take a duplicate, and close the original so that the program never sees it. A failure to
         // duplicate is reported only afterwards, so that the original is closed in any case.
-        let file = main.descriptor(number as i32);
+        let duplicate = main.descriptor(fd_in_process as i32);
         let mut batch = Batch::default();
-        batch.try_call(libc::SYS_close, &[number]);
+        batch.try_call(libc::SYS_close, &[fd_in_process]);
         self.run(main, &mut batch)?;
-        Ok(sys::userfault(pid, file.context("take a userfaultfd")?, features).ok())
+        let file = duplicate.context("take a userfaultfd")?;
+
+        // `sys::userfault` makes the `UFFDIO_API` call, which fails if a feature is missing.
+        Ok(sys::userfault(pid, file, features).ok())
     }
 }
 

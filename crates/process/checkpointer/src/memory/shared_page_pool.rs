@@ -4,6 +4,9 @@
 //! page for each address. Without privileges, `/proc` shows whether a page is shared, but not with
 //! which process, so pages are matched by their [`Digests`].
 //!
+//! A *member* is a process of the family. A *scan* finds the pages that a checkpoint must store. It
+//! updates the pools, either in the checkpoint's pause or ahead of it, while the job runs.
+//!
 //! **Invariant**: after a scan of a paused job, each [pooled](Space::pooled) page of a member has
 //! the digest that the pool has for its address.
 
@@ -37,7 +40,8 @@ impl Pool {
 
     /// Updates this pool, which stores the pages that forked processes still share copy-on-write,
     /// so that a checkpoint has them only once. Finds the newly shared pages of the processes
-    /// `members`, and adds them to each member's `pooled` set.
+    /// `members`, and adds them to each member's `pooled` set. Also chooses how each member's
+    /// memory is read, because that depends on whether it has relatives.
     ///
     /// Returns the addresses of all pages that members have in the pool, and those among them whose
     /// contents have changed and must be stored again.
@@ -64,10 +68,11 @@ impl Pool {
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
-                let (accepted, replaced) = self.offer(member, &candidates, &in_use);
+                // The pool accepts a page if it has an equal one, or its address is not in use.
+                let (accepted, newly_changed) = self.offer(member, &candidates, &in_use);
                 member.pooled = member.pooled.union(&accepted);
                 in_use = in_use.union(&accepted);
-                changed = changed.union(&replaced);
+                changed = changed.union(&newly_changed);
             }
         }
         self.has_new_members = false;
@@ -86,7 +91,8 @@ impl Pool {
             JobState::Running if has_forked => poolable.difference(pause_only),
             JobState::Running => RangeSet::default(),
             JobState::Paused if has_forked => poolable.clone(),
-            // A search after an earlier `fork` may have run while the job did, and skipped these.
+            // A scan of the running job clears `has_new_members`, but skips the `pause_only`
+            // mappings. So search those now, in case there was an earlier `fork`.
             JobState::Paused => poolable.intersection(pause_only),
         }
     }

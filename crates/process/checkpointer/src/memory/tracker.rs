@@ -6,7 +6,9 @@
 //!
 //! A checkpoint puts all pages into one 64-bit address space. Each process has a range in it that
 //! starts at its *base*. So has each *pool*, which stores the pages that the processes of a
-//! *family* (those forked from one `execve`) still share.
+//! *family* (those forked from one `execve`) still share. A `Space` tracks the writes of one
+//! process. The *inventory* lists the named files that the job uses, and provides the pages of
+//! those that a checkpoint includes.
 //!
 //! **Invariant**: after a [`scan`](Tracker::scan) of a paused job, each *clean* page equals its
 //! stored copy. A page that was written, unmapped or moved since it was read is not clean.
@@ -79,9 +81,11 @@ impl Tracker {
         Self {
             spaces: BTreeMap::new(),
             pools: BTreeMap::new(),
+            // Code and shared memory keep their addresses from a restored checkpoint, if any.
             objects: Objects::new(&tree.restored.objects, &tree.code),
             unnamed_files: BTreeMap::new(),
             unnamed_file_pages: RangeSet::default(),
+            // This clones a handle, so the inventory stays shared with `tree`.
             inventory: tree.files.inventory.clone(),
             mapped_files: None,
             clean: RangeSet::default(),
@@ -99,7 +103,8 @@ impl Tracker {
 
         // After a restore, each process should get the range that it had in the restored
         // checkpoint, so that its unchanged pages need not be stored again. Add those processes
-        // first, before a new one can take their range.
+        // first, before a new one can take their range. Only the first update after a restore needs
+        // that checkpoint's index, so it is taken out of `tree`.
         let restored = std::mem::take(&mut tree.restored);
         let pids = mappings.keys().copied();
         let (restored_pids, other_pids): (Vec<Pid>, Vec<Pid>) =
@@ -114,12 +119,16 @@ impl Tracker {
             if tree.file_calls.uses_direct_io {
                 space.can_precopy = false;
             }
+            // Enable write tracking for the new mappings.
             space.register(&mappings[&space.pid]).context(ACTION)?;
+            // If threads of the process run on other hosts, record which pages are there.
             space.set_remote(&tree.remote_pages(space.pid));
         }
 
-        // Update the list of the files that the job uses, and then that of its mapped objects.
+        // Record which files the job now has open or mapped.
         files::update_inventory(&mut tree.files, mappings);
+
+        // Give addresses to the mapped objects. Shared memory is read through `/proc/PID/mem`.
         let mappings_with_proc_mem = self.spaces.values().flat_map(|space| {
             mappings[&space.pid]
                 .iter()
@@ -288,15 +297,17 @@ impl Tracker {
     fn collect_changes(&mut self) -> Result<PageIndex> {
         let mut index = PageIndex::default();
         let mut changed = RangeSet::default();
+        // Collect each process's writes. This also updates `space.needed`, its pages to store.
         for (&base, space) in &mut self.spaces {
             let written = space.scan(self.job).context(SCAN)?;
             extend_shifted(&mut changed, &written, base);
         }
 
+        // Pages that forked processes share are stored once, in a pool. This updates
+        // `space.pooled`, the part of `space.needed` that is in the pool.
         let pool_pages = self.update_pools(&mut index, &mut changed)?;
 
-        // Pages that forked processes share are stored once, in a pool. Each process stores the
-        // rest of its pages itself.
+        // Each process stores the rest of its pages itself.
         for (&base, space) in &self.spaces {
             let own_pages = space.needed.difference(&space.pooled);
             extend_shifted(&mut index.pages, &own_pages, base);
@@ -355,7 +366,8 @@ impl Tracker {
                 pause_only.insert(base..base + SPACE_BYTES);
             }
         }
-        // Shared memory and unnamed files are never copied early either.
+        // Writes to shared memory are not tracked, and those to unnamed files, such as memfds, are
+        // only reported during a pause.
         pause_only.extend(self.objects.shared.iter());
         pause_only.extend(self.unnamed_file_pages.iter());
         pause_only

@@ -1,12 +1,18 @@
 //! Finds the pages that one process has written.
 //!
-//! The kernel write-protects the pages and records the first write to each, without involving the
-//! companion. This includes writes by system calls. Before Linux 6.7, or where userfaultfd is
+//! The kernel write-protects the pages and records the first write to each, without involving this
+//! process. This includes writes by system calls. Before Linux 6.7, or where userfaultfd is
 //! forbidden, soft-dirty bits are used instead. They cannot be read and cleared atomically, so the
 //! process must be paused. Without them, every page in use counts as written.
 //!
 //! A *scan* collects the writes since the previous scan, and restarts tracking. A *private* page
 //! exists (is present or swapped), and belongs to the process rather than to a file.
+//!
+//! A mapping's `Contents` are the pages that a checkpoint stores for the process: `Modified` (the
+//! private pages) for most private mappings, `All` for a mapped file that is restored as a copy,
+//! and `None` for the other, shared mappings. A *family* is the processes forked from one `execve`.
+//! Its *pool* has one copy of the pages that they still share. *Pre-copy* reads pages while the
+//! process runs, ahead of the checkpoint's *pause*.
 
 use std::fs::{self, File};
 use std::io;
@@ -144,7 +150,7 @@ impl Space {
     /// which of them the next scan must report as changed. Call this after
     /// [`register`](Self::register), which updates the mappings.
     pub(super) fn set_remote(&mut self, pages: &RemotePages) {
-        // Only the mappings whose contents a checkpoint stores for this process matter.
+        // `pages.all` are those on other hosts. Only the ones that a checkpoint stores matter.
         let stored_mappings = self.ranges_of(|mapping| mapping.contents != Contents::None);
         let remote = pages.all.intersection(&stored_mappings);
 
@@ -176,15 +182,16 @@ impl Space {
             let contents = mapping.contents();
             // A mapping of which a checkpoint stores nothing needs no tracking.
             let is_tracked = contents != Contents::None && self.enable_tracking(&range)?;
-            // The pages come from a file until they are written.
+
+            // Classify the mapping. It is `file_backed` if its unwritten pages come from a file.
             if contents == Contents::All || mapping.is_restored_from_file() {
                 self.file_backed.insert(range.clone());
             }
-            // The pages may be shared with forked relatives, and then be stored once, in a pool.
+            // It is `poolable` if it is restored as private anonymous memory.
             if mapping.is_private_memory() {
                 self.poolable.insert(range.clone());
             }
-            // The pages can only be copied during a pause.
+            // It is `pause_only` if a write during a pre-copy could go unnoticed.
             if !is_tracked || !self.can_precopy {
                 self.pause_only.insert(range.clone());
             }
@@ -278,6 +285,8 @@ impl Space {
         }
         // Give up soft-dirty bits for good if they are unreliable, as when the program clears them.
         self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
+        // With a userfaultfd, this also renews the write protection. Soft-dirty bits must be
+        // cleared separately.
         let (private, written) = self.find_private_and_written(job)?;
         if self.uses_soft_dirty {
             self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
@@ -291,6 +300,8 @@ impl Space {
         let reported = std::mem::take(&mut self.changed_remotely);
         let changed = changed_locally.difference(&self.remote).union(&reported);
 
+        // Record the state that the checkpoint and the next scan build on. A changed page no longer
+        // equals the pool's copy, so it leaves `self.pooled`.
         let fully_stored = self.ranges_of(|mapping| mapping.contents == Contents::All);
         self.needed = private.union(&fully_stored).union(&self.remote);
         self.private = private;
@@ -362,7 +373,6 @@ impl Space {
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
         let range = &mapping.range;
-        // `contents` selects whether a checkpoint stores the modified pages, all pages, or none.
         match mapping.contents {
             Contents::Modified if job == JobState::Paused => {
                 self.scan_pagemap_entries(range, visit)
@@ -374,8 +384,9 @@ impl Space {
                     visit(page, may_be_written(flags));
                 }
             }),
-            // Nothing to visit: the scan waits for the pause, or the caller counts the whole
-            // mapping as written, or none of it is stored.
+            // `Modified`: the process is running, so the mapping is left to the scan in the pause.
+            // `All`: without soft-dirty bits, the caller counts the whole mapping as written.
+            // `None`: no page is stored.
             Contents::Modified | Contents::All | Contents::None => Ok(()),
         }
     }
@@ -394,7 +405,8 @@ impl Space {
         let needed = mappings.intersection(&self.needed);
         for range in needed.difference(&self.pooled.union(&self.remote)).iter() {
             self.read_pagemap(&range, |page, flags| {
-                // The page belongs to a file, or is mapped more than once, as after a `fork`.
+                // Relatives may have the page too if it is an unmodified page of a mapped file, or
+                // is mapped more than once, as after a `fork`.
                 if flags.contains(Page::FILE) || !flags.contains(Page::MMAP_EXCLUSIVE) {
                     shared.insert(page);
                 }
@@ -430,6 +442,8 @@ impl Space {
     ///
     /// This is a faster `scan_private`. In a *dense* range, a large one that had no holes at the
     /// last scan, it asks only for the written pages, for which the kernel has a fast path.
+    /// That query reports a missing page as written. It thus finds the discarded pages of a dense
+    /// range, but would report every hole of a sparse one.
     fn scan_private_fast(
         &self,
         range: &Range<u64>,
@@ -449,7 +463,8 @@ impl Space {
             visit(dense.clone(), false);
             scanned_to = dense.end;
 
-            // The query skips addresses without a page table, such as a discarded huge page.
+            // The query skips addresses without a page table, such as a discarded huge page, so
+            // report those as changed separately.
             self.find_discarded_tables(&dense, |span| visit(span, true))?;
             pagemap::scan(&self.pagemap, dense, written_pages, &mut visit)?;
         }
@@ -513,7 +528,7 @@ impl Space {
 
     /// Calls `visit` for the pages in `span` that the running process has written since the last
     /// scan. Unlike a scan, this does not write-protect them again, so the next scan still finds
-    /// them.
+    /// them. The result is only a hint for pre-copy, and may be incomplete.
     pub(super) fn find_written(&self, span: Range<u64>, mut visit: impl FnMut(Range<u64>)) {
         let query = Query {
             none_of: PAGE_IS_FILE,
@@ -522,8 +537,8 @@ impl Space {
         };
         for mapping in &self.mappings {
             let range = mapping.range.start.max(span.start)..mapping.range.end.min(span.end);
-            // Skip the mappings that are stored completely or not at all. In a mapping of a file,
-            // the kernel would report pages as written that were never even accessed.
+            // Skip `Contents::None`, of which nothing is stored, and `Contents::All`, a mapped file
+            // in which the kernel would report the pages that were never accessed as written.
             if mapping.contents != Contents::Modified || range.is_empty() {
                 continue;
             }

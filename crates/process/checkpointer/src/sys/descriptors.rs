@@ -76,12 +76,17 @@ pub(crate) fn share_signal([one, other]: [BorrowedFd<'_>; 2]) -> io::Result<bool
         // SAFETY: both commands take at most an integer.
         check(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
     };
-    let original = fcntl(one, abi::F_GETSIG, 0)?;
+    let original_signal = fcntl(one, abi::F_GETSIG, 0)?;
     let other_before = fcntl(other, abi::F_GETSIG, 0)?;
-    let changed = if original == 0 { libc::SIGHUP } else { 0 };
-    fcntl(one, abi::F_SETSIG, changed)?;
+    // Any value works that differs from the original. The signal is only selected, and not sent.
+    let probe = if original_signal == 0 {
+        libc::SIGHUP
+    } else {
+        0
+    };
+    fcntl(one, abi::F_SETSIG, probe)?;
     let other_after = fcntl(other, abi::F_GETSIG, 0)?;
-    fcntl(one, abi::F_SETSIG, original as c_int)?;
+    fcntl(one, abi::F_SETSIG, original_signal as c_int)?;
     Ok(other_after != other_before)
 }
 

@@ -224,6 +224,9 @@ pub(crate) fn prefer_low_latency() -> i32 {
     // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`, so read back the value that is in effect.
     let _ = rustix::process::nice(-NICE_DISTANCE);
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
+
+    // For `SCHED_OTHER`, `sched_runtime` is the time slice. The call also sets the nice value, so
+    // repeat the current one. `RESET_ON_FORK` keeps children from inheriting these advantages.
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: libc::SCHED_OTHER as u32,
@@ -236,6 +239,7 @@ pub(crate) fn prefer_low_latency() -> i32 {
     };
     // SAFETY: the kernel only reads `attributes`. A failure only costs speed.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
+
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
     (nice + NICE_DISTANCE).min(NICE_MAX)
 }

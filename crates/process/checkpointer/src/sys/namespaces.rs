@@ -55,8 +55,9 @@ impl Namespaces {
         PollFd::new(&self.child_events, PollFlags::IN)
     }
 
-    /// Drains the signalfd that announces events of traced threads (SIGCHLD), so that `poll` blocks
-    /// on it again. Call this before collecting the events with `waitpid`, so that none is missed.
+    /// Drains the signalfd `child_events`, whose SIGCHLD announces events of traced threads, so
+    /// that `poll` blocks on it again. Call this before collecting the events with `waitpid`, so
+    /// that none is missed.
     ///
     /// The signalfd also receives SIGTERM, SIGINT and SIGHUP. If one comes from outside the job, it
     /// is passed on to the process that started this one.
@@ -65,24 +66,25 @@ impl Namespaces {
         // records stay zero, and so do all if the read fails because nothing is pending.
         let mut signals = [[0_i32; 32]; 4];
         let _ = (&self.child_events).read(signals.as_mut_bytes());
-        for [signal, _, _, sender, ..] in signals {
-            let is_stop_signal = ![0, libc::SIGCHLD].contains(&signal);
-            if is_stop_signal && termination_signals::is_outside(sender) {
+        for [signal, _errno, _code, sender_pid, ..] in signals {
+            let is_termination_signal = ![0, libc::SIGCHLD].contains(&signal);
+            if is_termination_signal && termination_signals::is_outside(sender_pid) {
                 termination_signals::pass_on(signal);
             }
         }
     }
 }
 
-/// Forks this process, and makes the copy the first process of new PID and mount namespaces, in
-/// which a restored program can get its old ids back. Without privileges, a user namespace that
-/// maps only the current user and group is created as well. If the system forbids that, the copy
-/// stays in the present namespaces.
+/// Forks the companion as the first process of new PID and mount namespaces, in which a restored
+/// program can get its old ids back. Without privileges, this needs a new user namespace too. If
+/// the host forbids that, the companion stays in the present namespaces.
 ///
-/// Returns only in the copy. The original process waits for it, and exits with the same status. If
-/// either is killed, or `parent`, the process that started the original, has exited, all processes
-/// in the namespace die. A SIGTERM, SIGINT or SIGHUP that any of them receives from outside is
-/// redirected to the process group of the original.
+/// Returns only in the companion. The original process waits for it, and exits with the same
+/// status. Both die when `parent`, the process that started the original, exits.
+///
+/// The companion also gets a helper thread without capabilities, and a signalfd for SIGCHLD,
+/// SIGTERM, SIGINT and SIGHUP. `Namespaces::reset_children` reads that signalfd, and redirects the
+/// latter three to the process group of the original if they come from outside the job.
 ///
 /// # Errors
 /// [`Error::Gone`] if `parent` has already exited.
@@ -97,6 +99,7 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
 
+    // A new PID namespace applies only to later children, so create it before the fork.
     let is_isolated = can_isolate();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
     let mut is_unprivileged = false;
@@ -108,12 +111,15 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     fork_and_continue_in_child(parent)?;
 
     if is_isolated {
+        // The inherited `/proc` still shows the ids of the outer PID namespace.
         mount_proc().context("mount /proc")?;
     } else {
         // Adopt the job's orphans, as the first process of a namespace would.
         process::set_child_subreaper(Some(process::getpid())).context("adopt orphans")?;
     }
+
     // The program can open our descriptors in `/proc` only through a thread without capabilities.
+    // Store the id of such a thread for the code that builds those paths.
     let thread = start_unprivileged_thread().context("start a thread")?;
     crate::procfs::UNPRIVILEGED_THREAD.get_or_init(|| thread);
     Ok(Namespaces {
@@ -247,7 +253,7 @@ fn mount(target: &CStr, flags: u64) -> io::Result<()> {
 /// The parent is covered with a writable tmpfs, on which its former entries and `directory` are
 /// bind-mounted. This is visible only in this process's mount namespace.
 pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
-    // Calls `mount(2)`. For a bind mount, the kernel ignores the type and the options.
+    // Mounts a tmpfs, or with `MS_BIND` binds `source`. The kernel then ignores type and options.
     let mount_at = |source: &Path, target: &Path, flags| {
         let source = CString::new(source.as_os_str().as_encoded_bytes())?;
         let target = CString::new(target.as_os_str().as_encoded_bytes())?;
@@ -269,9 +275,13 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
     // The root directory cannot be covered in this way.
     let parent = path.parent().filter(|it| it.parent().is_some());
     let parent = parent.ok_or(io::ErrorKind::Unsupported)?;
-    // Open both first, so that they stay reachable through `/proc` once the tmpfs hides them.
-    let (covered, directory) = (File::open(parent)?, File::open(directory)?);
+
+    // Cover the parent. Open both directories first, so that they stay reachable under the tmpfs
+    // through their `/proc/PID/fd/N` paths, which `path_of` returns.
+    let (covered, grafted) = (File::open(parent)?, File::open(directory)?);
     mount_at("tmpfs".as_ref(), parent, 0)?;
+
+    // Make the parent's former entries visible again, and then add the new one.
     for entry in fs::read_dir(crate::procfs::path_of(&covered))?.flatten() {
         let target = parent.join(entry.file_name());
         // Copy a symbolic link, and bind anything else. Errors are ignored because an entry, such
@@ -281,7 +291,7 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
             Err(_) => bind(&entry.path(), &target),
         };
     }
-    bind(&crate::procfs::path_of(&directory), path)
+    bind(&crate::procfs::path_of(&grafted), path)
 }
 
 /// Covers `/dev/pts` with an empty instance, in which `/dev/ptmx` then creates terminals.

@@ -96,9 +96,9 @@ impl Stop {
     /// Determines why a traced thread is stopped from its `PTRACE_GETSIGINFO` result, for callers
     /// that do not have the status from `waitpid`.
     pub(crate) fn of(info: &SignalInfo) -> Self {
-        // For a stop that ptrace itself causes, `code` has the signal in its low 7 bits, and also
-        // either a ptrace event above the low byte or, at a system call, bit 7. Any other code
-        // describes a real signal.
+        // For a stop that ptrace itself causes, `code` is `event << 8 | signal` at a ptrace event,
+        // or `SIGTRAP | 0x80` (`SYSCALL_STOP`) at a system call. Any other code, such as `SI_USER`,
+        // is the origin of a real signal.
         let SignalInfo { code, signal, .. } = *info;
         let contains_signal = code > 0 && code & 0x7f == signal;
         let has_ptrace_event = code > 0xff;
@@ -176,7 +176,8 @@ pub(crate) fn wait_with_exit_hook(
 /// collected, so a later [`wait_for`] still reports it.
 ///
 /// # Errors
-/// `ESRCH` if it has exited or executed a program instead. That event remains.
+/// `ESRCH` if the thread no longer exists, or if its pending event is an exit or an `execve`. After
+/// either, the caller's view of the thread is obsolete. That event also remains pending.
 pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
     let flags = wait_flags(Wait::Never) | libc::WEXITED | libc::WNOWAIT;
     let mut info = SignalInfo::new_zeroed();
@@ -185,11 +186,13 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
 
     // `rest` starts with `si_uid` and `si_status`, which has the ptrace event above its low byte.
     let [_user, status, ..] = info.rest;
-    let is_ordinary_stop =
-        info.code == libc::CLD_TRAPPED && status as i32 >> 8 != libc::PTRACE_EVENT_EXEC;
+    let is_exec = status as i32 >> 8 == libc::PTRACE_EVENT_EXEC;
+    // `CLD_TRAPPED` is the code of every ptrace stop, as opposed to an exit.
+    let is_ordinary_stop = info.code == libc::CLD_TRAPPED && !is_exec;
     // `sender` is the `si_pid` field, which stays zero if there is no event.
     let has_event = info.sender != 0;
-    if result != 0 || (has_event && !is_ordinary_stop) {
+    let has_wait_failed = result != 0;
+    if has_wait_failed || (has_event && !is_ordinary_stop) {
         return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
     Ok(has_event)
@@ -227,12 +230,13 @@ fn track_syscall_entry(tid: Pid, stop: Stop) {
         let Some(threads) = threads else {
             return;
         };
-        // The next system call stop after an entry is that call's exit.
+        // Any new stop ends the previous entry. A system call stop after an entry is its exit.
         let was_at_entry = threads.remove(&tid);
         // The kernel presets the result register to `-ENOSYS` when a call starts, so any other
         // value rules out an entry.
         let has_no_result =
             || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
+        // A seccomp stop always precedes the execution of its call.
         let is_entry =
             stop == Stop::Seccomp || (stop == Stop::Syscall && !was_at_entry && has_no_result());
         if is_entry {
@@ -314,16 +318,19 @@ static HAS_INHERITED_FILTER: LazyLock<bool> = LazyLock::new(|| {
 /// overwrite the result that the tracer has set. So the thread makes a harmless call instead, and
 /// gets the intended registers back at that call's exit.
 ///
-/// Returns `true` in that case, and leaves the stop at the exit for the next wait. Returns `false`
-/// without any effect if thread `tid` is not at the entry of a skipped call.
+/// Returns `true` in that case. The stop at the exit is not collected, because the caller may be
+/// about to wait for it. Returns `false` without any effect if thread `tid` is not at the entry of
+/// a skipped call.
 fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
     let intended = registers(tid)?;
     let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
     let is_skipped = intended.syscall_number() == -1;
-    if !is_skipped || !is_syscall_stop() || syscall(tid)?.has_returned() {
+    let is_at_skipped_entry = is_skipped && is_syscall_stop() && !syscall(tid)?.has_returned();
+    if !is_at_skipped_entry {
         return Ok(false);
     }
 
+    // Run `sched_yield` up to its exit, and then put the intended registers back.
     let mut harmless = intended;
     harmless.set_syscall_number(libc::SYS_sched_yield);
     set_registers(tid, harmless)?;
@@ -375,23 +382,25 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
 
 /// Describes the system call at whose entry or exit the traced thread `tid` has stopped.
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    // The tracer keeps this set itself only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`.
-    let is_at_entry =
+    // The set of threads at an entry exists only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`, so
+    // `None` means that the kernel can describe the call.
+    let is_at_entry_if_tracked =
         THREADS_AT_ENTRY.with_borrow(|threads| Some(threads.as_ref()?.contains(&tid)));
-    let Some(is_at_entry) = is_at_entry else {
+    let Some(is_at_entry) = is_at_entry_if_tracked else {
         return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
     };
 
     // Such an old kernel cannot describe the call, so build the description from the registers.
     let registers = registers(tid)?;
-    let next = registers.instruction_pointer();
+    let call_end = registers.instruction_pointer();
     // The instruction that made the call distinguishes `syscall` from the 32-bit `int 0x80`. If it
     // is unreadable, the bytes stay zero.
     let mut instruction = [0; SYSCALL_BYTES as usize];
-    let range = next.saturating_sub(SYSCALL_BYTES)..next;
+    let range = call_end.saturating_sub(SYSCALL_BYTES)..call_end;
     let _ = super::read_memory(tid, &[range], &mut instruction);
+
     let mut call = Syscall::new(registers.syscall_number(), registers.arguments());
-    call.instruction = next;
+    call.instruction = call_end;
     call.stack = registers.stack_pointer();
     if !registers.is_64_bit_syscall(instruction) {
         // Any value but the native one marks the call as 32-bit.

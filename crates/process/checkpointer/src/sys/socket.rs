@@ -109,7 +109,8 @@ pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
 }
 
 /// Stores in `peeked` the passed descriptors and the sender's process id from the control messages
-/// of a `recvmsg`. The part of `messages` that the kernel has not written must be zero.
+/// of a `recvmsg`. The part of `messages` that the kernel has not written must be zero, because a
+/// length of zero ends the list.
 ///
 /// # Safety
 /// Nothing else may own the descriptors in the messages.
@@ -118,6 +119,7 @@ unsafe fn take_control_messages(mut messages: &[u8], peeked: &mut Peeked) {
     while let Ok(([length, _, level, kind], _)) = <[i32; 4]>::read_from_prefix(messages)
         && length >= size_of::<cmsghdr>() as i32
     {
+        // Both payloads consist of 32-bit integers: descriptors, or a pid, a uid and a gid.
         let (words, _) = messages[size_of::<cmsghdr>()..length as usize].as_chunks();
         let mut values = words.iter().map(|word| i32::from_ne_bytes(*word));
         match (level, kind) {
@@ -129,6 +131,7 @@ unsafe fn take_control_messages(mut messages: &[u8], peeked: &mut Peeked) {
             (SOL_SOCKET, SCM_CREDENTIALS) => peeked.sender_pid = values.next(),
             _ => {}
         }
+        // The next message is aligned to 8 bytes.
         messages = &messages[(length as usize).next_multiple_of(8)..];
     }
 }

@@ -81,13 +81,16 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
             // Job control and other signals take effect as they would without tracing.
             Stop::Suspended => ptrace::listen(tid)?,
             Stop::Signal(signal) => ptrace::resume_to_syscall(tid, signal)?,
+            // The entry or exit of a system call, or the first stop after attaching.
             _ => {
-                // At the exit of `sigwait`, the result register has the signal that was received.
+                // `sigwait` calls `rt_sigtimedwait`, whose result is the received signal. At the
+                // call's entry, the result register has `-ENOSYS`, which does not match.
                 let registers = ptrace::registers(tid)?;
                 if registers.syscall_number() == libc::SYS_rt_sigtimedwait
                     && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32
                 {
-                    // The child sees an interrupted call instead of the signal, and waits again.
+                    // At an exit, `skip_syscall` merely replaces the result. The child sees an
+                    // interrupted call instead of the signal, and waits again.
                     ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
                     super::kill(std::process::id() as i32, signal)?;
                 }

@@ -103,8 +103,9 @@ impl Allocations {
     /// Corrects the profile's record of the allocation that has returned `result` to a thread on
     /// another host, whose registers are `caller`.
     ///
-    /// A local *deputy* thread has made the call, from the tracer's injected code (`RESERVED`). The
-    /// program's stack cannot be unwound from the deputy's registers, so `caller` replaces them.
+    /// A local *deputy* thread has made the call in that thread's place, from the tracer's injected
+    /// code at the addresses `RESERVED`. `record` has therefore saved the deputy's registers, from
+    /// which the program's stack cannot be unwound. This replaces them, and keeps the stack bytes.
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
         let address = match caller.syscall_number() {
@@ -112,7 +113,8 @@ impl Allocations {
             _ => result,
         };
         // Take the nearest range at or below the address, because the range of a `brk` ends before
-        // the new break.
+        // the new break. If the call was not recorded, that range belongs to an older allocation,
+        // which the check for a deputy's registers leaves alone.
         let below = 0..address.saturating_add(1);
         let found = self.ranges.overlapping(below).next_back();
         let Some((range, Origin::Block { registers, stack })) = found else {

@@ -6,6 +6,12 @@
 //! A call is *observed* if checkpoints must know its effect, *logged* if it changes a file that a
 //! rollback must revert, and *translated* if its arguments or results would reveal a restore. The
 //! resulting [`Outcome`] makes the thread execute the call, skip it, or repeat it.
+//!
+//! The *tracer* runs in the *companion* process. After each `execve`, it maps *injected code* into
+//! the process: the *stub*, which makes system calls for the tracer, and the *fast path* (from the
+//! address `HANDLER` up to `DATA`), which makes the program's frequent calls without a ptrace stop.
+//! A *termination signal* is SIGTERM, SIGINT or SIGHUP. The tracer hides those that come from
+//! outside the job, so that it can take a final checkpoint first.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -60,21 +66,24 @@ impl Caller {
 /// file, or translates it to hide a restore. The table of system calls has the default, which the
 /// arguments or the `caller` can override.
 fn classify(call: &Syscall, caller: Caller) -> Treatment {
+    // The table has only the 64-bit numbers of the calls.
     if !call.is_64_bit() {
         return Treatment::Observed(Observed::ForeignAbi);
     }
     let policy = syscall_table::policy(call.number);
+    // When the loader opens or examines a path, it may have to find a library that the job stores.
     if caller == Caller::Loader && policy.is_library_lookup() {
         return Treatment::Translated(Translated::Library);
     }
+
     let mmap_flags = call.arguments[3] as c_int;
     match policy.treatment {
         // A private mapping cannot change its file, so it matters only as an allocation.
         Treatment::Logged(Logged::Map) if mmap_flags & MAP_SHARED == 0 => {
             Treatment::Observed(Observed::Allocation)
         }
-        // These need the executable's path and the injected code. An unprepared process has
-        // neither, because the tracer could not set it up after its `execve`.
+        // Emulating `/proc/PID/exe` needs the executable's path, and handling a thread's exit needs
+        // the stub. The tracer has neither for a process that it could not set up after `execve`.
         Treatment::Translated(Translated::ExecutableLink)
         | Treatment::Observed(Observed::ThreadExit)
             if caller == Caller::Unprepared =>
@@ -99,14 +108,16 @@ impl ProcessTree {
             self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
             return Ok(());
         }
+        // A call site that stops often is patched to use the fast path, starting with this call.
         let will_repeat_on_fast_path = self.patch_if_hot(tracee, &call)?;
         if will_repeat_on_fast_path {
             return Ok(());
         }
 
         // A restored job may use other process ids and clocks than the kernel, so convert them.
-        let call = match self.translate(tracee, call)? {
-            Translation::Execute(call) => call,
+        // That yields the call as the kernel must execute it, or a result without execution.
+        let translated_call = match self.translate(tracee, call)? {
+            Translation::Execute(translated_call) => translated_call,
             Translation::Return(result) => {
                 return apply_outcome(tracee, &call, Outcome::Return(result));
             }
@@ -115,33 +126,39 @@ impl ProcessTree {
         if needs_only_translation(tracee)? {
             return Ok(());
         }
-        let outcome = self.check_and_treat(host, tracee, call)?;
-        apply_outcome(tracee, &call, outcome)
+
+        let outcome = self.check_and_treat(host, tracee, translated_call)?;
+        apply_outcome(tracee, &translated_call, outcome)
     }
 
-    /// Checks the paths of a system call that is about to start, and passes the call to its handler
-    /// unless that check fails it. Returns whether the thread executes, skips or retries the call.
+    /// Passes a system call that is about to start to `treat`, with the steps that a restored job
+    /// needs around that: checking the call's paths beforehand, and converting its results if
+    /// `treat` has already run it. Returns whether the thread executes, skips or retries the call.
     fn check_and_treat(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
-        // After a restore, a path may lead to another file than before, which can fail the call.
+        // A rollback may have left a directory on disk that did not exist at the checkpoint. For a
+        // path in it, the verdict is to return `ENOENT`. Other stale paths are repaired, or
+        // cause an error.
         let path_verdict = files::check_paths(&self.files, tracee, &call)?;
-        // `/proc/PID/stat` would reveal a restore, so note if the call opens such a file.
+        // The start time in `/proc/PID/stat` would reveal a restore. If the call opens such a file,
+        // mark the thread, so that the tracer learns the descriptor and can correct later reads.
         self.start_times
             .before_open(self.tasks.get(tracee.tid), &call);
 
-        // A handler may run the call to its end, and then leaves the result in `completed_result`.
+        // If `treat` lets the thread run the call to its end, `Events::complete_syscall` sets
+        // `completed_result`. Clear it, so that the result of an earlier call is not taken for it.
         self.events.completed_result = None;
         let outcome = match path_verdict {
             Outcome::Proceed => self.treat(host, tracee, call)?,
             refusal => refusal,
         };
 
-        // If the call's ids or times were translated for a restored job, they are normally
-        // converted back at the stop for its return. A completed call is past that stop.
+        // The ids and times of a translated call are normally converted back at the stop for its
+        // return. A completed call is past that stop, so convert them now.
         if let Some(result) = self.events.completed_result
             && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
         {
@@ -187,10 +204,12 @@ impl ProcessTree {
         let process = self.processes.get(tracee.pid);
         match reason {
             Observed::KernelState => self.observe_kernel_state(host, tracee, call)?,
+            // A call such as `setuid` or `capset`.
             Observed::Credentials => {
                 process.observed.note_changed_credentials();
                 self.note_changed_file_access(tracee);
             }
+            // A call such as `unshare` or `chroot`, whose success may prevent checkpoints.
             Observed::Confinement => {
                 self.note_changed_file_access(tracee);
                 self.await_result(tracee, call);
@@ -199,12 +218,15 @@ impl ProcessTree {
                 let signal = call.arguments[argument] as c_int;
                 self.before_sending_signal(tracee, &call, signal);
             }
+            // The result could reveal a termination signal from outside the job.
             Observed::InspectSignals => {
                 if call.number == SYS_rt_sigtimedwait {
+                    // Ensure that the call gets a `siginfo_t` buffer, which will name the sender.
                     before_sigtimedwait(tracee, &call, process)?;
                 }
                 self.await_result(tracee, call);
             }
+            // Checkpoints need the main thread, so it sleeps instead of exiting before the others.
             Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
             // The kernel reads the owner's thread id from such a futex. A restored thread that
             // knows itself by its former (`visible`) id would store the wrong one there.
@@ -215,6 +237,7 @@ impl ProcessTree {
             }
             Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
             Observed::FileLock => self.await_result(tracee, call),
+            // Remember the path of an inotify watch, because `/proc` shows only its inode.
             Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
             // The tracer keeps mapped files open. The call may unmap one, or create a socket
             // through which the job could pass one to an outside process.
@@ -227,24 +250,30 @@ impl ProcessTree {
             // Only the allocations of the job's first process are profiled.
             Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
             Observed::Allocation => {}
+            // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
+            // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
             Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
         }
         Ok(())
     }
 
     /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not
-    /// mistaken for one from outside the job. The tracer would hide such a SIGTERM from the
-    /// program, and would treat such a SIGKILL as a failure.
+    /// mistaken for one from outside the job. From outside, a termination signal would be hidden
+    /// from the program, and a SIGKILL would count as a failure that needs a rollback.
     fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
+        // Add the process to the known senders inside the job, under both of its ids. `sigqueue`
+        // reports the one under which it knows itself (`visible`), which a restore can change.
         add_sender(sender.pid);
-        // `sigqueue` reports the id under which the sender knows itself, which may differ after a
-        // restore.
         add_sender(translation::visible(sender.pid));
+
+        // The report of a death names no sender, so mark the recipients as expecting this one.
         if signal == SIGKILL {
             self.processes.before_kill(sender, call);
         }
-        // The tracer hides termination signals from signalfds, but this one must arrive.
+
+        // The tracer has removed the termination signals from the masks of the job's signalfds. If
+        // `signal` is one of them, this restores the recipient's masks, so that it arrives.
         let recipient = call.arguments[0] as i32;
         self.stop_signals
             .before_send(&self.tasks, recipient, signal);
@@ -260,7 +289,9 @@ impl ProcessTree {
         call: Syscall,
     ) -> Result<()> {
         let adds_filter = kernel_state::adds_seccomp_filter(&call);
-        if adds_filter || call.number == SYS_landlock_restrict_self {
+        let enters_sandbox = adds_filter || call.number == SYS_landlock_restrict_self;
+        if enters_sandbox {
+            // The tracer must no longer change files in a thread's place, past the sandbox's rules.
             self.file_calls.has_sandboxes = true;
             self.note_changed_file_access(tracee);
         }
@@ -270,8 +301,10 @@ impl ProcessTree {
             fast_path::disable(tracee)?;
         }
 
-        // The job may have its own IPC namespace, which hides the host's System V objects.
+        // Warn if the call asks for a host's System V object that the job's IPC namespace hides.
         image::system_v::warn_if_hidden(host, &call);
+
+        // Record the kind of state that the call creates. For some calls, only the result shows it.
         let needs_result = process.observed.on_entry(&call);
         if needs_result {
             self.await_result(tracee, call);
@@ -303,12 +336,13 @@ impl ProcessTree {
             Logged::Splice => self.splice(host, tracee, &call),
             Logged::Change => self.change_file(tracee, call),
             Logged::Bind => {
-                // Note that the job may now pass descriptors to outside processes through a Unix
-                // socket. The socket's path is a new directory entry, which is logged like any
-                // other.
+                // Through a bound Unix socket, the job could pass a mapped file to an outside
+                // process, which `mapped` must know. It never needs the result of a `bind`.
                 self.events.mapped.on_entry(tracee, &call);
+                // The socket's path is a new directory entry, which is logged like any other.
                 self.change_file(tracee, call)
             }
+            // `mmap` and `mprotect`, after which stores to memory can change a file.
             Logged::Map => self.map_shared(tracee, call),
             Logged::Unprotect => self.unprotect(tracee, &call),
         }
@@ -325,15 +359,19 @@ impl ProcessTree {
         part: Translated,
     ) -> Result<Outcome> {
         match part {
+            // These three handlers can answer the call themselves: the loader's search for a
+            // library, `readlink` of `/proc/PID/exe`, and `getdents`.
             Translated::Library => return self.find_library(host, tracee, call),
             Translated::ExecutableLink => return Ok(self.processes.read_link(tracee, &call)),
             Translated::Listing(layout) => return self.list_directory(tracee, call, layout),
             // Only ids, deadlines or paths differ, and `translate` has converted those already.
             Translated::Identity => {}
-            // No file has been re-created with another inode number, so the result is correct.
+            // `numbers` has the former inode numbers of the files that a restore has re-created.
+            // Without any, the kernel's result is correct.
             Translated::InodeNumber if self.files.numbers.is_empty() => {}
             Translated::InodeNumber | Translated::CpuTime => self.await_result(tracee, call),
-            // The frame may have been written on a CPU with another layout of its registers.
+            // `rt_sigreturn` from a signal handler that may have started on another CPU model. If
+            // so, the vector registers in its frame are converted to this CPU's layout.
             Translated::SignalFrame => {
                 let layouts = &self.processes.get(tracee.pid).executable.register_layouts;
                 arch::return_from_handler(&mut self.events, tracee, layouts)?;
@@ -352,20 +390,23 @@ impl ProcessTree {
     ) -> Result<Outcome> {
         // The table of system calls knows which argument is the path.
         let path_index = syscall_table::policy(call.number).paths[0].path;
+        // An unreadable path is looked up as the empty path.
         let path = tracee.read_path(call.arguments[path_index]);
         let library = host.library(&path.unwrap_or_default())?;
-        let target: PathBuf = match &library {
+
+        let substitute: PathBuf = match &library {
             // The call runs unchanged, but may need logging: with some C libraries, the loader also
             // contains the code through which the program opens files for writing.
             Library::OnHost => return self.change_file(tracee, call),
             Library::Absent => return Ok(Outcome::Return(-i64::from(ENOENT))),
             // The loader only needs to find some directory, and the root always exists.
             Library::Directory => "/".into(),
+            // The loader reaches the stored library through the companion's `/proc/PID/fd/N`.
             Library::Stored(file) => procfs::path_of(file),
         };
 
-        execute_with_path(&mut self.events, tracee, path_index, &target)?;
-        // The call has returned already, so the thread merely continues after it.
+        execute_with_path(&mut self.events, tracee, path_index, &substitute)?;
+        // The thread is now at the call's exit, so `Proceed` does not execute the call again.
         Ok(Outcome::Proceed)
     }
 
@@ -377,8 +418,8 @@ impl ProcessTree {
             return Ok(());
         };
         if call.number == SYS_rt_sigtimedwait {
-            // The tracer may have replaced an argument, which must be restored even after a
-            // failure.
+            // This hides a termination signal from outside. It also restores the `siginfo_t`
+            // argument that the tracer may have replaced, so it must run even after a failure.
             return after_sigtimedwait(tracee, &call, result);
         }
         if result < 0 {
@@ -388,8 +429,8 @@ impl ProcessTree {
         // No treatment that awaits a result depends on the caller, so `Program` stands for any.
         match classify(&call, Caller::Program) {
             Treatment::Observed(reason) => self.observe_result(tracee, &call, reason, result)?,
-            // Keep the file of a large shared mapping open, because the program may close it.
-            // Checkpoints use that descriptor to prove that no other process can write the file.
+            // Only a large shared `mmap` is awaited. Keep its file open, because the program may
+            // close it, and checkpoints need it to prove that no other process can write the file.
             Treatment::Logged(Logged::Map) => {
                 let [_, length, _, _, descriptor, _] = call.arguments;
                 if let Ok(file) = tracee.descriptor(descriptor as i32) {
@@ -401,6 +442,7 @@ impl ProcessTree {
                 inode_numbers::adjust(&self.files.numbers, tracee, &call).context(ACTION)?;
             }
             Treatment::Translated(Translated::CpuTime) => {
+                // `target` borrows the state of the process, which has its earlier CPU time.
                 let process = self.target(tracee.pid);
                 image::add_cpu_time(&process, tracee, &call, result).context(ACTION)?;
             }
@@ -419,24 +461,31 @@ impl ProcessTree {
         result: i64,
     ) -> Result<()> {
         match reason {
+            // Record the new state for checkpoints. If it cannot be restored, this marks the
+            // affected threads, so that checkpoints are refused while they exist.
             Observed::KernelState | Observed::Confinement => {
                 let observed = &mut self.processes.get(tracee.pid).observed;
                 observed.on_return(&mut self.tasks, tracee, call, result as u64);
             }
+            // Remove termination signals from outside the job from the returned set.
             Observed::InspectSignals if call.number == SYS_rt_sigpending => {
                 after_sigpending(tracee, call)?;
             }
-            // The remaining call of this kind is `signalfd`, whose result is a descriptor.
+            // The only other call that gets here is `signalfd`, whose result is a descriptor. Its
+            // reads are not traced, so remove the termination signals from its mask.
             Observed::InspectSignals => {
                 self.stop_signals
                     .after_signalfd(tracee, call, result as i32)?
             }
+            // Track an exclusive `flock`, in order to notice when the job releases a lock file.
             Observed::FileLock => {
                 let descriptor = call.arguments[0] as i32;
                 self.file_calls.lock_files.on_locked(tracee, descriptor);
             }
-            // The job has connected to a Unix socket, through which it could pass descriptors.
+            // The job has connected to a Unix socket, through which it could pass a mapped file to
+            // an outside process.
             Observed::SharedDescription => self.events.mapped.may_be_shared = true,
+            // Save the allocating call stack for the memory profile.
             Observed::Allocation => self.allocations.record(tracee, call, result as u64),
             _ => unreachable!("{reason:?} does not await a result"),
         }

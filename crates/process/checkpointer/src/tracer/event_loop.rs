@@ -1,4 +1,8 @@
 //! Waits for the events of the job's threads, and for the replies of the I/O threads.
+//!
+//! An *event* is a ptrace stop or the exit of a thread. The *I/O threads* do the disk work for the
+//! job's system calls, so that the tracer does not block. *Orphans* are descendants that outlive
+//! the program. The *home* is the coordinator that runs a job's threads on other hosts.
 
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
@@ -25,7 +29,8 @@ impl ProcessTree {
         let mut handled_events = 0;
         let mut last_event_at = Instant::now();
         while !self.has_ended() {
-            // While threads run on other hosts, their coordinator (the *home*) handles all events.
+            // The home has its own event loop. It is due while threads run on other hosts, and when
+            // it is time to try to move them there.
             if self.home.as_ref().is_some_and(|home| home.is_due(self)) {
                 let is_woken_or_ended = self.run_home(host, wake)?;
                 if is_woken_or_ended {
@@ -36,15 +41,19 @@ impl ProcessTree {
 
             // Do the work that no ptrace event announces.
             self.report_orphans(host);
+            // Some threads stay stopped until a restore has loaded all pages of their memory.
             self.tasks.resume_held_if_loaded()?;
             let has_io_reply = self.handle_replies(host)?;
             if has_io_reply {
                 last_event_at = Instant::now();
             }
 
+            // Handle one event. If there is none but the last one was recent, yield and look again.
             let event = self.events.try_next()?;
             if let Some((tid, stop)) = event {
+                // This sets `polling.is_active` if events are frequent and a core is free.
                 self.events.polling.on_event(last_event_at);
+                // The thread may die meanwhile, which a later event reports.
                 ignore_gone(self.handle(host, tid, stop))?;
                 handled_events += 1;
                 last_event_at = Instant::now();

@@ -1,4 +1,7 @@
 //! Receives the stops and exits of all traced threads, and queues those that must wait.
+//!
+//! The *fast path* makes frequent system calls without a ptrace stop, in code (the *handler*) that
+//! is injected into each process. `SPIN` is about the time that a sleeping core takes to wake up.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -40,7 +43,7 @@ impl Events {
     }
 
     /// Waits for a ptrace stop of thread `tid` alone, and fails with `ESRCH` if the thread has
-    /// died.
+    /// died. The `Option` is that of `ptrace::wait_for`, which is called once a stop is pending.
     ///
     /// This polls, because a blocking wait could deadlock: the kernel reports the death of a main
     /// thread only after the other threads have been reaped, which this function does not do.
@@ -60,11 +63,12 @@ impl Events {
         ptrace::wait_for(tid, Wait::Never)
     }
 
-    /// Takes the next ptrace event from the kernel. Returns `None` if there is none and `wait`
-    /// forbids blocking.
+    /// Takes the next ptrace event from the kernel, and moves its thread out of the fast path's
+    /// handler. Returns `None` if there is no event and `wait` forbids blocking.
     fn receive(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
         const ACTION: &str = "wait for the program";
-        // A temporary `Events` for one thread leaves all other events to the main event loop.
+        // A temporary `Events` for one thread leaves all other events to the main event loop. It
+        // always waits for that thread's stop, whatever `wait` is.
         if let Some(tid) = self.only_thread {
             return Self::poll_thread(tid).context(ACTION);
         }
@@ -72,9 +76,9 @@ impl Events {
             return Ok(None);
         };
 
-        // Callers must not find a thread inside the fast path's injected code (the *handler*), so
-        // move it back to the program's own. At a seccomp stop, or at an emulated system call, that
-        // is left to the caller, which reads the call's address anyway.
+        // Checkpoints and signal handlers must find a thread in the program's own code. Checking
+        // that costs a ptrace request, so it is left to the caller where that reads the address of
+        // the system call anyway: at a seccomp stop, and if the thread's calls are emulated.
         let caller_leaves_handler =
             stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
         if caller_leaves_handler {
@@ -83,8 +87,9 @@ impl Events {
         Ok(Some((tid, self.leave_handler(tid, stop))))
     }
 
-    /// Collects the next ptrace event. If it ends an address space, also closes the descriptors
-    /// that the tracer keeps (in `mapped`) for the files that were mapped there.
+    /// Collects the next ptrace event. If it is an exit or an `execve`, also closes the tracer's
+    /// descriptors for the files that the process had mapped. The tracer keeps those open (in
+    /// `mapped`) so that checkpoints can prove that no other process writes the files.
     fn wait_and_close_mapped_files(&mut self, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
         let event = if self.mapped.is_empty() {
             ptrace::wait(wait)?
@@ -93,6 +98,7 @@ impl Events {
             // parent learns of the exit.
             ptrace::wait_with_exit_hook(wait, |pid| self.mapped.release_all(pid))?
         };
+        // The hook covers only exits, so this is needed for `execve`. Closing twice is harmless.
         if let Some((tid, Stop::Executed | Stop::Exited(_) | Stop::Killed(_))) = event {
             self.mapped.release_all(tid);
         }
@@ -191,14 +197,15 @@ impl Events {
         ptrace::resume_to_syscall(tid, 0).context("resume the program")?;
 
         // Poll briefly before blocking, because most calls return sooner than a sleeping core would
-        // wake up.
+        // wake up. Polling is active only while events are frequent and a core is free.
         let start = Instant::now();
         while self.polling.is_active && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
             std::thread::yield_now();
         }
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
-        // No further stop will report this return, so leave the result for the dispatcher.
+        // The event loop will not see the stop at this return. Leave the result for
+        // `check_and_treat`, which converts the results of a restored job in its place.
         self.completed_result = Some(result);
         Ok(result)
     }

@@ -4,6 +4,10 @@
 //! rollback can revert the change. Output to the job's standard streams is *relayed*: the tracer
 //! passes it to the [`Host`], and skips the call. Each handler returns an [`Outcome`], which makes
 //! the thread execute its call (`Proceed`), skip it with a result (`Return`), or repeat it.
+//!
+//! `Recorder::perform` saves the old state for one `Operation`, and returns the call's outcome. The
+//! *fast path* is code in the program that makes frequent calls without a ptrace stop. Its shared
+//! memory, `events.fast_path`, is `None` until the first process needs it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -27,7 +31,8 @@ fn negative_errno(error: std::io::Error) -> i64 {
 
 impl ProcessTree {
     /// Runs `action` on an I/O thread, so that the tracer does not wait for a disk while the undo
-    /// log saves what `call` is about to change. `tracee` stays stopped until then.
+    /// log saves what `call` is about to change. This normally returns `Proceed` immediately, but
+    /// `tracee` stays stopped until the event loop applies the outcome of `action`.
     ///
     /// `action` gets a description of the calling thread, through which the undo log can let the
     /// thread execute its call.
@@ -38,17 +43,21 @@ impl ProcessTree {
         action: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
     ) -> Result<Outcome> {
         let recorder = Arc::clone(&self.files.recorder);
-        // Calls that write have their descriptor first. For other calls, this value is unused or
-        // replaced.
+        // The descriptor that a `write` or a variant of it writes to. For a splice, `action`
+        // replaces this value, and other calls do not use it.
         let descriptor = call.arguments[0] as c_int;
+        // The output of a job with only one thread has the same order after a rollback.
         let is_alone = self.tasks.by_id.len() == 1;
-        // The undo log acts in a thread's place only if both have the same rights. `/proc` does not
-        // show which threads are in a sandbox, so assume that all are once any is.
+        // The undo log acts in a thread's place only if both have the same rights, and caches that
+        // comparison here. `/proc` does not show which threads are in a sandbox, so preset it to
+        // `false` for all once any is.
         let same_rights = if self.file_calls.has_sandboxes {
             Arc::new(OnceLock::from(false))
         } else {
             Arc::clone(&self.tasks.get(tracee.tid).same_rights)
         };
+
+        // `execute` lets the stopped thread make its call, and returns the result.
         let work: Work = Box::new(move |execute| {
             let mut thread = Thread {
                 tid: tracee.tid,
@@ -63,8 +72,10 @@ impl ProcessTree {
     }
 
     /// Handles a system call that may change a file other than by writing to it, such as `rename`,
-    /// `chmod`, or `open` with `O_CREAT`. The undo log records the old state first.
+    /// `chmod`, or `open` with `O_CREAT`. The undo log records the old state first. A `chown` that
+    /// changes nothing, but would fail in the job's user namespace, is skipped instead.
     pub(super) fn change_file(&mut self, tracee: Tracee, call: Syscall) -> Result<Outcome> {
+        // `None`: the arguments show that the call changes no file, as for a read-only `open`.
         let Some(request) = files::Request::decode(tracee, &call) else {
             return Ok(Outcome::Proceed);
         };
@@ -73,6 +84,8 @@ impl ProcessTree {
 
         let is_in_user_namespace = self.namespaces.is_unprivileged;
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {
+            // Look up the paths, without a cache. No operation results if the call will fail or
+            // change nothing.
             let Some(operation) = request.resolve(tracee, None)? else {
                 return Ok(Outcome::Proceed);
             };
@@ -90,23 +103,25 @@ impl ProcessTree {
         })
     }
 
-    /// If `call` is about to create, truncate or delete a path (its *destination*), records that
-    /// path for a socket, and ends any fork of the tracer that executes the file there. `request`
-    /// is the decoded call.
+    /// Makes two preparations if `call`, decoded as `request`, is about to create, truncate or
+    /// delete a path (its *destination*): notes the directory in which a socket is bound, and kills
+    /// any snapshot fork whose executable is at that path.
+    ///
+    /// A *snapshot fork* is a stopped copy of a process, from which a checkpoint reads the memory.
     fn before_changing_path(&mut self, tracee: Tracee, call: &Syscall, request: &files::Request) {
         let Some(destination) = request.destination() else {
             return;
         };
+        // Reads the path from the thread's memory, only when it is needed. `None` if unreadable.
         let path = || files::reachable_path(tracee, destination.directory, destination.address);
 
-        // Note where a socket is bound now, because the working directory may change later.
+        // A checkpoint must find the socket's file, even if the working directory changes later.
         if call.number == SYS_bind
             && let Some(path) = path()
         {
             self.file_calls.sockets.on_bind(&path);
         }
-        // A checkpoint may still be reading memory from a fork of the program. If the destination
-        // is that fork's executable, end the fork, or the call could fail with `ETXTBSY`.
+        // The call must not fail with `ETXTBSY` because of a process that the job does not know.
         self.snapshot_forks
             .release_executable(&mut self.events, path);
     }
@@ -117,10 +132,10 @@ impl ProcessTree {
         let Some(fast_path) = &mut self.events.fast_path else {
             return;
         };
-        // The mailbox trusts every process of the job, so none may have given up access to files.
-        // It also does not correct the paths and process ids that a restore has changed.
         let may_use_mailbox = syscall_table::policy(call.number).has_fast_path
+            // Any process can write to the mailbox, so none may have given up access to files.
             && !self.file_calls.has_changed_rights
+            // After a restore, paths or process ids may need corrections, which require a stop.
             && !self.files.checks_paths()
             && !super::translation::translates_ids();
         if may_use_mailbox {
@@ -201,13 +216,17 @@ impl ProcessTree {
             Some((file, stat)) if stat.is_file() => (file, stat),
             _ => return Ok(Outcome::Proceed),
         };
+        // Remember that stores can reach this file, now or after an `mprotect`.
         self.files.on_mapped_for_writing(stat.id.inode);
-        // After a large mapping has succeeded, the tracer retains its open file, with which
-        // checkpoints prove that no other process can store to the file.
+
+        // For a large mapping, make the thread stop again when the call returns. The tracer then
+        // keeps the file open, so that checkpoints can prove that no other process stores to it.
         if length > MappedDescriptions::BYTES_MIN {
             self.await_result(tracee, call);
         }
-        // A read-only mapping needs no backup yet. `unprotect` makes one if that changes.
+
+        // A read-only mapping needs no backup yet. Note that one exists, so that `unprotect` looks
+        // for it at each `mprotect`, and makes the backup then.
         if protection as c_int & PROT_WRITE == 0 {
             self.files.on_protected_mapping(stat.id);
             return Ok(Outcome::Proceed);
@@ -221,6 +240,7 @@ impl ProcessTree {
     /// saves those files first, because later stores change them without any system call.
     pub(super) fn unprotect(&mut self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let [start, length, ..] = call.arguments;
+        // The file mappings in the range that are not writable yet, but can become so.
         let mappings = files::protected_mappings(
             &self.files,
             tracee.pid,
@@ -230,10 +250,12 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         }
         self.record_on_io_thread(tracee, call, move |recorder, thread| {
+            // A file that has neither a name nor a backup cannot be opened, and is skipped.
             let mapped_files = mappings
                 .iter()
                 .filter_map(|mapping| files::open_mapped(recorder, tracee, mapping));
             for file in mapped_files {
+                // The call may proceed only once all files are saved.
                 if recorder.perform(thread, &Operation::Map(file))? == Outcome::Retry {
                     return Ok(Outcome::Retry);
                 }
@@ -258,15 +280,18 @@ impl ProcessTree {
         };
         let listings = Arc::clone(&self.file_calls.listings);
         let recorder = Arc::clone(&self.files.recorder);
-        // Now and then, discard the listings that none of the job's processes still uses.
-        let snapshot_at = Instant::now();
+
+        // Now and then, discard the listings that none of the job's processes still uses. Newer
+        // processes may exist by then, so `prune` keeps what is read after `processes_listed_at`.
+        let processes_listed_at = Instant::now();
         let processes_if_pruning = listings.is_due_for_pruning().then(|| self.processes.ids());
         let work: Work = Box::new(move |_execute| {
             if let Some(processes) = processes_if_pruning {
-                listings.prune(&processes, snapshot_at);
+                listings.prune(&processes, processes_listed_at);
             }
-            let read = listings.read(tracee, &call, layout, directory, recorder);
-            Ok(Outcome::Return(syscall_result(read)))
+            // Fill the program's buffer with entries in the `layout` of `getdents` or `getdents64`.
+            let bytes = listings.read(tracee, &call, layout, directory, recorder);
+            Ok(Outcome::Return(syscall_result(bytes)))
         });
         self.run_on_io_thread(tracee, call.number, work)
     }
@@ -284,6 +309,7 @@ impl ProcessTree {
             SYS_sendfile => call.arguments[0] as c_int,
             _ => call.arguments[2] as c_int,
         };
+        // The kernel rejects a descriptor that is not open for writing.
         let Some((_, target)) = files::open_if_writable(tracee, target_descriptor) else {
             return Ok(Outcome::Proceed);
         };
@@ -291,16 +317,19 @@ impl ProcessTree {
         if stream.is_none() && !target.is_file() {
             return Ok(Outcome::Proceed);
         }
+
         // Relaying reads the source on the tracer's main thread, which deadlocks if the job itself
-        // serves that file through FUSE. A thread with its own mounts has an obstacle to
-        // checkpoints, so make such threads fall back to `read` and `write`.
+        // serves that file through FUSE. That needs own mounts, which set the thread's `obstacle`
+        // (state that cannot be restored). `EINVAL` makes it fall back to `read` and `write`.
         if stream.is_some() && self.tasks.get(tracee.tid).obstacle.is_some() {
             return Ok(Outcome::Return(-i64::from(EINVAL)));
         }
 
+        // Decoding duplicates both descriptors into the tracer, which makes the copy itself.
         let Some(splice) = Splice::decode(tracee, call) else {
             if *super::HAS_PIDFD_GETFD {
-                // The tracer can reach every valid descriptor, so the kernel will fail the call.
+                // `pidfd_getfd` reaches every valid descriptor, so the arguments are invalid, and
+                // the kernel will fail the call.
                 return Ok(Outcome::Proceed);
             }
             // The descriptors may be valid but out of reach. The copy must not go unrecorded, so
@@ -326,6 +355,7 @@ fn splice_to_stream(
     stream: usize,
     writers: Writers,
 ) -> Result<Outcome> {
+    // Shorten the copy to the bytes that the source can deliver without blocking.
     match splice.prepare_for_stream() {
         Ok(Readiness::Ready) if host.is_congested() => return Ok(Outcome::Retry),
         Ok(Readiness::Ready) => {}
@@ -334,16 +364,18 @@ fn splice_to_stream(
         Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
         Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     }
-    let mut done = 0;
+
+    // Relay chunk by chunk. `read` returns an empty chunk once the copy is complete.
+    let mut copied = 0;
     loop {
-        match splice.read(done) {
+        match splice.read(copied) {
             Ok(bytes) if !bytes.is_empty() => {
                 host.write_output(stream, &bytes, writers)?;
-                done += bytes.len();
+                copied += bytes.len();
             }
             // Like the kernel, report an error only if nothing has been copied.
-            Err(error) if done == 0 => return Ok(Outcome::Return(negative_errno(error))),
-            _ => return Ok(Outcome::Return(done as i64)),
+            Err(error) if copied == 0 => return Ok(Outcome::Return(negative_errno(error))),
+            _ => return Ok(Outcome::Return(copied as i64)),
         }
     }
 }
@@ -352,7 +384,10 @@ fn splice_to_stream(
 /// and performs that copy in the place of `thread`. The thread retries while the source is an empty
 /// pipe.
 fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) -> Result<Outcome> {
-    let write = match splice.prepare_for_file() {
+    // Shorten the copy to the bytes that the source can deliver without blocking, and describe it
+    // as a write to the target. If either fails, the program gets that error.
+    let described = match splice.prepare_for_file() {
+        // The source is at its end.
         Ok(Readiness::Ready) if splice.is_empty() => return Ok(Outcome::Return(0)),
         Ok(Readiness::Ready) => splice.as_write(),
         Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
@@ -360,12 +395,13 @@ fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) 
         Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
         Err(error) => Err(error),
     };
-    let write = match write {
+    let write = match described {
         Ok(write) => write,
         Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     };
 
-    // Describe the same thread, but with an `execute` that makes the copy in the companion.
+    // The undo log calls `execute` after saving the old bytes. The thread's own call could copy
+    // more than was saved, so substitute an `execute` that makes the shortened copy in the tracer.
     let mut caller = Thread {
         tid: thread.tid,
         descriptor: thread.descriptor,

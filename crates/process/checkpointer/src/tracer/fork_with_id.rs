@@ -1,4 +1,7 @@
 //! Gives a restored process or thread the id that it had at the checkpoint.
+//!
+//! A `Batch` is a list of system calls that `Events::run` makes a stopped, traced process execute.
+//! `Batch::put` adds a value to the memory that is copied there, and returns its future address.
 
 use super::{Batch, Events, Tracee};
 use crate::error::{Context as _, Result};
@@ -15,20 +18,22 @@ impl Events {
         let creator = Tracee::main(creator);
         // In the job's own PID namespace, `clone3` can request the id directly.
         let mut batch = clone_with_id(flags, wanted);
-        let has_succeeded = namespaces::is_isolated() && self.run(creator, &mut batch).is_ok();
-        if !has_succeeded {
-            // Fall back to a plain `clone`, and steer the id through `ns_last_pid`.
+        let has_cloned = namespaces::is_isolated() && self.run(creator, &mut batch).is_ok();
+        if !has_cloned {
+            // Fall back to a plain `clone`. The kernel assigns the id after `ns_last_pid`, which
+            // `set_last_pid` sets only in the job's own PID namespace.
             batch = Batch::default();
             batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
             namespaces::set_last_pid(wanted - 1).context(ACTION)?;
             self.run(creator, &mut batch)?;
-            // Rewind the counter, so that new threads of the companion get low ids, and not the
+            // Rewind the counter, so that new threads of the tracer get low ids, and not the
             // following ones that the restore may still need.
             namespaces::set_last_pid(1).context(ACTION)?;
         }
 
         // Either batch has only one call, whose result is the child's id.
         let child = batch.result(0).context(ACTION)? as Pid;
+        // The child is traced from its start. Wait for its first ptrace stop.
         self.wait_for(child)?;
         Ok(child)
     }

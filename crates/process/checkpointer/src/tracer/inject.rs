@@ -109,6 +109,7 @@ impl Events {
     /// therefore runs first, in the page of the program's entry point.
     pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "map the stub into the program";
+        // The calls that the temporary stub will make: map the code, and the memory for batches.
         let mut batch = Batch::default();
         batch.map(ACTION, RESERVED.start..DATA, libc::PROT_EXEC);
         batch.map(ACTION, DATA..OVERFLOW.start, libc::PROT_WRITE);
@@ -132,6 +133,8 @@ impl Events {
         let mapped = self.run_at(tracee, &mut batch, code, table);
         // Restore the program's code even if the mapping has failed.
         mapped.and(write(code, &original))?;
+
+        // Fill the new mapping. Writes through `/proc/PID/mem` ignore its lack of write permission.
         write(HANDLER, &handler::CODE)?;
         write(RESERVED.start, &stub::CODE)
     }
@@ -208,18 +211,21 @@ impl Events {
         let tid = tracee.tid;
         let saved = ptrace::registers(tid).context(RUN)?;
         let mask = ptrace::signal_mask(tid).context(RUN)?;
+
+        // Point the thread at the stub, and pass `table` and `count` in registers.
         let mut registers = saved;
         stub::enter(&mut registers, code, table, count);
         ptrace::set_signal_mask(tid, u64::MAX).context(RUN)?;
         ptrace::set_registers(tid, registers).context(RUN)?;
 
+        // The stub announces its end by sending itself a SIGSTOP, at the offset `stub::END`.
         let has_discarded_sigstop = self.run_until_stub_ends(tid, code + stub::END)?;
 
-        // The thread may have been in a blocking call. The stub ends in a signal-delivery stop,
-        // so the kernel restarts that call from the restored registers.
+        // The saved registers may be those of an interrupted blocking call. The kernel restarts
+        // such a call when a thread leaves a signal-delivery stop, which that SIGSTOP has caused.
         ptrace::set_registers(tid, saved).context(RUN)?;
         ptrace::set_signal_mask(tid, mask).context(RUN)?;
-        // A SIGSTOP for the program was discarded while the stub ran, so send it again.
+        // A real SIGSTOP cannot be blocked. If one was discarded while the stub ran, send it again.
         if has_discarded_sigstop {
             sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
         }

@@ -28,10 +28,13 @@ impl Task {
     /// The original call is unknown if the kernel has restarted it without a ptrace stop, as the
     /// cgroup freezer does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
-        // The thread is either about to enter `restart_syscall`, or was interrupted inside it.
+        // There are two cases. Either the kernel has moved the thread back to its `syscall`
+        // instruction and loaded the number of `restart_syscall`, or the thread was interrupted
+        // inside that call, whose result is then `ERESTART_RESTARTBLOCK` (`needs_restart_block`).
         let is_about_to_restart = registers.next_syscall_number() == SYS_restart_syscall;
         let is_inside_restart =
             registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
+        // The address after the `syscall` instruction identifies the call site.
         let return_address = if is_about_to_restart {
             registers.instruction_pointer() + SYSCALL_BYTES
         } else if is_inside_restart {
@@ -47,6 +50,7 @@ impl Task {
                 && call.arguments() == registers.arguments()
         });
         if let Some(original) = original {
+            // Show the original call as just interrupted: its result is `ERESTART_RESTARTBLOCK`.
             registers.set_syscall_number(original.syscall_number());
             registers.set_result(original.result());
             registers.set_instruction_pointer(return_address);
@@ -60,13 +64,16 @@ impl Task {
 
     /// Makes the thread continue a blocking system call that a ptrace stop has ended with `EINTR`,
     /// so that the program does not notice the stop. If a signal handler runs next, the call still
-    /// fails with `EINTR`, as it would natively.
+    /// fails with `EINTR`, as it would natively. If the call's timeout has passed meanwhile, it
+    /// returns its result for a timeout instead.
+    ///
+    /// A call that the kernel itself continues with `restart_syscall` is only recorded.
     pub(super) fn restart_blocking_call(&mut self) -> Result<()> {
         const ACTION: &str = "restart a system call";
         let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
-        // The kernel restarts some calls itself, as `restart_syscall`. Remember the original call,
-        // which a checkpoint must save instead.
+        // A checkpoint cannot save `restart_syscall`, so it needs the original call.
         self.note_interruption(registers);
+
         if registers.result() != -i64::from(EINTR) {
             return Ok(());
         }
@@ -76,7 +83,8 @@ impl Task {
             return Ok(());
         };
 
-        // Measure the timeout from the first interruption, across all restarts.
+        // Measure the timeout from the first interruption, across all restarts. `timed_wait` lasts
+        // until a later system call stop shows that the call is over.
         let wait = self.timed_wait.get_or_insert(TimedWait {
             number: call.number,
             since: Instant::now(),

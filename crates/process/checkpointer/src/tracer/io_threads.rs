@@ -2,6 +2,8 @@
 //! disk, a file server, or the job's own FUSE server.
 //!
 //! The calling thread stays *parked* at its stop meanwhile. Only the tracer may resume it.
+//! The *work* for a call ends with an `Outcome`, which determines how that thread continues.
+//! Messages such as "T1" name the invariants that the `task` module lists.
 //!
 //! ```text
 //!   tracer:      seccomp stop ─┐          ┌─ resume ── exit stop ─┐         ┌─ resume
@@ -198,8 +200,11 @@ impl IoThreads {
         let Some((index, call)) = calls.find(|(_, call)| call.parks(tid)) else {
             return false;
         };
+        // The thread is past the call's entry, so a system call stop is the exit. Any other event
+        // means that the thread has died.
         let has_returned = stop == Stop::Syscall;
-        // The I/O thread is waiting for the call's result. `None` means that `tid` has died.
+
+        // In this stage, the I/O thread is blocked until it gets the result, or `None` for a death.
         if call.stage == Stage::Executing {
             let result = if has_returned {
                 ptrace::syscall(tid).ok().map(|exit| exit.result())
@@ -261,8 +266,8 @@ impl ProcessTree {
             !self.io_threads.is_parked(tracee.tid),
             "T1: {tracee:?} is parked already"
         );
-        // The event loops for distributed threads expect each event to be handled completely, so
-        // they cannot leave a thread parked.
+        // A job whose threads may run on other hosts uses no I/O threads. Its event loops expect
+        // each event to be handled completely, so they cannot leave a thread parked.
         let io_thread = if self.may_distribute {
             None
         } else {
@@ -274,10 +279,12 @@ impl ProcessTree {
             if !self.io_threads.is_idle() {
                 return Ok(Outcome::Retry);
             }
+            // `work` calls this to let the stopped thread execute its call, and gets the result.
             let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
             return work(&mut execute_call);
         };
         self.io_threads.submit(index, tracee, number, work)?;
+        // `Proceed` leaves the registers unchanged. The tracer does not resume a parked thread.
         Ok(Outcome::Proceed)
     }
 
@@ -312,14 +319,18 @@ impl ProcessTree {
         }
         match outcome {
             Outcome::Proceed => {}
+            // If the call has been executed already, this only replaces its result.
             Outcome::Return(result) => ptrace::skip_syscall(tid, result).context(ACTION)?,
             Outcome::Retry => call.tracee.repeat_syscall(call.number)?,
         }
 
-        // The thread has executed its call, and its stop at the exit has not been handled yet.
+        // If the thread has executed its call, the handling of its exit stop was deferred until
+        // now. That handler also resumes the thread.
         if call.stage == Stage::AtExit {
             return self.on_syscall_stop(call.tracee);
         }
+
+        // The thread is still at its seccomp stop, before the call. Zero means no signal.
         self.tasks.resume(tid, 0)?;
         if self.tasks.get(tid).has_pending_interrupt {
             // The tracer wants this thread to stop, but the seccomp stop may have canceled that

@@ -3,6 +3,9 @@
 //!
 //! Each successful call has no lasting effect, is recorded for the checkpoint, or is an *obstacle*
 //! that prevents checkpoints while its effect lasts. An unknown option is an obstacle.
+//!
+//! The tracer's seccomp filter selects the calls that get here, often by their arguments. Harmless
+//! uses of a call, such as `madvise` with a mere performance hint, are therefore never seen.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -182,6 +185,8 @@ impl Observed {
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
+        // For a setting such as the scheduling policy, checkpoints read the current value, so it
+        // does not matter whether the call succeeds. The same holds for most cases below.
         if let Some(setting) = Setting::changed_by(call) {
             self.settings.insert(setting);
             return false;
@@ -193,6 +198,7 @@ impl Observed {
                 let guard = whole_pages(address..address.saturating_add(length));
                 self.memory.guards.insert(guard);
             }
+            // These may set flags of a mapping, such as `MADV_DONTFORK`, that a restore must keep.
             (SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal, _) => {
                 self.memory.has_flags = true;
             }
@@ -209,6 +215,7 @@ impl Observed {
             (SYS_mbind, _) => self.memory.has_policies = true,
             // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
             (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _) if system_v::is_isolated() => {}
+            // Any other call is examined in `on_return`.
             _ => return true,
         }
         false
@@ -217,7 +224,8 @@ impl Observed {
     /// Records the lasting effect of a system `call` that has succeeded with `result`.
     ///
     /// If the call has created an *obstacle*, which is state that cannot be restored, the affected
-    /// threads are marked, so that checkpoints are refused while those threads exist.
+    /// threads in `tasks` are marked, so that checkpoints are refused while those threads exist.
+    /// Otherwise, `self` records the memory setting or the kernel object that the call has changed.
     pub(super) fn on_return(
         &mut self,
         tasks: &mut Tasks,
@@ -257,14 +265,19 @@ impl Observed {
     /// Fails with `Error::Unsupported` if a restore could not reproduce the paused `threads` of
     /// process `pid`. Restored threads all have the job's original credentials, and share one
     /// descriptor table and one working directory.
+    ///
+    /// Also uses the pause to forget the unrestorable kernel objects that no longer exist.
     pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
-        // Forget the kernel objects that are gone, so that `check_objects` need not look for them.
+        // This saves later calls of `check_objects` from looking for those objects again.
         self.unrestorable_objects
             .retain(|object| object.may_exist(pid));
+
         for &tid in threads {
+            // Read the thread's credentials only if the program has made a call that changes them.
             if self.has_set_credentials && credentials(tid)? != self.credentials {
                 return unsupported("has changed its user id, groups or capabilities");
             }
+            // Compare the thread with the main thread, whose id is `pid`.
             for (kind, name) in [
                 (abi::KCMP_FILES, "descriptor table"),
                 (abi::KCMP_FS, "working directory"),
@@ -302,25 +315,27 @@ impl Observed {
     /// Tracks the kernel objects that a restore could not re-create, and that therefore prevent
     /// checkpoints while they exist. Adds or removes the one that `call` has created or deleted.
     fn update_unrestorable_objects(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let queue = |name: u64| {
-            let name = tracee.read_path(name).unwrap_or_default();
+        let queue_named_at = |address: u64| {
+            let name = tracee.read_path(address).unwrap_or_default();
             Object::MessageQueue(name.into())
         };
-        let system_v = |table, description| Object::SystemV {
+        // The calls that create a System V object or a key return its id.
+        let ipc_object = |table, description| Object::SystemV {
             table,
             description,
             id: result,
         };
         let objects = &mut self.unrestorable_objects;
         match (call.number, call.arguments) {
-            (SYS_semget, _) => _ = objects.insert(system_v("sem", "semaphore set")),
-            (SYS_msgget, _) => _ = objects.insert(system_v("msg", "message queue")),
-            (SYS_shmget, _) => _ = objects.insert(system_v("shm", "shared memory segment")),
+            (SYS_semget, _) => _ = objects.insert(ipc_object("sem", "semaphore set")),
+            (SYS_msgget, _) => _ = objects.insert(ipc_object("msg", "message queue")),
+            (SYS_shmget, _) => _ = objects.insert(ipc_object("shm", "shared memory segment")),
+            // The only `keyctl` that gets here is `KEYCTL_JOIN_SESSION_KEYRING`.
             (SYS_add_key | SYS_keyctl, _) => _ = objects.insert(Object::Key(result)),
             (SYS_mq_open, [name, flags, ..]) if flags as c_int & O_CREAT != 0 => {
-                objects.insert(queue(name));
+                objects.insert(queue_named_at(name));
             }
-            (SYS_mq_unlink, [name, ..]) => _ = objects.remove(&queue(name)),
+            (SYS_mq_unlink, [name, ..]) => _ = objects.remove(&queue_named_at(name)),
             // The only command that gets here is `F_NOTIFY`. An empty set of events ends the watch.
             (SYS_fcntl, [descriptor, _, events, ..]) => {
                 let descriptor = descriptor as c_int;
@@ -383,26 +398,30 @@ impl Obstacle {
     fn created_by(call: &Syscall) -> Option<Self> {
         const FILTER: &str = "has installed its own seccomp filter";
         const LANDLOCK: &str = "has restricted itself with Landlock";
-        /// Unsharing these is no obstacle in itself, because each checkpoint examines them.
-        const EXAMINED: c_int = CLONE_FILES | CLONE_FS | CLONE_SYSVSEM;
-        let [first, flags, ..] = call.arguments;
-        Some(match (call.number, first as c_int) {
+        /// The flags of `unshare(2)` that enter no namespace. They are no obstacle in themselves,
+        /// because each checkpoint examines the state that they affect.
+        const NON_NAMESPACE_FLAGS: c_int = CLONE_FILES | CLONE_FS | CLONE_SYSVSEM;
+        // The second argument holds the flags of `seccomp` and of `landlock_restrict_self`.
+        let [first_argument, flags, ..] = call.arguments;
+        Some(match (call.number, first_argument as c_int) {
             // Operations above `SECCOMP_SET_MODE_FILTER` are only queries.
             (SYS_seccomp, mode) if mode as c_uint > SECCOMP_SET_MODE_FILTER => return None,
             (SYS_seccomp, _) if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 => Self::of_process(FILTER),
             (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP) => Self::of_thread(FILTER),
-            // Harmless options do not stop, and `on_entry` has handled the supported ones.
+            // This option is unsupported: the tracer never sees the harmless ones, and `on_entry`
+            // does not pass on those that checkpoints save.
             (SYS_prctl, option) => Self::of_process(format!("has used prctl option {option}")),
             // A flag may extend the restriction to all threads.
             (SYS_landlock_restrict_self, _) if flags as c_int != 0 => Self::of_process(LANDLOCK),
             (SYS_landlock_restrict_self, _) => Self::of_thread(LANDLOCK),
             (abi::SYS_lsm_set_self_attr, _) => Self::of_thread("has changed its security label"),
-            (SYS_unshare, parts) if parts & !EXAMINED == 0 => return None,
+            (SYS_unshare, parts) if parts & !NON_NAMESPACE_FLAGS == 0 => return None,
             (SYS_unshare | SYS_setns, _) => Self::of_thread("has entered another namespace"),
             (SYS_chroot | SYS_pivot_root, _) => Self::of_process("has changed its root directory"),
             (SYS_mount | SYS_umount2 | SYS_move_mount | SYS_mount_setattr, _) => {
                 Self::of_process("has changed its mounts")
             }
+            // The rest is no obstacle, except for some calls of this architecture, such as `iopl`.
             _ => return arch::obstacle(call),
         })
     }

@@ -2,6 +2,10 @@
 //!
 //! The first process of a job is created the same way for a fresh start and for a restore. It is
 //! *spawned* (traced, and stopped after `execve`), prepared, and *confined* by a seccomp filter.
+//!
+//! The *companion* is the Plurix process that runs this code and traces the job. It *injects* code
+//! into each process, including the *stub*, through which it makes the process execute a `Batch` of
+//! system calls.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -113,14 +117,16 @@ impl ProcessTree {
             has_fixed_layout: false,
             clock_shifts: None,
         };
+        // The new process stays stopped until the `resume` at the end.
         let mut tree = Self::spawn(namespaces, launch, files, &skeleton)?;
         let pid = tree.first_pid;
 
-        // Prepare the first process while it is still stopped.
+        // The seccomp filter needs the dynamic loader's address, to select its library searches.
         tree.first().find_loader()?;
         // The process was executed through a descriptor, but must see its usual path and name.
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
+        // Install the seccomp filter. Later threads and processes get ids above `pid`.
         tree.confine(launch, Start::Fresh, pid)?;
         // Recognize script interpreters and MPI launchers, which need special handling.
         tree.tasks.get(pid).detect_script_or_mpi_launch();
@@ -146,12 +152,14 @@ impl ProcessTree {
         files: Files,
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
+        // Give the job its own IPC namespace if possible, unless its environment opts out.
         crate::image::system_v::isolate(&launch.environment);
         // The child waits until the pipe is closed, so that its limits are set before `execve`.
         let (pid, start_pipe) = create_child(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
         drop(start_pipe);
 
+        // Create the tracer's state, which is needed to wait for the child's `execve`.
         let [_, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
         let mut tree = Self {
             first_pid: pid,
@@ -188,7 +196,9 @@ impl ProcessTree {
             pid,
             ..Process::default()
         };
-        process.on_executed(&mut tree.events, tree.processes.last_space)?;
+        // Inject the code, and record the memory layout. Address spaces are numbered from here on.
+        let first_space_number = tree.processes.last_space;
+        process.on_executed(&mut tree.events, first_space_number)?;
         tree.processes.by_id.insert(pid, process);
         Ok(tree)
     }
@@ -206,18 +216,22 @@ impl ProcessTree {
                     return Err(io::Error::from_raw_os_error(error)).context(action);
                 }
                 Some((_, Stop::Killed(_))) => return Err(Error::Gone),
+                // Skip any other stop before the `execve`, without delivering a signal.
                 _ => self.tasks.resume(self.first_pid, 0)?,
             }
         }
     }
 
-    /// Completes the setup of a started or restored job, before its threads run. Installs the
-    /// seccomp filter that selects the calls at which they stop, drops the companion's
-    /// capabilities, and starts the undo log's flusher. New threads and processes get ids above
-    /// `last_pid`.
+    /// Completes the setup of a started or restored job, before its threads run:
+    ///
+    /// 1. Settles which inode numbers and `/proc` files the tracer must correct for the job.
+    /// 2. Installs the seccomp filter that selects the calls at which the threads stop.
+    /// 3. Makes the kernel give ids above `last_pid` to new threads and processes.
+    /// 4. Drops the capabilities that the companion has in its own user namespace, if it has one.
+    /// 5. Starts the thread that flushes the undo log, which records the job's changes to files.
     pub(crate) fn confine(&mut self, launch: &Launch, start: Start, last_pid: Pid) -> Result<()> {
         // A job normally sees the former inode numbers of files that a restore has re-created. A
-        // job with distributed threads sees the real ones, so discard that mapping.
+        // job whose threads may run on other hosts sees the real ones, so discard that mapping.
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
@@ -239,10 +253,11 @@ impl ProcessTree {
 }
 
 /// Compiles and installs the seccomp filter of one stopped `process`, and records the credentials
-/// with which it starts, so that checkpoints can detect a change.
+/// with which it starts, so that checkpoints can detect a change. Also adds this CPU's layout of
+/// saved vector registers to those that the process has run with.
 fn confine_process(process: &mut Target<'_>, launch: &Launch, start: Start) -> Result<()> {
-    // List this CPU's register layout first, because the filter depends on the list: a process that
-    // has run on several layouts must stop at `sigreturn`, whose frame may need converting.
+    // The filter depends on this list. With several layouts, the process must stop at `sigreturn`,
+    // because a signal frame from before the restore may need converting.
     let layouts = &mut process.state.executable.register_layouts;
     if !layouts.contains(&HOST_LAYOUT) {
         layouts.push(HOST_LAYOUT.clone());
@@ -279,7 +294,11 @@ pub(crate) fn install_filter(
 
 impl Events {
     /// Creates a stopped process that only makes system calls for the companion. It has the id
-    /// `pid` if this host permits that.
+    /// `pid` if this host permits that. It serves to test this host, or to hold the threads that
+    /// another host sends here.
+    ///
+    /// The process gets each of `descriptors` under the given number. Its monotonic clock and boot
+    /// clock are shifted by `clock_shifts` nanoseconds.
     pub(crate) fn start_idle(
         &mut self,
         pid: Pid,
@@ -304,6 +323,7 @@ impl Events {
         let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
         // Let the child continue to its `execve`, and leave it stopped there.
         drop(start_pipe);
+        // `next` waits for the next ptrace event, and returns its thread and its kind of stop.
         while self.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
             ptrace::resume(pid, 0).context(ACTION)?;
         }
@@ -322,8 +342,8 @@ fn create_child(
 ) -> Result<(Pid, io::PipeWriter)> {
     // Duplicate the descriptors to numbers above all of their targets, so that the child can move
     // each into place without overwriting another.
-    let numbers = skeleton.descriptors.iter().map(|(number, _)| number + 1);
-    let first_free = numbers.max().unwrap_or(0);
+    let target_ends = skeleton.descriptors.iter().map(|(number, _)| number + 1);
+    let first_free = target_ends.max().unwrap_or(0);
     let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
         let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
         Ok((number, file.context("pass a descriptor to the program")?))
@@ -331,9 +351,11 @@ fn create_child(
     let c_strings = |all: &[OsString]| all.iter().map(c_string).collect::<Result<_>>();
     let descriptors = skeleton.descriptors.iter().map(duplicate);
 
+    // Only a restored process has clock shifts.
     let is_restore = skeleton.clock_shifts.is_some();
     let spawn = Spawn {
         pid: skeleton.pid,
+        // Execute the open file, through the path of its descriptor in `/proc`.
         path: c_string(procfs::path_of(&launch.executable))?,
         arguments: c_strings(&launch.arguments)?,
         environment: c_strings(&launch.environment)?,
@@ -342,17 +364,22 @@ fn create_child(
         umask: skeleton.umask,
         starts_session: true,
         has_fixed_layout: skeleton.has_fixed_layout,
-        // A restore needs a capability to create threads with their former ids.
+        // A restore needs a capability to create threads with their former ids. In an unprivileged
+        // user namespace, the child would otherwise lose it at `execve`.
         grants_capability: namespaces.is_unprivileged && is_restore,
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())
 }
 
-/// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
-/// until the returned pipe is closed.
+/// Creates the child that `spawn` describes, and attaches to it with ptrace. Returns its id, and a
+/// pipe that the caller closes to let the child continue to `execve`.
+///
+/// The child's monotonic clock and boot clock are shifted by `clock_shifts` nanoseconds, so that
+/// they do not jump for a restored job.
 fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<(Pid, io::PipeWriter)> {
     let start = || {
-        if namespaces::is_isolated() {
+        let has_own_namespaces = namespaces::is_isolated();
+        if has_own_namespaces {
             // Create a time namespace even for zero shifts, so that a host on which a restore
             // would fail is noticed when the job starts.
             namespaces::shift_clocks(clock_shifts)?;

@@ -1,6 +1,8 @@
 //! Substitutes for `pidfd_getfd(2)` and `kcmp(2)`. RHEL 8 lacks the first, and Docker denies both.
 //!
 //! Most substitutes *inject* system calls: they make a stopped thread execute a [`Batch`] of them.
+//! A failure of `Batch::call` fails the whole batch, while one of `Batch::try_call` does not.
+//! The *companion* is the Plurix process that runs this code and traces the program.
 
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
@@ -57,13 +59,15 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
     if is_companion_itself {
         return descriptors::duplicate(number);
     }
-    // The fast path is disabled in a process that may have its own seccomp filter. Such a filter
-    // could also kill the process for the calls that are injected here.
-    if super::fast_path::is_disabled(tracee) {
+    // A seccomp filter of the program could kill the process for the injected calls. The tracer
+    // disables its in-process write handler (the fast path) in such a process, so test for that.
+    let may_have_own_filter = super::fast_path::is_disabled(tracee);
+    if may_have_own_filter {
         return Err(refusal("has used a seccomp filter of its own"));
     }
     let (socket, address) = RECEIVER.as_ref().map_err(|it| *it)?;
     // Any user can send to this socket, so empty its queue to make room for the descriptor.
+    // `receive` fails once the queue is empty.
     while receive(socket, tracee.pid).is_ok() {}
 
     make_thread_send(tracee, number, address)?;
@@ -105,7 +109,8 @@ fn make_thread_send(tracee: Tracee, number: c_int, address: &[u8]) -> io::Result
 /// Returns whether the stopped process `pid` has added its descriptor `number` to the epoll
 /// instance with the descriptor `epoll`. This substitutes for `kcmp(2)`.
 ///
-/// The process is made to add the descriptor, which fails with `EEXIST` in exactly that case.
+/// The process is made to add the descriptor, which fails with `EEXIST` in exactly that case. If
+/// that call cannot be injected, the answer is `false`.
 pub(crate) fn is_in_epoll(pid: Pid, epoll: u64, number: u64) -> bool {
     let mut events = Events::of_thread(pid);
     let mut add = Batch::default();
@@ -191,8 +196,11 @@ fn preserving_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()
         _ => None,
     };
 
+    // Return an error only at the end, because the stop must be restored in any case.
     let result = inject(&mut events);
 
+    // The injection restores the registers and leaves the thread stopped, which suffices for all
+    // but two kinds of stop.
     if let Some(call) = call
         && !call.has_returned()
     {
@@ -206,16 +214,19 @@ fn preserving_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()
 }
 
 /// Makes a thread start its system call `number` again, and runs it until it reports `stop` at the
-/// call's entry. Signals are blocked meanwhile, so that no handler runs in between.
+/// call's entry. `stop` is `Stop::Syscall` or `Stop::Seccomp`. Signals are blocked meanwhile, so
+/// that no handler runs in between.
 fn enter_again(events: &mut Events, tracee: Tracee, number: c_long, stop: Stop) -> Result<()> {
     let tid = tracee.tid;
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
     ptrace::set_signal_mask(tid, u64::MAX).context(ACTION)?;
+    // Move the thread back to its `syscall` instruction.
     tracee.repeat_syscall(number)?;
 
     // SIGSTOP cannot be blocked. If one arrives, it is discarded here and sent again at the end.
     let mut has_discarded_sigstop = false;
     loop {
+        // A system call stop occurs only on request, while the seccomp filter stops by itself.
         match stop {
             Stop::Syscall => ptrace::resume_to_syscall(tid, 0).context(ACTION)?,
             _ => ptrace::resume(tid, 0).context(ACTION)?,

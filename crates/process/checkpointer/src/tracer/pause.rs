@@ -5,6 +5,10 @@
 //!
 //! `Error::Unsupported` only skips this checkpoint. Its text continues a sentence that starts with
 //! "the program". State that cannot be restored, and so causes that error, is an *obstacle*.
+//!
+//! *I/O threads* are threads of the tracer that do the file I/O for the program's system calls. The
+//! calling thread stays stopped (*parked*) until its I/O thread has *replied*. Messages such as
+//! "T4" name the invariants that the `task` module lists.
 
 use std::time::{Duration, Instant};
 
@@ -85,14 +89,19 @@ impl ProcessTree {
 
     /// Stops all threads of the job for a checkpoint, until [`resume`](Self::resume) is called.
     ///
+    /// Waits for file I/O in progress, and briefly for database transactions. Once the threads have
+    /// stopped, passes their buffered output to `host`, and revokes their grants (permissions to
+    /// write to a file without a ptrace stop).
+    ///
     /// # Errors
     /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running,
     /// which it cannot after a [fatal](Error::is_fatal) error.
     pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
-        // Refuse early if possible, so that the job is not stopped in vain.
+        // Refuse early, so that the job is not stopped in vain, if a restore is still loading its
+        // memory or an obstacle is visible already.
         self.tasks.check_loaded()?;
         self.check()?;
-        // If threads run on other hosts, the *home*, which coordinates them, pauses those.
+        // Pause the threads that run on other hosts, if any, through their coordinator `home`.
         self.with_home(|home, tree| home.pause(tree, host))?;
 
         self.wait_for_earlier_file_io(host)?;
@@ -104,8 +113,8 @@ impl ProcessTree {
         assert!(self.io_threads.is_idle(), "T4: a thread is parked");
         self.paused_processes = self.processes.ids();
 
-        // Collect what the program has done without stops, so that the checkpoint covers it: its
-        // buffered output, and its writes under grants (permissions to write to a file directly).
+        // Collect the output and the file writes that the program has made without stops, so that
+        // the checkpoint covers them.
         self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.recorder.revoke_grants()?)
     }
@@ -183,6 +192,7 @@ impl ProcessTree {
             && !self.has_ended()
             && let Some(time_left) = timeout.checked_sub(start.elapsed())
         {
+            // Continue the parked threads whose I/O threads have replied, then take a ptrace event.
             let has_reply = self.handle_replies(host).map_err(make_fatal)?;
             match self.events.try_next()? {
                 Some((tid, stop)) => {
@@ -248,9 +258,11 @@ impl ProcessTree {
             {
                 return unsupported("shares its address space with another process");
             }
+            // The tracer could not inject its code after the process's latest `execve`.
             if let Some(reason) = &state.unprepared_reason {
                 return unsupported(reason);
             }
+            // Look for kernel objects that cannot be restored, then for obstacles of each thread.
             state.observed.check_objects(process.pid)?;
             process.tasks.check_obstacles(process.pid)
         });
@@ -265,22 +277,29 @@ impl ProcessTree {
         let checked = self.for_each(|process| {
             let pid = process.pid;
             let state = &mut *process.state;
+
+            // A restore gives each process its own descriptor table and working directory. Only one
+            // that was created with `CLONE_FILES` or `CLONE_FS` (`may_share_files`) needs the test.
             let shares_files_with = |other: &Pid| {
                 let shares =
                     |kind| super::old_kernels::threads_share(pid, *other, kind).unwrap_or(false);
                 *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
             };
-            // A restore gives each process its own descriptor table and working directory.
             if state.may_share_files && all_pids.iter().any(shares_files_with) {
                 return unsupported("shares its descriptor table or working directory");
             }
 
             // No thread may continue in the vDSO, because that code differs between kernels.
             let threads = process.tasks.threads(pid);
+            let vdso = &state.kernel_code;
             for tid in &threads {
-                process.tasks.get(*tid).check_vdso(&state.kernel_code)?;
+                process.tasks.get(*tid).check_vdso(vdso)?;
             }
+
+            // No SIGSTOP or SIGCONT may be about to take effect.
             process.tasks.check_job_control(pid)?;
+            // The threads must have their original credentials, and share their descriptor table
+            // and working directory.
             state.observed.check_threads(pid, &threads)
         });
         checked.map(drop)
@@ -290,6 +309,8 @@ impl ProcessTree {
     /// system call is still being recorded. Fails if the job ends, turns out not to permit a
     /// checkpoint, or has a thread that does not stop in time.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
+        // Look for reasons to give up at the rate at which a `vfork` child can become one.
+        let check_interval = VFORK_TIMEOUT;
         self.tasks.interrupt_running(&mut self.processes)?;
         let started_at = Instant::now();
         let mut checked_at = started_at;
@@ -298,23 +319,24 @@ impl ProcessTree {
             if let Some((tid, stop)) = self.events.try_next()? {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
             } else if self.events.is_mailbox_busy() {
-                // A call that a stopped thread has posted in shared memory is still being recorded.
-                // No event announces the end of that, so check again soon.
+                // A thread can post a change to a directory in shared memory (the mailbox), without
+                // a stop. One is still being recorded, and no event announces the end, so poll.
                 self.wait_for_event(super::SPIN);
             } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.is_idle() {
                 // No thread can be missing, because a thread reports the threads that it has
                 // created before it stops.
                 return Ok(());
             } else {
-                self.wait_for_event(VFORK_TIMEOUT);
+                self.wait_for_event(check_interval);
             }
 
             // Periodically look for reasons to give up, such as the child of a `vfork` that keeps
             // its parent from stopping.
-            if checked_at.elapsed() >= VFORK_TIMEOUT {
+            if checked_at.elapsed() >= check_interval {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
                 if started_at.elapsed() >= STOP_TIMEOUT {
+                    // This fails, naming a thread that has not stopped, if there is one.
                     self.tasks.check_all_paused()?;
                 }
             }
@@ -326,22 +348,25 @@ impl ProcessTree {
     /// the thread at this `stop`, it stays stopped and is marked as paused. Otherwise it runs on
     /// and is interrupted again.
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
-        // A system call, a signal or a similar event needs its usual handling first.
+        // Only the requested interrupt or a group stop (`Suspended`) can be captured. A system
+        // call, a signal or a similar event needs its usual handling first.
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
             return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }
+        // Do the bookkeeping that every stop needs. The thread stays stopped.
         let tracee = self.on_stop(tid, stop)?;
         let process = self.processes.get(tracee.pid);
         let registers = ptrace::registers(tid).context(ACTION)?;
-        let is_in_vdso = process
-            .kernel_code
-            .contains(&registers.instruction_pointer());
-        // The vDSO differs between kernels, so a restored thread could not continue in it.
+
+        // The vDSO differs between kernels, so a restored thread could not continue in it. A
+        // suspended thread must not run, so `check_stopped` refuses the checkpoint in that case.
+        let vdso = &process.kernel_code;
+        let is_in_vdso = vdso.contains(&registers.instruction_pointer());
         if is_in_vdso && stop == Stop::Interrupted {
             return self.leave_vdso(host, tracee, registers);
         }
         // The child of a `vfork` must run on, because its parent cannot stop until the child has
-        // executed a program or exited.
+        // executed a program or exited. Until then, this call omits the new interrupt.
         if process.vfork_child_since.is_some() {
             return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }
@@ -360,6 +385,8 @@ impl ProcessTree {
     ) -> Result<()> {
         let vdso = &self.processes.get(tracee.pid).kernel_code;
         // After a system call in the vDSO, only a few instructions remain, so single-step them.
+        // The number is negative if the thread has not stopped at a system call. `step_out` returns
+        // whether the thread has left the vDSO.
         let has_completed_call = registers.syscall_number() >= 0 && !registers.is_restarting();
         if has_completed_call && vdso_exit::step_out(&mut self.events, tracee, vdso)? {
             // With the interrupt pending, the thread stops again before its next instruction.
@@ -368,7 +395,7 @@ impl ProcessTree {
         }
 
         // Otherwise let the thread run briefly, in the hope that the next interrupt finds it
-        // outside.
+        // outside. The time grows while unchanged `registers` show that the thread has not run.
         let run_time = self.tasks.get(tracee.tid).vdso_backoff.next(registers);
         self.handle_and_interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
     }

@@ -4,6 +4,9 @@
 //! take a restored process for dead. While a process of a restored job has such a file open, its
 //! threads therefore stop at each system call, and the companion corrects the text that they read.
 //! It also [translates](super::translation) the ids in that file and in `status`.
+//!
+//! The *companion* is the Plurix process that traces the job. If a restore could not give a thread
+//! its former id, the job still sees that *visible* id, while the kernel has another, *real* one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -139,15 +142,16 @@ impl StartTimes {
         tracee: Tracee,
     ) -> Result<()> {
         let Tracee { tid, pid } = tracee;
+        // `before_open` has set this flag at the call's entry, if the path names such a file.
         let was_opening_stat = std::mem::take(&mut tasks.get(tid).is_opening_stat);
         let is_watched = tasks.stat_files.contains_key(&pid);
         if is_watched {
             return self.after_watched_call(tasks, processes, tracee);
         }
         if was_opening_stat {
-            // This starts the watch, if the call has succeeded.
+            // This starts the watch, by adding `pid` to `stat_files`, if the file is open now.
             tasks.update_stat_watch(pid);
-            // A thread is watched only from its next stop, so force one in the other threads.
+            // If so, force a stop in the other threads, which are watched only from their next one.
             for other in tasks.threads(pid) {
                 let is_running = other != tid && !tasks.get(other).is_paused;
                 if is_running && tasks.stat_files.contains_key(&pid) {
@@ -201,6 +205,7 @@ impl StartTimes {
     ) -> Option<i64> {
         let [descriptor, _, _, offset, ..] = registers.arguments();
         let path = stat_path(tracee.tid, descriptor as i32)?;
+        // This duplicate shares its file offset with the program's descriptor.
         let mut file = tracee.descriptor(descriptor as i32).ok()?;
         let is_sequential = matches!(registers.syscall_number(), SYS_read | SYS_readv);
         let kernel_bytes = registers.result() as u64;
@@ -212,7 +217,8 @@ impl StartTimes {
         };
 
         // As in the kernel, a read at offset zero generates the text, and later reads continue in
-        // that same text, so that the parts fit together.
+        // that same text, so that the parts fit together. The record of the main thread keeps the
+        // latest text for the whole process.
         let text = match tasks.get(tracee.pid).stat_text.take() {
             Some(previous) if start > 0 && previous.path == path => previous.text,
             _ => self.corrected_text(tasks, processes, &path)?,
@@ -228,27 +234,32 @@ impl StartTimes {
 
     /// Returns the contents that the `/proc/PID/stat` or `status` file at `path` would have if the
     /// job had never been restored: with the ids that the job knows and, in `stat`, the original
-    /// start time and the CPU time from before the restore.
+    /// start time and the CPU time from before the restore. Returns `None` if the file cannot be
+    /// read or parsed.
     fn corrected_text(&self, tasks: &Tasks, processes: &Processes, path: &Path) -> Option<Vec<u8>> {
+        // The file's directory is named after the real id of the process or thread.
         let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
-        let line = fs::read(path).ok()?;
+        let contents = fs::read(path).ok()?;
         if path.ends_with("status") {
-            return Some(status_text(&String::from_utf8_lossy(&line)).into());
+            return Some(status_text(&String::from_utf8_lossy(&contents)).into());
         }
 
-        // The line is `ID (NAME) FIELDS`. The name may contain any byte, so find the last `)`.
-        let name_start = line.iter().position(|byte| *byte == b' ')?;
-        let fields_start = line.iter().rposition(|byte| *byte == b')')? + ") ".len();
-        let name = line.get(name_start..fields_start)?;
-        let tail = &line[fields_start..];
+        // `stat` has `ID (NAME) FIELDS`. The name may contain any byte, so find the last `)`.
+        let name_start = contents.iter().position(|byte| *byte == b' ')?;
+        let fields_start = contents.iter().rposition(|byte| *byte == b')')? + ") ".len();
+        let name = contents.get(name_start..fields_start)?;
+        let raw_fields = &contents[fields_start..];
 
         // Show the state `t` (stopped by a tracer) as `R` (running), because a thread would always
         // see `t` in its own file. All other fields are numbers.
-        let tail = str::from_utf8(tail).ok()?.replace('t', "R");
-        let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
+        let fields_text = str::from_utf8(raw_fields).ok()?.replace('t', "R");
+        let mut fields = Vec::from_iter(fields_text.split(' ').map(str::to_owned));
+
+        // Translate the ids of the parent, the process group, the session and the foreground group.
         for index in ID_FIELDS {
             fields[index] = visible_id_text(fields.get(index)?);
         }
+        // Correct the start time and, for a thread or process of the job, the CPU times.
         let start_time = fields.get_mut(START_TIME)?;
         let original_start_time = self.get(id, start_time.parse().ok()?);
         *start_time = original_start_time.to_string();

@@ -2,6 +2,10 @@
 //!
 //! After each `execve`, the tracer *prepares* a process for checkpoints. Among other things, it
 //! injects the *stub*, through which it makes the process execute a [`Batch`] of system calls.
+//!
+//! The *companion* is the Plurix process that runs the tracer. Each address space has a unique
+//! number, its `space`. A *family* is a process that has called `execve`, with its forks that have
+//! not. It is identified by the `space` that this `execve` has created.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -106,15 +110,20 @@ impl Process {
         }
     }
 
-    /// Corrects a process that was registered as the fork of another process than its creator.
+    /// Corrects a process that has inherited the tracer's state from the wrong process. Until its
+    /// creator reports it, a child counts as a fork of its parent, which is wrong after
+    /// `CLONE_PARENT`.
+    ///
     /// `inherited` is the state with which it should have started. The process may have run
     /// meanwhile, so what the tracer has observed about it is kept.
     pub(super) fn correct_inheritance(&mut self, inherited: Self) {
+        // This state survives `execve`, so merge it in any case.
         self.may_share_files |= inherited.may_share_files;
         self.expects_kill |= inherited.expects_kill;
         self.observed.add_inherited(&inherited.observed);
 
-        // `execve` replaces the remaining state, and makes the process the first of a new family.
+        // An `execve` has replaced the remaining state, which is then correct already. Only a
+        // process that has called `execve` belongs to the family of its own address space.
         let has_executed = self.executable.family == self.space;
         if has_executed {
             return;
@@ -160,6 +169,7 @@ impl Process {
     /// `execve` discards, installs the tracer's injected code, and records the new memory layout.
     /// `space` is the unique number of the new address space.
     pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
+        // Reset the state. Only the former path is needed again, if the program executes itself.
         let former = std::mem::take(&mut self.executable);
         self.observed.memory = Default::default();
         self.mapping_flags = None;
@@ -167,10 +177,12 @@ impl Process {
         self.space = space;
         self.vfork_child_since = None;
 
+        // Inject the stub, and patch the code that depends on this host.
         let main = Tracee::main(self.pid);
         events.install_stub(main)?;
         let maps = procfs::maps(self.pid)?;
-        // The process may later be restored on another CPU model.
+        // Patch the dynamic loader and the minimum size of signal stacks, so that the process can
+        // be restored on a CPU with more vector registers.
         arch::make_portable(main, &maps)?;
         let vdso = Vdso::find(main, &maps)?;
         // Without a time namespace, the vDSO must be patched to continue a restored job's clocks.
@@ -179,10 +191,11 @@ impl Process {
         }
         self.kernel_code = vdso.range.clone();
 
+        // Record the memory layout, which a restore reproduces.
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
         // The kernel places new mappings downward from a base, which is the end of the highest
-        // mapping below the stack.
+        // mapping below the stack. The lower bound excludes the executable's own mappings.
         let mut mapping_ends = maps.iter().map(|vma| vma.range.end);
         let mmap_base = mapping_ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end));
         self.executable = Executable {
@@ -239,14 +252,15 @@ fn executed_path(pid: Pid, former: OsString) -> OsString {
 /// `set_tid_address(2)`, and wakes one waiter on that futex.
 fn wake_joiner(events: &mut Events, tracee: Tracee) -> Result<()> {
     let mut batch = Batch::default();
-    // The call stores the word's address through its argument 1.
+    // Make the thread ask for the word's address. `query` allocates a `u64` for the answer, and
+    // passes a pointer to it as the argument with index 1.
     let answer_address = batch.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
     events.run(tracee, &mut batch)?;
-    let futex = batch.get(answer_address);
+    let word_address = batch.get(answer_address);
     // If the thread has registered no word, the write fails and there is no waiter to wake.
-    if tracee.write(futex, &0_u32).is_ok() {
+    if tracee.write(word_address, &0_u32).is_ok() {
         let mut wake = Batch::default();
-        wake.try_call(libc::SYS_futex, &[futex, libc::FUTEX_WAKE as u64, 1]);
+        wake.try_call(libc::SYS_futex, &[word_address, libc::FUTEX_WAKE as u64, 1]);
         events.run(tracee, &mut wake)?;
     }
     Ok(())

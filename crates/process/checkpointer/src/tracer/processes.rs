@@ -1,4 +1,9 @@
 //! The processes of a job, from `fork` to their exit.
+//!
+//! After each `execve`, the tracer *prepares* a process for checkpoints: it *injects* its own code,
+//! and records the executable's path and the memory layout. An unprepared process prevents
+//! checkpoints. A *family* is a process that has called `execve`, with its forks that have not.
+//! Its members may share copy-on-write pages.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -35,14 +40,15 @@ impl Processes {
         self.by_id.keys().copied().collect()
     }
 
-    /// Registers process `pid` as a child that `parent` has forked.
+    /// Registers process `pid` as a child that `parent` has forked. The child inherits the tracer's
+    /// state for `parent`, and the fork is counted in their family.
     ///
     /// This can be called twice for one child: at the child's own first event, with the parent that
     /// `/proc` shows, and then at the event of its creator. With `CLONE_PARENT` the two differ, and
     /// the second call corrects what the child has inherited.
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
         let mut child = match self.by_id.get(&parent) {
-            Some(parent) => parent.inherit(),
+            Some(parent_state) => parent_state.inherit(),
             // The parent is gone, so the child's state is unknown, which prevents checkpoints. A
             // SIGKILL that has ended the parent may still reach the child.
             None => Process {
@@ -51,8 +57,12 @@ impl Processes {
                 ..Process::default()
             },
         };
-        // The injected code has cached the parent's id in the child's memory. Zero clears that.
+        // The injected code caches its process id, and the child's memory still has the parent's.
+        // Zero clears that cache.
         super::fast_path::set_cached_pid(Tracee::main(pid), 0);
+
+        // Note whether the child shares its memory with the parent, as after `vfork`, or its
+        // descriptor table or working directory. A checkpoint cannot save such sharing.
         let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
         child.vfork_child_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
@@ -62,11 +72,14 @@ impl Processes {
         self.last_space += 1;
         child.space = self.last_space;
 
+        // Discard the new record if an earlier call has stored one with the same parent. A restore
+        // passes each process as a fork of the first, including the first, which has its record.
         let is_registered_correctly = self.by_id.get(&pid).is_some_and(|it| it.parent == parent);
-        // A restore also reports its first process, as its own parent.
         if is_registered_correctly || pid == parent {
             return;
         }
+
+        // Unless it shares the address space, the child now has copy-on-write pages of its family.
         let has_copied_memory = child.vfork_child_since.is_none();
         if has_copied_memory {
             self.count_fork(child.executable.family);
@@ -96,10 +109,13 @@ impl Processes {
         self.last_space += 1;
         let space = self.last_space;
         let process = self.get(pid);
-        process.unprepared_reason = match process.on_executed(events, space) {
+        // `Process::on_executed` does the preparation.
+        let prepared = process.on_executed(events, space);
+        process.unprepared_reason = match prepared {
             Ok(()) => None,
             Err(Error::Unsupported(reason)) => Some(reason),
             Err(error @ Error::System { .. }) => Some(format!("cannot be examined ({error})")),
+            // Other errors, such as the death of the process, are the caller's to handle.
             Err(error) => return Err(error),
         };
         Ok(())
@@ -112,10 +128,12 @@ impl Processes {
     /// before a restore. The parent's record takes over that part.
     pub(super) fn on_exit(&mut self, pid: Pid) -> Option<Process> {
         let process = self.by_id.remove(&pid)?;
+        // Both fields hold only time that the kernel does not know, and are usually zero.
         let earlier_time = process.cpu_time + process.children_cpu_time;
         if let Some(parent) = self.by_id.get_mut(&process.parent)
             && earlier_time != Default::default()
         {
+            // The tracer adds these to the children's total, and to what `wait4` reports for `pid`.
             parent.children_cpu_time = parent.children_cpu_time + earlier_time;
             parent.exited_children.insert(pid, earlier_time);
         }
@@ -132,14 +150,19 @@ impl Processes {
     /// links as usual.
     pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
         let [_, link, buffer, capacity, ..] = arch::to_portable(call).arguments;
+        // The size of the buffer is a signed 32-bit argument, which the kernel rejects unless it is
+        // positive.
+        let Ok(capacity @ 1..) = usize::try_from(capacity as i32) else {
+            return Outcome::Proceed;
+        };
         // An unreadable path matches no process, so the kernel reports the error.
         let link = tracee.read_path(link).unwrap_or_default();
         let Some(process) = self.owner_of_exe_link(tracee, &link) else {
             return Outcome::Proceed;
         };
         let target = process.executable.path.as_encoded_bytes();
-        // Like the kernel, truncate the path to the buffer, whose size is a 32-bit argument.
-        let length = target.len().min(capacity as u32 as usize);
+        // Like the kernel, truncate the path to the buffer.
+        let length = target.len().min(capacity);
         match tracee.write(buffer, &target[..length]) {
             Ok(()) => Outcome::Return(length as i64),
             // The buffer is invalid, which the kernel reports as well.
@@ -148,15 +171,14 @@ impl Processes {
     }
 
     /// Returns the process of the job that `link` names, if the link is `/proc/PID/exe`, or
-    /// `/proc/self/exe` as thread `reader` sees it.
+    /// `/proc/self/exe` as thread `reader` sees it. Returns `None` for an unprepared process, which
+    /// has no injected code, because the tracer has not recorded the path of its executable.
     fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
         let below_proc = link.to_str()?.strip_prefix("/proc/")?;
         let pid = match below_proc.strip_suffix("/exe")? {
             "self" => reader.pid,
             id => id.parse().ok()?,
         };
-
-        // The executable's path is unknown for a process that the tracer could not prepare.
         self.by_id
             .get(&pid)
             .filter(|process| process.has_injected_code())

@@ -3,6 +3,9 @@
 //! A shell reads its script piece by piece, and executes garbage if the file is edited meanwhile.
 //! The companion therefore follows the system calls of a new interpreter until it opens its script,
 //! and redirects that call to a memfd. Checkpoints contain the memfd like any other unnamed file.
+//!
+//! The *companion* is the Plurix process that traces the job. Its `Host` may have a stored version
+//! of the script, which then serves as the copy.
 
 use std::fs::File;
 use std::io;
@@ -47,11 +50,12 @@ impl Script {
         matches!(self, Self::Opening { .. })
     }
 
-    /// Returns the paths at which program `name` may open its script, if it is an interpreter that
-    /// keeps reading the script while executing it. The tracer gives such an interpreter a private
-    /// copy, so that editing the file does not corrupt the job.
+    /// Returns the initial state for following program `name`, if it is an interpreter that keeps
+    /// reading its script while executing it. The state lists all `arguments` that may be the
+    /// script's path, because this does not parse the interpreter's options exactly.
     ///
-    /// Returns `None` for other programs, such as Python, which reads the whole file first.
+    /// Returns `None` if there is no such argument, and for other programs, such as Python, which
+    /// reads the whole file first.
     pub(super) fn for_command(name: &str, arguments: &[&str]) -> Option<Self> {
         // With `-c` or `-s`, a shell takes its commands from elsewhere, so later arguments are not
         // scripts.
@@ -61,13 +65,15 @@ impl Script {
         let arguments = arguments.iter().copied();
         let mut paths: Vec<_> = match name {
             "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
-            // Only the first argument other than `-w` counts. Any other option rules out a copy.
+            // The script is the first argument other than `-w`. If that is an option such as `-e`,
+            // it is removed below, so that nothing is copied.
             "perl" => arguments.filter(|it| *it != "-w").take(1).collect(),
             _ if SHELLS.contains(&name) => {
                 arguments.take_while(|it| !is_inline_option(it)).collect()
             }
             _ => return None,
         };
+        // Options are not paths.
         paths.retain(|it| !it.starts_with('-'));
         let paths = Vec::from_iter(paths.into_iter().map(PathBuf::from));
         (!paths.is_empty()).then_some(Self::Expected { paths, calls: 0 })
@@ -84,6 +90,7 @@ impl Task {
             return Ok(());
         };
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        // Compute the next state. `None` ends the following.
         self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
@@ -98,7 +105,8 @@ impl Task {
                 }),
                 _ => None,
             },
-            // The redirected call has returned. Give the thread its own registers back.
+            // The redirected call has returned. Give the thread its own registers back, with that
+            // call's result: the descriptor of the copy, or an error.
             Script::Opening { mut original, .. } => {
                 original.set_result(call.result());
                 ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
@@ -138,13 +146,15 @@ fn open_copy(
     call: &Syscall,
     path: &Path,
 ) -> Result<Option<Script>> {
+    // The position of the path among the arguments differs between `open` and `openat`.
     let path_index = syscall_table::policy(call.number).paths[0].path;
-    // After a restore, this repairs the path, or finds that it must appear absent. Such a file is
-    // not copied, so the call keeps its path, and fails the same check at its seccomp stop.
+    // After a restore, the tracer hides paths that did not exist at the checkpoint, and repairs
+    // others. `check_paths` does the repair, and returns `Proceed` unless the path is hidden. A
+    // hidden file is not copied, so the tracer later fails the unchanged call with `ENOENT`.
     let is_visible = files::check_paths(files, tracee, call)? == Outcome::Proceed;
     let copy = match host.script(path)? {
         None if is_visible => copy_to_memory(tracee, call.arguments[path_index]),
-        stored => stored,
+        stored_or_none => stored_or_none,
     };
     let Some(copy) = copy else {
         return Ok(None);

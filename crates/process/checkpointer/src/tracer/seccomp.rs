@@ -4,6 +4,10 @@
 //! The filter finds the call's number by binary search, because kernels before 5.11 run it for
 //! every call, and then applies that call's rules in their order.
 //!
+//! The tracer injects two pieces of code into each process, whose own calls can be *exempt* from
+//! stops. The *stub* makes system calls for the tracer. The *handler* performs the program's
+//! frequent writes without a stop, which is called the *fast path*.
+//!
 //! `seccompiler` cannot build this filter. It tests neither the instruction pointer nor a range of
 //! call numbers, has one action for all rules, and kills a process that makes a 32-bit call.
 
@@ -55,7 +59,10 @@ impl Filter {
             (Mode::Distributed, launch.is_distributed),
             (Mode::Profiled, launch.is_profiling),
             (Mode::WithoutNamespaces, !namespaces::is_isolated()),
+            // The process has run on CPUs that save their vector registers differently.
             (Mode::MixedCpus, executable.register_layouts.len() > 1),
+            // The rest are effects of a restore that the tracer hides: new inode numbers, paths
+            // that lead to other files, new process ids, and clocks that would jump.
             (Mode::RenumberedFiles, !process.files.numbers.is_empty()),
             (Mode::CheckedPaths, process.files.checks_paths()),
             (Mode::TranslatedIds, translation::translates_ids()),
@@ -108,8 +115,9 @@ impl Filter {
         }
         code.extend(self.compile_rules(policy.translations));
 
-        // The kernel skips the filter for a call that it allows unconditionally. A needless
-        // exemption would prevent that, because it tests the instruction pointer.
+        // Put the exemption in front, but only if some rule applies. The kernel does not run the
+        // filter for a call that is allowed unconditionally, and a test of the instruction pointer
+        // would defeat that optimization.
         let may_stop_or_fail = !code.is_empty();
         if may_stop_or_fail && let Some(exempt) = self.exempt_code(policy) {
             let clauses = clauses_for_caller_in(exempt).into_iter();
@@ -125,9 +133,11 @@ impl Filter {
     /// `None` if no code is exempt.
     fn exempt_code(&self, policy: &Policy) -> Option<Range<u64>> {
         match policy.exemption? {
-            // The filter sees the address after the `syscall` instruction, so include `END` itself.
+            // The stub is at the start of the `RESERVED` addresses, and `END` is the offset of its
+            // end. Include that, because the filter sees the address after a `syscall` instruction.
             Exemption::Stub => Some(RESERVED.start..RESERVED.start + stub::END + 1),
-            // Only the tracer can check paths, so the handler's call must stop too.
+            // After a restore, the tracer may have to check that paths still lead to the same
+            // files. The handler cannot do that, so its call must stop too.
             Exemption::HandlerUnlessPathsAreChecked if self.modes.contains(&Mode::CheckedPaths) => {
                 None
             }

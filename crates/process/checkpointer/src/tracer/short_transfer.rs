@@ -5,6 +5,7 @@
 //!
 //! **Invariant**: at every stop that the rest of the companion sees, the registers show the
 //! program's own call with the count so far. A checkpoint therefore needs no further state.
+//! The *companion* is the Plurix process that runs the tracer.
 
 use std::fs::File;
 use std::mem::offset_of;
@@ -50,6 +51,7 @@ impl Transfer {
     ///
     /// `result` is that of the extra call, or `None` if the thread has not made it.
     pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
+        // A negative result is an error, with which the extra call has moved no bytes.
         let transferred = result.unwrap_or(0).max(0);
         self.original
             .set_result(self.original.result() + transferred);
@@ -58,6 +60,7 @@ impl Transfer {
         let was_interrupted =
             |result: i64| result == -i64::from(EINTR) || result <= -ptrace::ERESTARTSYS;
         match result {
+            // The call's number stays, so the transfer can continue when the thread is resumed.
             None => {}
             // Bytes may remain. Force another stop, at which the tracer continues with them.
             Some(result) if result > 0 || was_interrupted(result) => {
@@ -72,11 +75,13 @@ impl Transfer {
 }
 
 /// Prepares the continuation of a blocking read or write that a ptrace stop has cut short. Returns
-/// the registers with which the thread transfers the rest of its current buffer.
+/// the registers with which the thread transfers the rest of its current buffer. Any further
+/// buffers of a vectored call follow at later stops, one at a time.
 ///
 /// Returns `None` unless `registers` show a call that has just returned a partial count, and that
 /// would have kept blocking without the stop.
 fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
+    // The thread must have moved some bytes, and still be right after its `syscall` instruction.
     if registers.result() <= 0 || !registers.is_at_syscall_return() {
         return None;
     }
@@ -90,9 +95,10 @@ fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
     }
 
     // On a broken socket, the original call would return its partial count without a SIGPIPE.
-    let flags = (flags | MSG_NOSIGNAL) as u64;
+    // If the next call is `write`, it ignores this fourth argument.
+    let next_flags = (flags | MSG_NOSIGNAL) as u64;
     registers.set_syscall_number(number);
-    registers.set_arguments([descriptor, rest.address, rest.length, flags, 0, 0]);
+    registers.set_arguments([descriptor, rest.address, rest.length, next_flags, 0, 0]);
     // This result makes the kernel "restart" the call, with the new number and arguments.
     registers.set_result(-ERESTARTNOHAND);
     Some(registers)

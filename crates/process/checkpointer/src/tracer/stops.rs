@@ -2,6 +2,13 @@
 //!
 //! The program must notice neither these stops nor a restore, so most handlers hide some effect.
 //! An *obstacle* is state that cannot be restored, and that therefore prevents checkpoints.
+//!
+//! The *companion* is the Plurix process that runs this tracer, and `host` is its interface to the
+//! rest of Plurix. Its *I/O threads* do the file I/O for system calls, while the calling thread
+//! stays stopped (*parked*). A thread is *held* while it waits for pages that a restore is loading.
+//! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
+//!
+//! The last argument of `resume` and `hold` is the signal to deliver, or zero for none.
 
 use std::time::Instant;
 
@@ -19,8 +26,9 @@ impl ProcessTree {
         // Output that the program has buffered precedes this event, so deliver it first.
         self.events.drain_output(host, &self.tasks)?;
 
-        // A thread stays stopped (*parked*) at the return of a call that an I/O thread is still
-        // recording. The stop is handled later, except by `follow_script`, which must see each one.
+        // A thread stays parked at the return of a call that an I/O thread is still recording, and
+        // the stop is handled later. Only `follow_script` must see it now. That function redirects
+        // an interpreter's opening of its script to a private copy, and ignores other threads.
         let stays_parked = self.io_threads.on_event(tid, stop);
         if stays_parked {
             return self.tasks.get(tid).follow_script(host, &self.files);
@@ -30,6 +38,7 @@ impl ProcessTree {
             return Ok(());
         }
 
+        // Do the bookkeeping that all stops share, and then handle this kind of stop.
         let tracee = self.on_stop(tid, stop)?;
         match stop {
             // Leave the thread in its group stop, but let it report a SIGCONT.
@@ -53,13 +62,17 @@ impl ProcessTree {
 
     /// Does the bookkeeping that every ptrace stop of thread `tid` needs, before the stop itself is
     /// handled. Returns the ids of the thread and of its process.
+    ///
+    /// Records whether the thread is suspended, has answered an interrupt, or is in a signal
+    /// handler that has interrupted the vDSO. Also cancels the pending continuation of a short
+    /// read or write, and translates the id of a new thread.
     pub(super) fn on_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
         let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
 
-        // The tracer may have changed the registers to continue a short read or write. If the
-        // thread has stopped before doing so, undo that: a signal handler or a checkpoint may see
-        // them.
+        // The tracer may have set up the registers for an extra call that continues a short read or
+        // write. At these stops, that call has not run (`None`). Restore the program's registers,
+        // because a signal handler or a checkpoint may see them next.
         if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
             && let Some(transfer) = task.short_transfer.take()
         {
@@ -68,12 +81,14 @@ impl ProcessTree {
         if let Stop::Interrupted | Stop::Suspended = stop {
             // Either stop answers a `PTRACE_INTERRUPT`.
             task.has_pending_interrupt = false;
-            // In a restored job, a new thread may need its id translated before it runs.
+            // The first stop of a new thread is also one of these. Translate the id that `clone`
+            // has stored in its memory before it runs. This does nothing for other threads.
             translation::correct_new_thread(task.id)?;
         }
 
         // Track signal handlers that have interrupted the vDSO, which checkpoints must wait for.
-        task.update_vdso_signal(stop, &self.processes.get(task.id.pid).kernel_code)?;
+        let vdso = &self.processes.get(task.id.pid).kernel_code;
+        task.update_vdso_signal(stop, vdso)?;
         Ok(task.id)
     }
 
@@ -81,10 +96,11 @@ impl ProcessTree {
     /// thread. If an I/O thread has taken the call over, the thread stays stopped (*parked*) until
     /// that has finished.
     fn on_seccomp_stop(&mut self, host: &mut dyn Host, tracee: Tracee) -> Result<()> {
-        // Handling the call can block on a file server, which the host's watchdog reports. The wait
-        // continues afterwards if an I/O thread is busy.
+        // Handling the call can block on a file server, so start the timer of the host's watchdog,
+        // which warns of long waits.
         host.start_wait();
         let handled = self.dispatch_syscall(host, tracee);
+        // Even after an error, stop that timer, or restart it if an I/O thread is still busy.
         self.io_threads.update_watchdog(host);
         handled?;
         if self.io_threads.is_parked(tracee.tid) {
@@ -111,6 +127,8 @@ impl ProcessTree {
         } else if let Some(loading) = &self.tasks.loading
             && !loading.admit(&call)
         {
+            // `admit` waits for the pages that a common call touches. It has returned `false`
+            // because it does not know those of this call.
             self.tasks.hold(tid, 0);
             return Ok(());
         }
@@ -118,17 +136,21 @@ impl ProcessTree {
     }
 
     /// Completes all work that has waited for the return of a system call of `tracee`. `exit`
-    /// describes the call at its exit stop.
+    /// describes the call at its exit stop. The thread stays stopped.
+    ///
+    /// This undoes the tracer's changes to the registers, prepares the restart of an interrupted
+    /// call, and then records or corrects the call's results. Each step applies only to some calls.
     fn on_syscall_exit(&mut self, tracee: Tracee, exit: &Syscall) -> Result<()> {
         let result = exit.result();
         let task = self.tasks.get(tracee.tid);
 
-        // Undo the tracer's changes to the registers: converted arguments, and the extra call that
-        // continues a short read or write (a *transfer*).
+        // If the call has run with translated ids or times, restore the program's arguments.
         let translated = task.translated.take();
         if let Some(translated) = &translated {
             translated.restore_arguments()?;
         }
+        // If it was the tracer's extra call that continues a short read or write, return to the
+        // program's own call, and add the bytes to its result.
         if let Some(transfer) = task
             .short_transfer
             .take_if(|transfer| transfer.is_result(exit))
@@ -143,15 +165,18 @@ impl ProcessTree {
         }
         // This stop has canceled any pending `PTRACE_INTERRUPT`, so request it again. The tracer
         // also needs one to restart a blocking call, which it does at the resulting stop.
+        // `timed_wait` is set while it keeps restarting such a call.
         let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
         if task.has_pending_interrupt || may_need_restart {
             ptrace::interrupt(tracee.tid).context("stop the program")?;
         }
 
-        // Correct the results in which a restore would be visible.
+        // Correct a read of `/proc/PID/stat`, whose times would reveal a restore.
         self.start_times
             .follow_stat_file(&mut self.tasks, &mut self.processes, tracee)?;
+        // Record or adjust the result, if the handler of the call's entry has asked for it.
         self.finish_awaited_call(tracee, result)?;
+        // Translate the ids or times in the results back to those that the job knows.
         if let Some(translated) = &translated {
             translated.convert_results(result)?;
         }
@@ -161,17 +186,20 @@ impl ProcessTree {
     /// Handles a `signal` that `tracee` is about to receive, and normally delivers it.
     ///
     /// A SIGTERM, SIGINT or SIGHUP from outside the job goes to the companion's parent instead, so
-    /// that the program survives until its final checkpoint.
+    /// that the program survives until its final checkpoint. While a restore is loading pages, any
+    /// other signal is delayed.
     fn on_signal_stop(&mut self, tracee: Tracee, signal: i32) -> Result<()> {
         let tid = tracee.tid;
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        if sys::termination_signals::intercept(&info) {
+        let was_sent_to_parent = sys::termination_signals::intercept(&info);
+        if was_sent_to_parent {
             return self.tasks.resume_interrupted(tid, 0);
         }
 
-        // Remember whether a suspension comes from outside the job, or is its own job control.
+        // Remember whether a suspension comes from outside the job. A checkpoint saves a process as
+        // stopped only if the job's own job control has stopped it.
         if let libc::SIGSTOP | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU = signal {
             let is_external =
                 info.code == libc::SI_USER && sys::termination_signals::is_outside(info.sender);
@@ -194,12 +222,14 @@ impl ProcessTree {
     fn on_executed(&mut self, pid: Pid) -> Result<()> {
         // The event's message is the former id of the calling thread, which now has the id `pid`.
         let caller = ptrace::child(pid).context("find the thread that has called execve")?;
+        // Replace the records of all its threads with a new one, which keeps only an obstacle.
         self.tasks.on_executed(pid, caller);
-        // The profile covers only the first process, whose memory has just been replaced.
+        // The allocation profile covers only the first process, whose memory has been replaced.
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
         match self.tasks.get(pid).obstacle.clone() {
+            // Prepare the process: inject the tracer's code, and record the new memory layout.
             None => self.processes.on_executed(pid, &mut self.events)?,
             // The preparation injects system calls. An obstacle to checkpoints may be the program's
             // own seccomp filter, which could kill it for them, so the process stays unprepared.
@@ -230,12 +260,15 @@ impl ProcessTree {
     /// decides whether the job ends, and records its exit status.
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
         let task = self.tasks.by_id.remove(&tid);
+        // Forget the signalfds of this id, and the id itself if it was a fork for a memory
+        // snapshot.
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
         // Only a main thread, which is reported last, has the id of a process.
         let Some(process) = self.processes.on_exit(tid) else {
             return;
         };
+        // Stop watching for its reads of `/proc/PID/stat`.
         self.tasks.stat_files.remove(&tid);
 
         // Any obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
@@ -248,6 +281,7 @@ impl ProcessTree {
         };
         if let Some(exit) = ended.exit_of_job(stop) {
             self.exit = Some(exit);
+            // After a normal exit, the job waits for remaining descendants. Warn if that lasts.
             self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
         }
     }

@@ -113,6 +113,10 @@ impl Task {
         {
             self.vdso_signal = None;
         }
+
+        // Note a signal that is about to be delivered in the vDSO. An earlier one takes precedence,
+        // because its handler ends last. A signal without a handler is not blocked, so the test
+        // above clears it at the next stop.
         if self.vdso_signal.is_none()
             && let Stop::Signal(signal) = stop
         {
@@ -125,7 +129,8 @@ impl Task {
     }
 
     /// Fails with `Error::Unsupported` if the paused thread will continue in the `vdso`, whose code
-    /// a restore replaces with that of another kernel.
+    /// a restore replaces with that of another kernel. The thread may be in that code now, or in a
+    /// signal handler that returns to it. The messages name the vDSO's main use, reading a clock.
     pub(super) fn check_vdso(&mut self, vdso: &Range<u64>) -> Result<()> {
         // The pause has moved running threads out of the vDSO, but cannot move a suspended one.
         if self.is_suspended
@@ -135,7 +140,8 @@ impl Task {
             return unsupported("was stopped by a signal while it was reading a clock");
         }
 
-        // Refresh `vdso_signal`, because its handler may have ended since the previous stop.
+        // Refresh `vdso_signal`, because its handler may have ended since the previous stop. Any
+        // stop other than a signal does only that, so pass `Interrupted`.
         self.update_vdso_signal(Stop::Interrupted, vdso)?;
         if self.vdso_signal.is_some() {
             let text = "is in a signal handler that has interrupted the reading of a clock";

@@ -2,6 +2,9 @@
 //!
 //! A stopped thread is *paused* for a checkpoint or a restore, *suspended* by a signal such as
 //! SIGSTOP, or *held* until a restore has loaded all pages.
+//!
+//! An *obstacle* is state that cannot be restored, and that therefore prevents checkpoints.
+//! Messages such as "T2" name the invariants that the `task` module lists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +66,7 @@ impl Tasks {
     }
 
     /// Asks thread `tid` to stop, with `PTRACE_INTERRUPT`. The stop arrives later, as an event.
-    /// Does nothing if the thread has ended.
+    /// Does nothing if the thread has ended, or belongs to the child of a `vfork`.
     pub(super) fn interrupt(&mut self, processes: &mut Processes, tid: Pid) -> Result<()> {
         let Some(task) = self.by_id.get_mut(&tid) else {
             return Ok(());
@@ -73,6 +76,7 @@ impl Tasks {
         if processes.get(task.id.pid).vfork_child_since.is_some() {
             return Ok(());
         }
+        // Any other stop cancels the request, so remember it for the tracer to repeat.
         task.has_pending_interrupt = true;
         ignore_gone(ptrace::interrupt(tid).context("stop the program"))
     }
@@ -125,12 +129,14 @@ impl Tasks {
             // This makes the thread report its group stop again before it executes an instruction.
             ptrace::interrupt(tid).context("suspend the program")?;
         } else if let Some(transfer) = Transfer::set_up_continuation(task.id)? {
-            // Natively, only a signal with a handler cuts a transfer short. In that case, cancel
-            // the continuation, so that the program gets its short count.
+            // The stop has cut a transfer short, and the registers are now set up for an extra call
+            // that moves the rest. Natively, only a signal with a handler causes a short count.
             let has_handler = signal != 0 && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
             if has_handler {
+                // Restore the registers without the extra call, so that the short count stands.
                 transfer.end(task.id, None)?;
             } else {
+                // Keep the program's registers until the extra call returns.
                 let previous = task.short_transfer.replace(transfer);
                 assert!(previous.is_none(), "T2: thread {tid} has two transfers");
             }
@@ -216,6 +222,8 @@ impl Tasks {
         // Of the caller's state, only an obstacle to checkpoints survives, such as a seccomp
         // filter.
         let obstacle = self.get(caller).obstacle.take();
+        // Remove all threads of the process. Test the caller's id too: if `get` has only just
+        // registered it, `/proc` no longer shows its process.
         self.by_id
             .retain(|tid, task| task.id.pid != pid && *tid != caller);
         let task = Task {
@@ -261,8 +269,9 @@ impl Tasks {
     }
 
     /// Fails with `Error::Unsupported` if the paused process `pid` is in the middle of being
-    /// suspended by SIGSTOP or continued by SIGCONT. A checkpoint injects code that ends with a
-    /// SIGSTOP of its own, which would interfere with that transition.
+    /// suspended by SIGSTOP or continued by SIGCONT. A checkpoint makes the process run injected
+    /// code, which reports its end by sending itself a SIGSTOP. That would interfere with the
+    /// transition, because each of these signals discards a pending one of the other kind.
     pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
         let status = procfs::status(pid)?;
         let suspended_threads = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;

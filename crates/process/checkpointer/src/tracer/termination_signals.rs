@@ -1,7 +1,8 @@
 //! Hides SIGTERM, SIGINT and SIGHUP from the program if they come from outside the job.
 //!
 //! A scheduler sends them to every process. The program would die, or exit with a partial result,
-//! before its final checkpoint. The companion passes them to its own parent instead.
+//! before its final checkpoint. The *companion*, which is the process that traces the job, passes
+//! them to its own parent instead.
 //!
 //! These three are called *stop signals* here, because they ask the job to stop. They are unrelated
 //! to SIGSTOP and job control.
@@ -85,10 +86,13 @@ impl StopSignals {
         if !*HAS_PIDFD_GETFD {
             return Ok(());
         }
-        let requested_mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
+        let mask_address = call.arguments[1];
+        let requested_mask: u64 = tracee.read(mask_address).context(ACTION)?;
         let status = procfs::status(tracee.tid)?;
         self.signalfds.insert((tracee.pid, number), requested_mask);
-        // Stop signals that are pending already, for the process or the thread, stay in the mask.
+
+        // A stop signal that is pending already, for the process or the thread, stays in the mask.
+        // The job may have sent it, and `before_send` will not run for it again.
         let pending = status.shdpnd | status.sigpnd;
         let hidden = STOP_SIGNALS & !pending;
         let accepted = requested_mask & !hidden;
@@ -110,11 +114,12 @@ impl StopSignals {
             return;
         }
         for (&(creator, descriptor), requested_mask) in &self.signalfds {
-            // If the recipient is no known thread, as for a group, assume that it includes the
-            // creator of the signalfd.
+            // A group or an unknown thread is assumed to include the creator of the signalfd.
             let thread = tasks.by_id.get(&recipient);
             let recipient_pid = thread.map_or(creator, |task| task.id.pid);
-            // The recipient may have inherited this signalfd, unless its descriptor is another one.
+
+            // Inheritance is not tracked, so try the creator's descriptor number in the recipient.
+            // Skip it if the recipient has its own entry for that number, with its own mask.
             let has_other_signalfd = recipient_pid != creator
                 && self.signalfds.contains_key(&(recipient_pid, descriptor));
             if !has_other_signalfd {
@@ -146,17 +151,16 @@ impl StopSignals {
         };
     }
 
-    /// Examines the senders of the program's pending signals, if
-    /// [`poll_blocked`](Self::poll_blocked) has interrupted it for that purpose and `tracee` is one
-    /// of its threads.
+    /// Passes each pending stop signal from outside the job to the companion's parent, as a request
+    /// to stop the job. Does nothing unless `poll_blocked` has interrupted the program to read the
+    /// senders of its pending signals, and the stopped `tracee` is one of its threads.
     pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
         if tracee.pid == self.pid && self.blocked == BlockedSignal::AwaitingStop {
             self.blocked = BlockedSignal::Examined;
             let pending =
                 ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
             for info in pending {
-                // This passes a SIGTERM, SIGINT or SIGHUP from outside the job to the companion's
-                // parent, as a request to stop the job.
+                // This checks the signal and its sender, and passes on only those from outside.
                 intercept(&info);
             }
         }
@@ -173,13 +177,14 @@ pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Proc
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    // Prefer the tracer's memory in the process, whose permanently mapped part ends with such
-    // buffers. The stack is a last resort, because a distributed thread's may be on another host.
     let buffer = if process.has_injected_code() {
+        // The tracer has mapped a data area along with its code. That ends with `INFO_SLOTS`
+        // buffers, counted from the end, of which the thread id selects one.
         let slot = tracee.tid as u64 % INFO_SLOTS;
         let end_of_mapped_data = OVERFLOW.start;
         end_of_mapped_data - (slot + 1) * INFO_BYTES
     } else {
+        // The stack is a last resort, because it may be distributed memory on another host.
         registers.stack_pointer() - RED_ZONE_BYTES - INFO_BYTES
     };
     registers.set_argument(1, buffer);
@@ -195,6 +200,8 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
     let info_address = registers.argument(1);
     registers.set_argument(1, call.arguments[1]);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+
+    // `intercept` passes on a stop signal from outside the job, and returns whether it was one.
     let has_received_signal = result > 0;
     let was_from_outside =
         has_received_signal && intercept(&tracee.read(info_address).context(ACTION)?);

@@ -1,4 +1,5 @@
-//! Access to the memory and descriptors of a traced thread.
+//! Access to the memory and descriptors of a traced thread. The *companion* is this process,
+//! which traces the program.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -53,7 +54,8 @@ impl Tracee {
     /// [`read_bytes`](Self::read_bytes), this fails with `EFAULT` on every host if the program
     /// itself could not read a page.
     pub(crate) fn read_if_permitted(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
-        // The substitute for `process_vm_readv` ignores page protections, so check them here.
+        // Where `process_vm_readv` is forbidden, `read_bytes` uses `/proc/PID/mem`. That ignores
+        // page protections, so check them here.
         if !*sys::HAS_PROCESS_VM && !buffer.is_empty() {
             let end = address.saturating_add(buffer.len() as u64);
             let maps = procfs::maps(self.tid).map_err(io::Error::other)?;

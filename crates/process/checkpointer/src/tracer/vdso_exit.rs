@@ -61,8 +61,9 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
         return Ok(false);
     }
 
-    // Block all other signals, so that no handler runs. A blocked SIGTRAP would be reset too.
-    let mask = ptrace::signal_mask(tid).context(ACTION)?;
+    // Block all signals, so that no handler runs. SIGTRAP is exempt, because the kernel would reset
+    // its action if a step raised it while it is blocked.
+    let program_mask = ptrace::signal_mask(tid).context(ACTION)?;
     ptrace::set_signal_mask(tid, !TRAP).context(ACTION)?;
     let mut steps = 0;
     let mut has_left = false;
@@ -78,10 +79,12 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
                 let registers = ptrace::registers(tid).context(ACTION)?;
                 has_left = !vdso.contains(&registers.instruction_pointer());
             }
+            // Any other stop has preceded the step, so retry.
             _ => {}
         }
     }
-    ptrace::set_signal_mask(tid, mask).context(ACTION)?;
+
+    ptrace::set_signal_mask(tid, program_mask).context(ACTION)?;
     if has_discarded_sigstop {
         sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
     }

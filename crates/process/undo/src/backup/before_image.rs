@@ -1,4 +1,7 @@
 //! The contents that a file had at the start of an epoch, as far as they are saved.
+//!
+//! An *epoch* is the time between two checkpoints. Old bytes are *saved*, in the undo log or in a
+//! hidden *backup* file, before the job first overwrites them, so that a rollback can restore them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -47,15 +50,18 @@ impl Extent {
     /// Returns the part of this saved extent that lies within the file offsets `range`. The two
     /// must overlap.
     fn slice(&self, range: &Range<u64>) -> Self {
-        let range = range.start.max(self.range.start)..range.end.min(self.range.end);
+        let overlap = range.start.max(self.range.start)..range.end.min(self.range.end);
         // These offsets are relative to the start of the extent, as its source needs them.
-        let [start, end] = [range.start, range.end].map(|it| it - self.range.start);
+        let [start, end] = [overlap.start, overlap.end].map(|it| it - self.range.start);
         let source = match &self.source {
             Source::Hole => Source::Hole,
             Source::Inline(bytes) => Source::Inline(bytes.slice(start as usize..end as usize)),
             Source::Backup(file, offset) => Source::Backup(Arc::clone(file), offset + start),
         };
-        Self { range, source }
+        Self {
+            range: overlap,
+            source,
+        }
     }
 }
 
@@ -133,11 +139,13 @@ impl BeforeImage {
         for bits in (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).rev() {
             let block_size: u64 = 1 << bits;
             let widened = widened_to(block_size);
+            // Include the preceding block, which a sequential overwrite has just saved.
             let nearby = widened.start.saturating_sub(block_size)..widened.end;
             if self.cost_of_saves(nearby) >= block_size {
                 return self.unsaved(widened);
             }
         }
+        // Too little is saved nearby for any size, so start with the smallest blocks.
         self.unsaved(widened_to(BLOCK_BYTES_MIN))
     }
 
@@ -167,10 +175,12 @@ impl BeforeImage {
                 Source::Hole => data_pages(file, range.clone()).within(range).collect(),
                 Source::Inline(_) | Source::Backup(..) => range.into(),
             };
+            // Compare in parts, to bound the size of the buffers.
             let chunks = compared.chunks(COMPARED_BYTES);
             for part in chunks.iter().flat_map(RangeSet::iter) {
                 let old = reader.read(&extent.slice(&part))?;
                 buffer.resize(old.len(), 0);
+                // If the file has shrunk, the read is short, and the missing pages differ.
                 let count = file.read_at(&mut buffer, part.start)?;
                 different.extend(different_pages(part.start, old, &buffer[..count]));
             }

@@ -89,12 +89,15 @@ pub(crate) fn copy_sparse(source: &File, ranges: &RangeSet, target: &Path) -> io
 /// Copies the file, symbolic link, special file or directory `source` to `target`, with its
 /// metadata, but without the entries of a directory. The copy is built under a temporary name, so
 /// that `target` never refers to an incomplete one.
+///
+/// `source` may be an `O_PATH` descriptor, which is how a symbolic link can be open.
 pub(crate) fn duplicate(source: &File, target: &Path) -> io::Result<()> {
     let stat = Stat::of(source)?;
     let draft = target.with_file_name(format!("{}{:x}", crate::BACKUP_PREFIX, crate::random()));
     match FileType::from_raw_mode(stat.mode) {
         FileType::RegularFile => copy_sparse(source, &(0..u64::MAX).into(), &draft)?,
         FileType::Directory => fs::create_dir(&draft)?,
+        // With an empty path, `readlinkat` reads the link that `source` itself refers to.
         FileType::Symlink => symlink(readlinkat(source, "", [])?, &draft)?,
         special => {
             let device = rustix::fs::fstat(source)?.st_rdev;

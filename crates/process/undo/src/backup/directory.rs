@@ -217,6 +217,8 @@ impl Backups {
     pub(crate) fn take(&self, position: u64) -> Vec<PathBuf> {
         let is_expired = |directory: &mut Arc<BackupDirectory>| directory.position < position;
         let taken = Vec::from_iter(lock(&self.directories).extract_if(.., is_expired));
+
+        // `expired` remembers each returned path until its directory is gone.
         let mut expired = lock(&self.expired);
         expired.retain(|path| path.exists());
         for directory in &taken {
@@ -228,21 +230,22 @@ impl Backups {
         expired.clone()
     }
 
-    /// Finds a backup directory for `file`, which is on `device`, and calls `store` to put the
-    /// backup there. Links and renames work only within a mount, so `store` is called with one
-    /// directory after another until it does not fail with `EXDEV`. New ones are created as
-    /// necessary.
+    /// Finds a backup directory for `file`, which is on `device`, and calls `put_backup` with it.
+    /// Links and renames work only within a mount, so `put_backup` is called with one directory
+    /// after another until it does not fail with `EXDEV`. New directories are created, and recorded
+    /// in the undo log (`journal`), as necessary.
     ///
-    /// The outer error is a failure of the log. The inner error is that of `store`, or the reason
-    /// why no directory could be created.
+    /// The outer error is a failure of the log. The inner error is that of `put_backup`, or the
+    /// reason why no directory could be created.
     pub(crate) fn store<T>(
         &self,
         root: &Root,
         journal: &Journal,
         file: &Location,
         device: u64,
-        mut store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
+        mut put_backup: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
     ) -> Result<io::Result<T>> {
+        // New directories are appended, so those that have failed remain the first candidates.
         let mut tried = 0;
         loop {
             // This lock also keeps two threads from creating a directory concurrently.
@@ -254,7 +257,7 @@ impl Backups {
 
             if let Some(directory) = existing.get(tried) {
                 drop(epoch_start);
-                match store(directory) {
+                match put_backup(directory) {
                     Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
                     result => return Ok(result),
                 }
@@ -302,10 +305,11 @@ fn record_new_directory(root: &Root, journal: &Journal, parent: &Location) -> Re
 /// first: the job's working directory, and then the ancestors of `file` from the top down, because
 /// the job is least likely to rename or delete the upper ones.
 fn candidate_parents(root: &Root, file: &Location, device: u64) -> impl Iterator<Item = Location> {
-    let mut top_down = Vec::from_iter(file.ancestors().skip(1));
+    let directories_above = file.ancestors().skip(1);
+    let mut top_down = Vec::from_iter(directories_above);
     top_down.reverse();
     if file.path().has_root() && !top_down.is_empty() {
-        // Move `/` to the end, because even the superuser's backups do not belong there.
+        // The path is absolute, so the first is `/`. Try that last, even for the superuser.
         top_down.rotate_left(1);
     }
 
@@ -395,8 +399,9 @@ fn delete_entry(directory: &File, entry: &fs::DirEntry) {
         return;
     }
 
-    // Another process may have created files in a directory that the job has deleted, so remove
-    // only Plurix's own from it, which have `BACKUP_PREFIX`. Any other directory is all Plurix's.
+    // A directory with a `BackupName` is one that the job has deleted, and that was moved here.
+    // Another process may have created files in it since, so remove only Plurix's own, which have
+    // `BACKUP_PREFIX`. A directory with any other name was created by Plurix, like all its entries.
     let is_deleted_by_job = BackupName::decode(&name).is_some();
     let prefix = if is_deleted_by_job {
         BACKUP_PREFIX

@@ -1,5 +1,10 @@
 //! Tracks the scratch files that the job leaves behind when it moves to another host, and deletes
 //! these outdated copies if it returns. A *scratch* file is local to one host, as in `/tmp`.
+//!
+//! The `Catalog` is a checkpoint's list of files. A `Scan` compares the undo log, which has the
+//! job's changes after that checkpoint, with this host's disk. It has one *node* for each file or
+//! directory that the log mentions. Its `locate_old_path` takes a path from the checkpoint, and
+//! returns the object's present location and its node, if it has one.
 
 use std::fs;
 use std::time::SystemTime;
@@ -43,7 +48,8 @@ impl Catalog {
 
     /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
     /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
-    /// on this host, and logs the files that now remain on the previous one.
+    /// on this host, and bounds the list of such copies. Then logs the files whose ctime the
+    /// rollback will change, and the files that now remain on the previous host.
     pub(crate) fn clean_up_scratch_copies(
         &mut self,
         context: &Context<'_>,
@@ -84,6 +90,7 @@ impl Catalog {
                 continue;
             }
             let is_path_in_undo_log = scan.locate_old_path(file).node.is_some();
+            // The log may also know the inode under another name.
             if is_path_in_undo_log || scan.changes.get(status.id).is_some() {
                 files.push((file.clone(), status.id));
             }
@@ -112,6 +119,7 @@ impl Catalog {
     fn listed_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
         let mut files = Vec::new();
         for (file, entry) in &self.entries {
+            // A file that the job has only changed counts if the checkpoint has its contents.
             let belongs_to_job = match entry.role {
                 Role::Created => true,
                 Role::Changed => entry.stored.is_some(),
@@ -121,6 +129,8 @@ impl Catalog {
             if !is_disposable || !self.scratch_space.is_scratch(file) {
                 continue;
             }
+
+            // Look for the inode under its present name, which the job may have changed.
             let location = scan.locate_old_path(file).location;
             let present = location.and_then(|location| Status::at(&root.resolve(&location)));
             let is_on_this_host = present.is_some_and(|now| now.id.is_same_inode(entry.status.id));
@@ -136,13 +146,14 @@ impl Catalog {
 /// has not found on this host.
 fn new_files_left_behind(scan: &Scan) -> Vec<(Location, FileId)> {
     let mut files = Vec::new();
-    for (id, node) in scan.changes.iter() {
+    for (node_id, node) in scan.changes.iter() {
         if node.is_new()
-            && !scan.found.contains_key(&id)
+            && !scan.found.contains_key(&node_id)
             && let Some(file_id) = node.id
         {
-            for entry in &node.names {
-                if let Some(location) = scan.changes.location_of(entry) {
+            // With hard links, a file has several names.
+            for name in &node.names {
+                if let Some(location) = scan.changes.location_of(name) {
                     files.push((location, file_id));
                 }
             }
@@ -154,12 +165,15 @@ fn new_files_left_behind(scan: &Scan) -> Vec<(Location, FileId)> {
 /// Returns the name that `file` has got since the checkpoint, if the job has renamed it or a
 /// directory above it.
 fn new_name(scan: &Scan, file: &Location) -> Option<Location> {
+    // Find the nearest ancestor that the undo log mentions, starting with `file` itself.
     let with_node = |ancestor: Location| {
         scan.locate_old_path(&ancestor)
             .node
             .map(|node| (ancestor, node))
     };
     let (recorded_ancestor, node) = file.ancestors().find_map(with_node)?;
+
+    // Replace that prefix of the path with the ancestor's latest path according to the log.
     let mut latest = file.clone();
     latest.on_rename(&recorded_ancestor, &scan.changes.location(node)?);
     (latest != *file).then_some(latest)

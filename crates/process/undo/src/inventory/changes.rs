@@ -2,6 +2,11 @@
 //!
 //! The *inventory* is the list of files that a checkpoint depends on. Changes are queued while the
 //! program runs, and applied to the list during a pause. *Scratch* files are local to one host.
+//!
+//! An `Entry` describes one listed file, with checksums, and possibly with *stored pages*: its
+//! contents in the checkpoint. Its `Role` is `Input`, `Parent` (a directory that scratch files
+//! need), `Changed` or `Created`, in ascending order. *Staged* files were in `TMPDIR` before the
+//! job started, and `unlisted` has the names of those that have no entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -99,6 +104,7 @@ impl Changes {
         // it. That keeps the amortized cost per event constant.
         let limit = (2 * CLOSED_FILES_MAX).max(self.events.len() / 2);
         if self.droppable_events > limit {
+            // Drop the oldest droppable events, until `CLOSED_FILES_MAX` of them remain.
             self.events.retain(|event| {
                 let is_dropped = !event.is_scratch && self.droppable_events > CLOSED_FILES_MAX;
                 if is_dropped {
@@ -288,6 +294,8 @@ impl Files {
                 file.output = Some(stream);
             }
         }
+
+        // Add what the program has done so far to the files that it can write.
         for (location, file) in &mut used {
             if file.access & S_IWUSR != 0 {
                 self.add_write_history(location, file);
@@ -315,6 +323,8 @@ impl Files {
         };
         let state = self.recorder.state();
         used.uses_locks = state.other_writers.uses_locks(id);
+        // `changes` has the objects that the program has touched since the last checkpoint. It
+        // *claims* an existing file before its first change.
         used.role = match state.changes.get(id) {
             Some(node) if node.is_new() => Role::Created,
             Some(node) if node.is_claimed_or_new() => Role::Changed,
@@ -331,6 +341,7 @@ impl Entry {
         let id = self.status.id;
         let was_mapped = self.usage == Usage::MappedForWriting;
         let written = changes.written.get(&id);
+        // With page tracking, the modified pages of a mapped file are reported separately, later.
         let has_page_tracking = changes.tracked.contains(&id);
         if was_mapped && !has_page_tracking {
             // Stores to a mapping are not intercepted, so any byte may have changed.
@@ -370,6 +381,7 @@ impl Inventory {
         used: BTreeMap<Location, Used>,
         directories: Vec<Location>,
     ) {
+        // A restore must know which link counts include the backups of deleted names.
         self.catalog.backed_up.extend(&changes.backed_up);
         for QueuedEvent { event, .. } in std::mem::take(&mut changes.events) {
             self.catalog.apply_event(event);
@@ -385,6 +397,8 @@ impl Inventory {
             entry.apply_use(used);
         }
         self.catalog.remove_unneeded_entries();
+
+        // The next update of the checksums needs to know which bytes the program has written.
         self.written.push(changes.written);
     }
 
@@ -423,18 +437,19 @@ impl Catalog {
     }
 
     /// Reduces the list to the files that a checkpoint depends on: those that are open, that the
-    /// program has written, or that were in `TMPDIR` at its start (staged).
+    /// program has written, or that are staged, and the directories that scratch files need.
     fn remove_unneeded_entries(&mut self) {
         self.entries.retain(|file, entry| {
             // `/proc`, `/sys` and the job's directory itself have nothing to restore.
             if scratch_space::is_generated(file) || file.is_root() {
                 return false;
             }
-            // Other programs may clear a permanent cache at any time, so the job cannot rely on it.
+            // Other programs may clear a cache such as `~/.cache` at any time, so the job cannot
+            // rely on it. One in a temporary directory is listed like other scratch files.
             let is_in_permanent_cache =
                 || scratch_space::is_cache(file) && !self.scratch_space.is_temporary(file);
-            let is_result = entry.role != Role::Input && !is_in_permanent_cache();
-            entry.usage != Usage::Closed || is_result || entry.is_staged
+            let is_written_or_parent = entry.role != Role::Input && !is_in_permanent_cache();
+            entry.usage != Usage::Closed || is_written_or_parent || entry.is_staged
         });
     }
 
@@ -453,7 +468,9 @@ impl Catalog {
     /// below a renamed directory. They count as changed afterwards, and `to` is listed even if
     /// `from` was not.
     fn rename(&mut self, from: &Location, to: &Location) {
+        // Staged files without an entry follow the rename too.
         self.unlisted.on_rename(from, to);
+
         let entries = &mut self.entries;
         let entries_below = entries.extract_if(from.descendants(), |_, _| true);
         let mut moved = Vec::from_iter(entries_below);

@@ -32,15 +32,19 @@ impl InodeNumbers {
             let Some(restored_entry) = restored.entries.get(file) else {
                 continue;
             };
+            // Skip a file that the restore has not found, one on standard output or standard error,
+            // and an input that belongs to the host's operating system.
             let real_now = restored_entry.status.id;
             let is_missing = real_now.inode == 0;
             let is_standard_stream = saved_entry.output.is_some();
             if is_missing || is_standard_stream || saved_entry.is_system(file) {
                 continue;
             }
+
             // An earlier restore may already have translated the number that the program has seen.
             let real_at_checkpoint = device_and_inode(saved_entry.status.id);
             let [seen_device, seen_inode] = saved.numbers.translate(real_at_checkpoint);
+            // A new device number alone is not hidden.
             if real_now.inode != seen_inode {
                 visible.insert(device_and_inode(real_now), [seen_device, seen_inode]);
             }

@@ -7,6 +7,8 @@
 //!
 //! The `Catalog` is the list of these files, with one `Entry` for each name. A *scratch* file is
 //! in scratch space, and thus local to one host. A *staged* file was in `TMPDIR` before the job.
+//! An entry is *touched* if the program has changed the file since its metadata was read, and
+//! *suspect* if that metadata was found to be outdated while the program ran.
 //!
 //! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
 //! latest changes are examined during the pause ([`Inventory::capture`]).
@@ -186,14 +188,17 @@ impl Entry {
             _ => return false,
         };
         self.set_status(Status::of(&metadata));
-        // A scratch file is local to this host, so checkpoints contain it. A file that the program
-        // only reads qualifies only in a temporary directory, and not on any other local disk.
-        self.is_scratch = self.output.is_none()
+
+        // Standard output and standard error never count as scratch files. An input counts only in
+        // a temporary directory, whereas a written file may also be on another local disk.
+        let is_standard_stream = self.output.is_some();
+        self.is_scratch = !is_standard_stream
             && match self.role {
                 Role::Input => scratch_space.is_temporary(location),
                 Role::Parent => true,
                 Role::Changed | Role::Created => scratch_space.is_scratch(location),
             };
+        // The owner matters only in scratch space, which is shared with other users.
         self.is_own = self.is_scratch && is_own(&path);
         if metadata.is_symlink() {
             self.target = fs::read_link(&path).unwrap_or_default().into();
@@ -311,6 +316,7 @@ impl Catalog {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_open = entry.usage != Usage::Closed;
             if entry.is_touched || entry.is_suspect || is_open {
+                // This returns `false` if the file is gone or no longer needed.
                 entry.refresh(root, scratch_space, file)
             } else {
                 true
@@ -338,6 +344,7 @@ impl Catalog {
         } = self;
         let mut missing = BTreeSet::new();
         for (file, entry) in entries.iter() {
+            // Files of the operating system are never re-created on disk, so they need no parents.
             if entry.is_scratch && !entry.is_system(file) {
                 // Ascend until a listed directory, `/` or the job's directory is reached.
                 let is_missing = |directory: &Location| {
@@ -352,7 +359,8 @@ impl Catalog {
                 role: Role::Parent,
                 ..Entry::default()
             };
-            if entry.refresh(root, scratch_space, &parent) {
+            let is_needed = entry.refresh(root, scratch_space, &parent);
+            if is_needed {
                 entries.insert(parent, entry);
             }
         }
@@ -428,12 +436,15 @@ impl Inventory {
             entry.is_suspect = !is_up_to_date;
         }
         self.update_checksums(SURVEY_BYTES_MAX);
+
+        // Collect the changed pages of the files that the checkpoint contains. The running program
+        // may move a file, so errors in reading those pages are tolerated.
         self.pages.is_paused = false;
         self.update_pages();
     }
 
-    /// Completes the list of files that a checkpoint depends on while the program is paused, and
-    /// returns the copy that the checkpoint stores.
+    /// Completes the list of files that a checkpoint depends on while the program is paused,
+    /// including their checksums and contents. Returns the copy that the checkpoint stores.
     pub(super) fn capture(&mut self, host: &dyn Host) -> Catalog {
         self.catalog.refresh_outdated_entries(&self.root);
         self.catalog.trim_backed_up_inodes();
@@ -447,6 +458,8 @@ impl Inventory {
         let file_count = self.written.iter().map(|files| files.len()).sum();
         crate::checkpoint_files::discard(std::mem::take(&mut self.written), file_count);
 
+        // Collect the changed pages of the files that the checkpoint contains, and warn if it must
+        // omit a scratch file. During the pause, an error in reading those pages is a failure.
         self.pages.is_paused = true;
         self.update_pages();
         self.pages.warn_if_incomplete(host);
@@ -459,7 +472,8 @@ impl Inventory {
     fn update_checksums(&mut self, mut budget: u64) {
         let is_retained = self.catalog.retention_filter();
         let mut files = Vec::from_iter(self.catalog.entries.iter_mut().filter(|(_, entry)| {
-            // A file that was merely in `TMPDIR` at the job's start (staged) is never compared.
+            // Skip the entries that the checkpoint will drop to bound its list, and the staged
+            // files that the program does not use, which a restore never compares.
             is_retained(entry)
                 && entry.status.kind() == libc::S_IFREG
                 && !entry.is_unused_staged_file()
@@ -477,8 +491,8 @@ impl Inventory {
                 continue;
             }
             // Errors are ignored, because a file without checksums is compared by its metadata.
-            let open = || open(&self.root.resolve(file), id, OFlags::RDONLY);
-            let _ = entry.checksums.update(open, size, &mut budget);
+            let open_file = || open(&self.root.resolve(file), id, OFlags::RDONLY);
+            let _ = entry.checksums.update(open_file, size, &mut budget);
         }
     }
 
@@ -506,6 +520,7 @@ impl Inventory {
             self.root.describe(example),
             host_name.trim(),
         );
+        // If a restore has mounted a substitute for a scratch directory, the files are in there.
         if let Some(directory) = scratch_directories::mounted_directories(&self.root).next() {
             warning += &format!(", in {}", directory.display());
         }

@@ -1,4 +1,7 @@
 //! Checks that the [output files](crate::output_files) still have what the job has written to them.
+//!
+//! They are the regular files on standard output and standard error. An `Entry` describes a file at
+//! the checkpoint, and `Present` describes it now. A `Scan` has the job's changes in between.
 
 use super::checksums::Likeness;
 use super::verdict::{GROWN_SINCE_OLD_COPY, Present};
@@ -28,15 +31,18 @@ impl Recovery {
         }
         for (file, entry) in &self.catalog.entries {
             let Some(present) = find_output(root, scan, entry) else {
+                // The entry is not an output file, or its stream has no file now.
                 continue;
             };
             let name = root.describe(&present.location);
-            // If this is an old copy of a finished job, the additional output is its final result.
+            // The user may be resuming an old checkpoint of a job that has finished since. The
+            // additional output is then its final result, which a rollback would destroy.
             if self.job_may_have_ended && present.status.size > entry.status.size {
                 conflicts.push(format!("{name}: {GROWN_SINCE_OLD_COPY}"));
             } else if is_intact(root, entry, &present)? {
                 continue;
             } else if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
+                // The checkpoint has the contents, and the file is small enough to be rewritten.
                 self.truncated.push(file.clone());
             } else {
                 conflicts.push(format!(
@@ -78,12 +84,13 @@ fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present
     let stream = entry.output?;
     let output = root.outputs[stream].as_ref()?;
     let location = output.location(root)?;
-    let node = scan.find_by_identity(output.id);
+    let node_id = scan.find_by_identity(output.id);
     Some(Present {
         status: Status::at(&root.resolve(&location)).unwrap_or_default(),
-        // Set if the job has changed the file after the checkpoint.
-        restored_state: node.and_then(|id| scan.changes[id].claim.as_deref()),
+        // If the job has changed the file after the checkpoint, `claim` has its saved old state.
+        restored_state: node_id.and_then(|id| scan.changes[id].claim.as_deref()),
         location,
+        // The value does not matter, because only the size and the contents are compared.
         is_in_undo_log: true,
     })
 }

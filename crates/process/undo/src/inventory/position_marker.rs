@@ -1,8 +1,8 @@
 //! Detects that a job is resumed from an older copy of its heap.
 //!
 //! Such a heap lacks the undo records of the later changes, which look like those of another
-//! process. A hidden file in the job's directory therefore has the position that the log has
-//! reached.
+//! process. A hidden file in the job's directory, the *marker*, therefore has the position that the
+//! undo log has reached. The *heap* is the storage that holds the job's checkpoints and that log.
 
 use std::fs::{self, File};
 use std::io;
@@ -153,14 +153,15 @@ impl Marker {
         Ok(())
     }
 
-    /// Syncs the undo log. If the job has a marker, the hidden file by which a resume detects an
-    /// outdated copy of the log, also writes the log's end position to it and syncs it.
+    /// Makes the undo log durable after the job's files have been synced. If the job has a marker,
+    /// also writes the log's end position to it, however recent the last write was, and syncs it.
     pub(crate) fn complete(&self, root: &Root, journal: &Journal) -> Result<()> {
         let position = journal.sync()?;
         if self.exists() {
             self.write(root, position);
         }
-        if std::mem::take(&mut lock(&self.0).is_unsynced) {
+        let needs_sync = std::mem::take(&mut lock(&self.0).is_unsynced);
+        if needs_sync {
             // An error is ignored, because a marker that lags behind only weakens the detection.
             let _ = Self::open(root).and_then(|file| file.sync_data());
         }

@@ -2,6 +2,8 @@
 //!
 //! A *scratch* file or directory is local to one host. When the job moves, the copy on its former
 //! host is *abandoned*. A *draft* is a re-created file that still has a hidden, temporary name.
+//! The `Catalog` is the checkpoint's list of files, with one `Entry` for each name. A restore first
+//! *rolls back* the job's changes after the checkpoint, and then re-creates what is still missing.
 //!
 //! Temporary directories are shared with other users and jobs. A file is therefore only removed if
 //! the job knows its inode, a name is only taken if it is free, and a directory that belonged to
@@ -44,8 +46,8 @@ pub(crate) enum Relocation {
 }
 
 impl Catalog {
-    /// Updates this checkpoint's list of files with a `relocation`: the record that a restore from
-    /// it has left scratch files behind on another host, re-created them, or rolled them back.
+    /// Updates the checkpoint's list of files with what a restore has done to some of them.
+    /// `relocation` names the files, which were abandoned, re-created or rolled back.
     pub(super) fn apply_relocation(&mut self, relocation: &Relocation) {
         let (Relocation::Abandoned(files, _)
         | Relocation::Recreated(files)
@@ -56,6 +58,7 @@ impl Catalog {
                 entry.status.changed = None;
             }
             match relocation {
+                // Only the ctime is affected.
                 Relocation::RolledBack(_) => {}
                 Relocation::Abandoned(_, time) => {
                     // Remember the copy and the time, so that it is recognized as outdated if the
@@ -147,11 +150,11 @@ impl Catalog {
     }
 
     /// Creates the checkpoint's scratch directories that this host lacks, and returns them. They
-    /// have mode 0700 until the caller has filled them.
+    /// have mode 0700 until the caller has filled them. Also logs that the job uses the scratch
+    /// directories again that it has once abandoned.
     fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
         let root = context.root;
         let mut created = Vec::new();
-        let mut in_use_again = Vec::new();
         for (location, entry) in self.scratch_directories() {
             let exists = entry.verify_directory(root, location)?;
             if !exists {
@@ -159,8 +162,10 @@ impl Catalog {
                 created.push(location.clone());
             }
         }
-        // A directory that the job has once left behind is deleted as an outdated copy when it is
-        // found. Log its present inode as re-created, so that the one in use is spared.
+
+        // A later restore would delete an abandoned directory as an outdated copy. Logging its
+        // present inode as re-created removes that inode from the list of such copies.
+        let mut in_use_again = Vec::new();
         for (location, _) in self.scratch_directories() {
             if self.abandoned.contains_key(location) {
                 let now = Status::at(&root.resolve(location)).unwrap_or_default();
@@ -172,11 +177,11 @@ impl Catalog {
     }
 
     /// Gives each listed file the identity that it has after the restore, and makes the next
-    /// checkpoint examine and store it again.
+    /// checkpoint examine and store it again. Also marks a database, that is, a file written under
+    /// locks, as shared with other processes if its modification time has changed.
     fn refresh_identities(&mut self, files: &Files) {
         for (file, entry) in &mut self.entries {
             let now = Status::at(&files.root.resolve(file)).unwrap_or_default();
-            // A database that has changed while the job was down has other writers.
             let is_database = entry.uses_locks;
             if is_database && now.modified != entry.status.modified {
                 files.recorder.state().other_writers.mark_contended(now.id);
@@ -299,6 +304,7 @@ impl Recovery {
             }
             let exists = entry.verify_directory(root, location)?;
             let is_made_by_program = entry.role != Role::Parent;
+            // If its parent is missing too, the directory has to wait until after the rollback.
             if !exists && !is_made_by_program && root.resolve(&location.parent()).exists() {
                 create_or_mount_directory(root, location)?;
             }
@@ -316,7 +322,9 @@ impl Recovery {
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let root = context.root;
         let new_directories = self.catalog.recreate_directories(context)?;
-        // Put back each SQLite write-ahead log that another process has merged and deleted.
+
+        // Another process may have merged an SQLite write-ahead log into its database and deleted
+        // it. Put the log back from `backup`, a hard link that the checkpoint has made.
         for MergedLog { log, backup, .. } in &self.merged_logs {
             let linked = fs::hard_link(backup, root.resolve(log));
             linked.context(format_args!("re-create {}", root.describe(log)))?;
@@ -364,6 +372,9 @@ impl Recovery {
     /// Ends a restore: updates the list of files to what is now on disk, and hands it to `files` as
     /// the basis of the next checkpoint. `saved` is the unmodified list from the restored
     /// checkpoint.
+    ///
+    /// Also informs `files` of what has changed while the job was down: merged SQLite logs, files
+    /// that are lost from `TMPDIR`, and inode numbers. `policy` may accept the lost files.
     pub(crate) fn finish(mut self, files: &mut Files, policy: &Policy, saved: &Catalog) {
         self.catalog.refresh_identities(files);
         if !self.merged_logs.is_empty() {
@@ -412,7 +423,8 @@ impl Recovery {
             let _ = fs::remove_file(&draft);
             drafts.push(draft.clone());
 
-            // Names that were hard links to one file must be so again.
+            // Names that were hard links to one file must be so again. `insert` returns a surviving
+            // name or an earlier draft of the same file, if there is one.
             let other_link = existing_paths.insert(entry.status.id, draft.clone());
             if let Some(other_link) = other_link {
                 fs::hard_link(other_link, &draft).context(format_args!("re-create {name}"))?;

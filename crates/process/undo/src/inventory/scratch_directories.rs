@@ -1,4 +1,7 @@
 //! Creates a missing scratch directory, or mounts another one in its place if that is forbidden.
+//!
+//! A *scratch* directory, such as `TMPDIR`, is local to one host, so a job that moves to another
+//! host needs it re-created. A *substitute* is a temporary directory that is mounted at its path.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -72,7 +75,7 @@ pub(super) fn create_or_mount_directory(root: &Root, location: &Location) -> Res
 }
 
 /// Makes `target`, a directory that the user may not create, available by mounting a private
-/// temporary directory there. `root.graft` performs the mount. Returns whether that has succeeded.
+/// temporary directory there. Returns whether that has succeeded.
 fn mount_substitute(root: &Root, target: &Path) -> bool {
     // The name depends only on the job and on `target`, so that each execution finds the same one.
     let checksum = crc32fast::hash(target.as_os_str().as_encoded_bytes());
@@ -81,10 +84,13 @@ fn mount_substitute(root: &Root, target: &Path) -> bool {
         .iter()
         .map(|parent| parent.join(format!("{prefix}{checksum:x}")));
     // Create the directory, or reuse the one from an earlier execution on this host.
-    let is_usable =
+    let create_or_reuse =
         |path: &PathBuf| create_directory(path).is_ok() || (!path.is_symlink() && is_own(path));
-    match (candidates.find(is_usable), root.graft) {
-        (Some(source), Some(graft)) => graft(&source, target).is_ok(),
+    let substitute = candidates.find(create_or_reuse);
+
+    // `root.graft` is the function that mounts a directory, if this crate's user has supplied one.
+    match (substitute, root.graft) {
+        (Some(source), Some(mount)) => mount(&source, target).is_ok(),
         _ => false,
     }
 }

@@ -1,4 +1,7 @@
 //! Decides which files belong to one host.
+//!
+//! The *job's directory* (`Root`) is the working directory in which the job was started. A
+//! `Location` is a path that is relative if it is below that directory, and absolute otherwise.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder};
@@ -62,8 +65,10 @@ pub(crate) struct ScratchSpace {
 impl ScratchSpace {
     /// Finds the scratch space of a program: the temporary directories that are local to this host,
     /// so that their files must move with the job. These are the standard ones such as `/tmp`, and
-    /// those that `environment` names in variables such as `TMPDIR`.
+    /// those that `environment` names in variables such as `TMPDIR`. First creates the named ones
+    /// that have an absolute path.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
+        // The default location is the empty relative path.
         let job_directory = root.resolve(&Location::default());
         // A directory on a file server does not count, because other hosts see it too.
         let locate_if_local = |path: &OsStr| {
@@ -74,13 +79,14 @@ impl ScratchSpace {
         let named_paths = environment
             .iter()
             .filter_map(|variable| temporary_directory_in(variable));
-        // Create the named directories, because the launcher's `TMPDIR` may exist only on its own
-        // host. An error is ignored here, since the program gets its own when it uses the
-        // directory.
+
+        // The environment may come from another host, so its `TMPDIR` may not exist here yet. An
+        // error is ignored, since the program gets its own error when it uses the directory.
         for path in named_paths.clone().filter(|path| path.starts_with(b"/")) {
             let path = OsStr::from_bytes(path);
             let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);
         }
+
         let standard = TEMPORARY.iter().map(OsStr::new);
         Self {
             named: named_paths

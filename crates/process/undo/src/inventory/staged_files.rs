@@ -1,6 +1,10 @@
 //! *Staged* files: those that are in the user's own `TMPDIR` when the job starts. They may be its
 //! inputs, so they move with it. They may also belong to other jobs, so their contents are not
 //! checked, and a missing one stops the job only when the program looks for it.
+//!
+//! The `Catalog` is a checkpoint's list of files. A *listed* file has an `Entry` in it. Of an
+//! *unlisted* staged file it has only a checksum of the name, which suffices to notice its loss. A
+//! staged file is *unused* if the program has not changed it and does not have it open.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::replace;
@@ -94,17 +98,18 @@ impl Names {
 }
 
 impl Files {
-    /// Adds the staged files, which are those already in `TMPDIR` when the program starts, to the
-    /// list of files that move with the job. The first start also logs their names, so that a
-    /// restart without a checkpoint notices if they are lost.
+    /// Adds the staged files to the catalog, so that they move with the job. Called whenever the
+    /// program starts from its beginning, without a checkpoint. Also writes their names to the undo
+    /// log, unless an earlier start has done so, so that a restart notices if they are lost.
     pub(crate) fn add_staged(&mut self) -> Result<()> {
         let mut inventory = self.inventory.lock();
         let lost = self.recorder.state().lost_staged_files.clone();
-        // Of the names that an earlier start has logged, only the lost ones must be remembered,
-        // because the existing ones are found again below.
+        // So far, `unlisted` has the names that an earlier start has logged, if any. Only the lost
+        // ones must stay in it, because the scan below finds the existing ones again.
         let logged_earlier = replace(&mut inventory.catalog.unlisted, lost);
-        let names = inventory.add_staged(&*self.recorder.host);
+        let names = inventory.scan_staged_files(&*self.recorder.host);
         drop(inventory);
+
         if logged_earlier.is_empty() && !names.is_empty() {
             self.recorder
                 .journal
@@ -162,10 +167,10 @@ fn belongs_to_plurix(file: &Path) -> bool {
 }
 
 impl Inventory {
-    /// Walks the user's own `TMPDIR` at the job's start, and adds the files in it (the staged
-    /// files) to the list for checkpoints, because they may be inputs that must move with the job.
-    /// Returns their names. Warns if there are too many or too large ones to store.
-    fn add_staged(&mut self, host: &dyn Host) -> Names {
+    /// Walks the user's own `TMPDIR` at the job's start, and adds the user's files in it to the
+    /// catalog: as listed files up to `FILES_MAX`, and then as unlisted ones. Returns the names of
+    /// both kinds. Warns if the files are too many or too large for checkpoints to store.
+    fn scan_staged_files(&mut self, host: &dyn Host) -> Names {
         let mut names = Names::default();
         let mut has_omitted = false;
         // Search breadth-first, and visit at most `NAMES_MAX` files.
@@ -186,9 +191,11 @@ impl Inventory {
             } else {
                 let entry = self.add_staged_entry(&file);
                 if is_directory {
+                    // A restore re-creates a directory with this role for the files below it.
                     entry.role = Role::Parent;
                 }
             }
+            // The walk starts with `TMPDIR`, but only its contents belong in the result.
             let is_tmpdir_itself = self.catalog.scratch_space.named.contains(&file);
             if !is_tmpdir_itself {
                 names.insert(&file);
@@ -211,13 +218,15 @@ impl Inventory {
         names
     }
 
-    /// Returns the temporary directories that the environment names, apart from those in or above
-    /// the job's directory, and those for all users, such as `/tmp`.
+    /// Returns the directories to search for staged files: those that variables such as `TMPDIR`
+    /// name. Omits a directory that is in or above the job's working directory, or that all users
+    /// share, such as `/tmp`.
     fn private_temporary_directories(&self) -> VecDeque<Location> {
         let scratch_space = &self.catalog.scratch_space;
         let job_directory = self.root.path().unwrap_or_default();
         let mut directories = VecDeque::from(scratch_space.named.clone());
         directories.retain(|directory| {
+            // A location is relative exactly if it is inside the job's working directory.
             let is_inside_job = !directory.path().has_root();
             let is_above_job = job_directory.starts_with(directory.path());
             !is_inside_job && !is_above_job && !scratch_space.standard.contains(directory)
@@ -252,9 +261,9 @@ impl Catalog {
 }
 
 impl Recovery {
-    /// Drops the missing staged files that the restore cannot or should not re-create from the
-    /// checkpoint's list. Staged files were in `TMPDIR` at the job's start, and may belong to other
-    /// jobs. Only their names remain (`unlisted`), so that the job stops if it looks for one.
+    /// Makes each missing, unused staged file unlisted if the checkpoint lacks its contents, or if
+    /// another process has deleted it on purpose. The restore then neither re-creates the file nor
+    /// fails because of it, and the job stops only if the program looks for it.
     pub(super) fn drop_lost_staged_files(&mut self, root: &Root) {
         let surviving_directories = self.catalog.surviving_temporary_directories(root);
         // In reverse order, a directory is examined after its children.
@@ -265,7 +274,9 @@ impl Recovery {
             if !entry.is_unused_staged_file() || !is_missing() {
                 continue;
             }
-            // A directory stays for its listed children, and the rollback undoes the job's changes.
+
+            // A directory must stay listed as long as files below it are. A file that the job
+            // itself has renamed or deleted is not lost, because the rollback brings it back.
             let has_children = self
                 .catalog
                 .entries
@@ -275,6 +286,7 @@ impl Recovery {
             if has_children || self.is_renamed_or_deleted(&file) {
                 continue;
             }
+
             // If `TMPDIR` has survived, the file was not lost with a host, but deleted on purpose.
             let was_deleted_by_other = file
                 .ancestors()

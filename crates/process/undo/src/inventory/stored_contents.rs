@@ -2,6 +2,11 @@
 //!
 //! Each stored file gets a range of *addresses*, at which the checkpoint holds its pages. A page is
 //! *dirty* if it may have changed since it was last stored.
+//!
+//! The *catalog* lists the files that the job depends on. A *scratch* file is local to one host, so
+//! it must move with the job. A *system* file is part of the operating system, and is only read. An
+//! *output* file is on standard output or standard error. A *staged* file was in `TMPDIR` at the
+//! job's start, and is *unused* if the program has not changed it and does not have it open.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -40,13 +45,15 @@ impl Stored {
     /// memory. `allocated` counts the bytes reserved so far, and is advanced. The whole file starts
     /// out dirty, so that it is stored completely.
     fn allocate(allocated: &mut u64, size: u64) -> Self {
-        // A file that outgrows its addresses is stored again, so a large one gets ample room. Small
-        // ones are packed, because sparse addresses waste space in the checkpoint's storage.
+        // A file that outgrows its addresses is stored again, so a large one gets as many as all
+        // stored files together may have bytes. Small ones are packed, because sparse addresses
+        // waste space in the checkpoint's storage.
         let minimum_reservation = if size > SMALL_BYTES_MAX {
             TOTAL_BYTES_MAX
         } else {
             PAGE_BYTES
         };
+        // `NAMED_FILES` is the first address for files, far above the program's memory.
         let start = NAMED_FILES + *allocated;
         *allocated += size.next_power_of_two().max(minimum_reservation);
         Self {
@@ -212,21 +219,26 @@ impl Entry {
 }
 
 impl Inventory {
-    /// Decides which of the listed files the checkpoint contains, within its size limits, and gives
-    /// each a range of addresses. Collects their changed pages, which `take_pages` reports.
+    /// Decides which files of the catalog the checkpoint stores, within its size limits, and gives
+    /// each a range of addresses. Collects their dirty pages, which `take_pages` reports. Notes in
+    /// `omitted` a scratch file that could not be stored, for a later warning.
     pub(super) fn update_pages(&mut self) {
         let pages = &mut self.pages;
         pages.sources.clear();
         pages.omitted = None;
         let mut remaining_bytes = TOTAL_BYTES_MAX;
-        // Files that were merely in `TMPDIR` at the job's start have a smaller limit of their own.
+        // Unused staged files may belong to other jobs, so they also have a smaller limit.
         let mut remaining_staged_bytes = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let size = entry.status.size;
-            // A file keeps its addresses unless it has outgrown them, or is skipped below.
+            // Taking `entry.stored` marks the file as not stored, in case it is skipped below.
+            // Otherwise it keeps its `previous` addresses, unless it has outgrown them.
             let fits = |stored: &Stored| size <= stored.addresses.end - stored.addresses.start;
             let previous = entry.stored.take().filter(fits);
+
+            // Skip files that need not be stored.
             let is_wanted = match entry.output {
+                // An output file is stored because a command that resumes the job may truncate it.
                 Some(_) => self.is_resumable && entry.is_output_worth_storing(),
                 None => entry.is_worth_storing(file),
             };
@@ -240,6 +252,7 @@ impl Inventory {
             }
             remaining_staged_bytes -= staged_size;
 
+            // Skip files that cannot be stored. Holes do not count toward the total size.
             let mut stored =
                 previous.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
             let path = self.root.resolve(file);

@@ -1,6 +1,11 @@
 //! Decides what a restore does with one file of the checkpoint. It performs no I/O.
 //!
 //! The metadata settles most cases. Only for the others are the contents compared.
+//!
+//! An `Entry` is the checkpoint's description of a file. The *rollback* is the part of a restore
+//! that undoes the job's own changes since the checkpoint, which the *undo log* records. Verdicts
+//! precede it. A *scratch* file is local to one host, as in `/tmp`, and any other is *permanent*. A
+//! *system* file is part of the operating system. A *log* is a file to which the program appends.
 
 use super::checksums::Likeness;
 use super::{Entry, RangeLock, Role, Status};
@@ -106,7 +111,8 @@ impl Comparison<'_> {
                 REFUSE_OTHER_FILE
             });
         }
-        // If this is an old copy of a finished job, the larger file is its final result.
+        // The user may be resuming a backup of a job that has since finished. The larger file is
+        // then the job's final result, which must not be overwritten.
         if self.has_grown() && self.job_may_have_ended {
             return Some(Verdict::Refuse(GROWN_SINCE_OLD_COPY));
         }
@@ -114,16 +120,19 @@ impl Comparison<'_> {
             return Some(self.judge_closed_file());
         }
 
-        // A new ctime suggests another writer, unless the rollback itself restores the file.
+        // Keep the file unread if its inode, mtime, size and ctime are as at the checkpoint. The
+        // ctime may differ if the job has changed the file itself, and the rollback restores it.
         let is_ctime_explained = present.restored_state.is_some() || now.changed == then.changed;
         let looks_unchanged = self.is_same_inode() && self.has_same_time() && now.size == then.size;
         (looks_unchanged && is_ctime_explained).then_some(Verdict::Keep)
     }
 
-    /// Judges a file that the program had closed at the checkpoint. The program has nothing of it
-    /// cached, so a change causes only a warning.
+    /// Judges a permanent file that the program had closed at the checkpoint. The program has
+    /// nothing of it cached, so a change causes only a warning.
     fn judge_closed_file(&self) -> Verdict {
         let Self { entry, present, .. } = *self;
+        // The size must match. So must the mtime, unless the user has copied the job's directory.
+        // The inode may differ.
         let is_same_or_copy = self.may_be_copy() && present.status.size == entry.status.size;
         // Other processes may append to a log.
         let is_intact_log =
@@ -136,10 +145,14 @@ impl Comparison<'_> {
     }
 
     /// Decides whether the restored program can use a regular file whose metadata was inconclusive.
-    /// `likeness` is the result of comparing it with the checkpoint's checksums.
+    ///
+    /// `likeness` is the result of comparing the file with the checkpoint's checksums. Two results
+    /// are partial matches. `SamplesEqual`: no difference was found, but some blocks have no
+    /// checksum. `OwnPartsEqual`: only the bytes that the program has written are unchanged.
     pub(super) fn judge_contents(&self, likeness: Likeness) -> Verdict {
         let Self { entry, present, .. } = *self;
-        // If this host has another version of a system file, the program gets the checkpoint's.
+        // If this host has another version of a system file, the program gets a private copy of the
+        // version that the checkpoint has `stored`, unless the job has touched the file since.
         let can_substitute =
             entry.is_system(self.file) && entry.stored.is_some() && !present.is_in_undo_log;
         if can_substitute && (likeness != Likeness::Equal || self.has_grown()) {
@@ -220,6 +233,7 @@ pub(super) fn judge_missing(
     entry: &Entry,
     has_directory: impl Fn() -> bool,
 ) -> Verdict {
+    // A regular file can be re-created only if the checkpoint has its contents.
     if entry.can_be_recreated() {
         // The host's operating system is never modified.
         if entry.is_system(file) {
@@ -229,14 +243,17 @@ pub(super) fn judge_missing(
         if entry.is_scratch || has_directory() {
             return Verdict::Recreate;
         }
+        // The directory is missing too, but a copy suffices for a file that is only read.
         if entry.role == Role::Input {
             return Verdict::Substitute;
         }
     } else if entry.is_closed_permanent_file() && (file.path().is_relative() || has_directory()) {
-        // The program had closed the file, and this host sees its directory or the job's. So the
-        // user has probably moved a finished result away.
+        // The file was in the job's directory (its path is relative), or its own directory still
+        // exists. So this host sees the file system, and the user has probably moved a finished
+        // result away.
         return Verdict::Warn;
     }
+    // The program needs the file, and the restore has no way to provide it.
     Verdict::Refuse("the program has written it, but this host does not see it")
 }
 

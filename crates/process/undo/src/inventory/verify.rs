@@ -2,6 +2,15 @@
 //!
 //! A change to a file that the program has open is a conflict, because the program may have cached
 //! the contents. A closed file may be changed or removed, as it could be while the program runs.
+//!
+//! The `Catalog` is the checkpoint's list of files. The *rollback* undoes the job's own changes
+//! since the checkpoint, which the *undo log* records. The log has a *node* for each object that it
+//! mentions, with a *claim* if the job has changed it: its state at the checkpoint. A `Scan` tells
+//! where these objects are now, and a `Plan` has the exceptions that the rollback leaves alone.
+//!
+//! `Root` is the job's working directory, and locations below it are relative. The job's `--dir` is
+//! another directory, which holds its checkpoints and its undo log. A *scratch* file is local to
+//! one host, as in `/tmp`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -73,6 +82,7 @@ impl Catalog {
         let is_result =
             |file: &Location| file.path().is_relative() && !self.scratch_space.is_temporary(file);
         let mut before_checkpoint = self.entries.iter();
+        // The claimed objects are those that existed at the checkpoint, and were changed since.
         let mut after_checkpoint = changes
             .claimed()
             .filter_map(|(id, _)| changes.old_location(id));
@@ -89,13 +99,14 @@ impl Catalog {
 
 impl Recovery {
     /// Fails if the job is resumed from an outdated copy of its `--dir`, whose undo log lacks the
-    /// latest changes to files. The marker, a hidden file in the working directory, reveals that by
-    /// a position beyond the end of the log. `--on-conflict` overrides the check.
+    /// latest changes to files. `--on-conflict` overrides the check.
     pub(crate) fn check_log_is_latest(
         root: &Root,
         policy: &Policy,
         snapshot: &Snapshot,
     ) -> Result<()> {
+        // The marker is a hidden file in the working directory, with the position that the log has
+        // reached. An outdated log ends before that position. Without a marker, nothing is known.
         let is_log_complete =
             Marker::read(root)?.is_none_or(|position| position <= root.history.log_end);
         if is_log_complete || policy.on_conflict != OnConflict::Stop {
@@ -116,9 +127,10 @@ impl Recovery {
         )))
     }
 
-    /// Starts a restore of the files that the checkpoint lists. Applies what earlier restores have
-    /// noted in `log`, and prepares the scratch directories. Fails if this host does not see the
-    /// directory with the job's results.
+    /// Starts a restore of the files that the checkpoint (`snapshot`) lists. Brings a copy of its
+    /// catalog up to date with the notes in the undo `log` and with what other processes have
+    /// deleted, and prepares the scratch directories. Fails if this host does not see the directory
+    /// with the job's results.
     pub(crate) fn new(context: &Context<'_>, log: &Log) -> Result<Self> {
         let Context { root, snapshot, .. } = *context;
         let changes = &log.changes;
@@ -132,13 +144,18 @@ impl Recovery {
                 && !root.is_unrelated,
             ..Self::default()
         };
+
+        // Notes are facts from after the checkpoint that a rollback does not undo.
         for note in &log.notes {
             match note {
+                // An earlier restore has re-created files, rolled them back or left them on a host.
                 Note::Relocated(relocation) => recovery.catalog.apply_relocation(relocation),
+                // These files were in `TMPDIR` at the job's first start.
                 Note::Staged(names) => recovery.catalog.unlisted = names.clone(),
                 Note::WritesLost => {}
             }
         }
+
         // An unrelated working directory only shares the path of the job's original one, as on
         // another host's own disk.
         if root.is_unrelated && recovery.catalog.has_results_in_job_directory(changes) {
@@ -148,8 +165,11 @@ impl Recovery {
             return Err(Error::Incompatible(text.to_owned()));
         }
 
+        // Find the SQLite write-ahead logs that others have merged and deleted, to put them back.
         recovery.merged_logs = recovery.catalog.find_merged_logs(root, changes);
+        // Files that were merely in `TMPDIR` at the start and are now gone must not stop a restore.
         recovery.drop_lost_staged_files(root);
+        // Check that no other user has planted a scratch directory, and create a missing `TMPDIR`.
         recovery.prepare_directories(root)?;
         Ok(recovery)
     }
@@ -168,6 +188,7 @@ impl Recovery {
             .entries
             .get(file)
             .is_some_and(|it| it.stored.is_some());
+        // Re-creation needs the name: it is free, or only the job's own change has affected it.
         let is_vacant =
             self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
         self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
@@ -183,6 +204,8 @@ impl Recovery {
         plan: &Plan,
         file: &Location,
     ) -> Option<Present<'a>> {
+        // Follow the job's renames. `location` is where the object from the checkpoint is now, or
+        // `None` if it is known to be missing. `node` is `None` if the log does not mention it.
         let mut whereabouts = scan.locate_old_path(file);
         if self.is_renamed_or_deleted(file) {
             // The file cannot return if a directory on its old path no longer exists.
@@ -197,7 +220,8 @@ impl Recovery {
         let location = whereabouts.location?;
         let mut status = Status::at(&root.resolve(&location))?;
 
-        // The job may have written the file through another hard link, so also search by inode.
+        // Find the file's node: the one for its path, if that object still exists. Otherwise search
+        // by inode, because the job may have written the file through another hard link.
         let node = whereabouts
             .node
             .filter(|id| scan.found.contains_key(id))
@@ -221,9 +245,11 @@ impl Recovery {
     }
 
     /// Checks, before the rollback changes anything, that each file of the checkpoint will
-    /// afterwards be as the program expects. Notes the files to re-create, and returns a message
-    /// for each conflict that `--on-conflict` can override. Other problems are errors. `open` are
-    /// the files that the program had open.
+    /// afterwards be as the program expects. `open` are the files that the program had open.
+    ///
+    /// Warns of harmless changes, and notes the files to re-create or to substitute with a private
+    /// copy. Returns a message for each conflict that `--on-conflict` can override. Other problems
+    /// are errors.
     pub(crate) fn check_files(
         &mut self,
         context: &Context<'_>,
@@ -232,10 +258,13 @@ impl Recovery {
         open: &[&Location],
     ) -> Result<Vec<String>> {
         let root = context.root;
+        // Scratch directories may now belong to another user, and the files on standard output and
+        // standard error may have been truncated.
         self.catalog.warn_of_foreign_directories(root, context.host);
         let conflicts = self.check_outputs(context, scan)?;
-        // Conflicting files would stay as they are, which is never safe for an open SQLite
-        // database.
+
+        // Unless the user forces their rollback, the files that another process has changed too
+        // would stay as they are. Fail if one of them is part of an open SQLite database.
         if context.policy.on_conflict != OnConflict::RollBack {
             for kept in &plan.conflicting_paths {
                 self.catalog.check_write_ahead_log(root, kept)?;
@@ -243,6 +272,7 @@ impl Recovery {
         }
         self.check_unlisted_objects_exist(root, open)?;
 
+        // Compare all other files of the catalog, and record what the restore must do with them.
         let mut findings = Findings {
             conflicts,
             ..Findings::default()
@@ -287,11 +317,13 @@ impl Recovery {
         findings: &mut Findings,
     ) {
         let Examined { file, entry, .. } = *examined;
+        // `own` are the byte ranges that the program had written before the checkpoint.
         let was_written = !entry.checksums.own.is_empty();
         let is_open_for_writing = entry.access & libc::S_IWUSR != 0;
         let is_in_undo_log = || scan.locate_old_path(file).node.is_some();
         let may_be_written = was_written || is_open_for_writing || is_in_undo_log();
-        // Links among Plurix's own backups need not see the writes.
+        // When the job deletes a name, Plurix retains a hidden hard link as a backup. The other
+        // links may be such backups, which need not see the writes.
         let links_may_be_backups = self.catalog.backed_up.contains(&entry.status.id.inode);
 
         let name = root.describe(file);
@@ -305,7 +337,9 @@ impl Recovery {
     }
 
     /// Compares each file in the checkpoint's list with what the rollback will leave, and sorts it
-    /// into `findings`: tolerated, to re-create, to substitute with a copy, or a conflict.
+    /// into `findings`: tolerated, to re-create, to substitute with a copy, or a conflict. Each
+    /// of these also counts as `changed`, so that its checksums are discarded. Fails for a conflict
+    /// that the user cannot override.
     fn check_entries(
         &self,
         context: &Context<'_>,
@@ -324,6 +358,7 @@ impl Recovery {
             .changed
             .extend(merged_files.iter().copied().cloned());
 
+        // Predict the state of every file first, because hard links are counted across all names.
         let mut files = Vec::new();
         for (file, entry) in &self.catalog.entries {
             // Directories, standard output and standard error have their own checks.
@@ -338,6 +373,7 @@ impl Recovery {
             }
         }
 
+        // A re-created file is a new inode, and so loses the hard links that the catalog lacks.
         let separated_links = count_separated_links(&files);
         for examined in &files {
             let Examined { file, entry, .. } = *examined;
@@ -420,6 +456,7 @@ impl Recovery {
         // The user has named the path with `--shared`, and so expects others to change it.
         let is_shared = context.shared_paths.contains(file);
         let Some(present) = &examined.present else {
+            // The file will not exist after the rollback.
             if is_shared && entry.usage == Usage::Closed {
                 return Ok(Verdict::Keep);
             }
@@ -431,21 +468,23 @@ impl Recovery {
         if entry.is_unused_staged_file() {
             return Ok(Verdict::Keep);
         }
-        // Do not report a conflict twice. A file that the program had locked needs all checks.
+        // The plan already reports its own conflicts. A file that the program had locked is still
+        // checked, because `--on-conflict` may not be allowed to override its conflict.
         let is_unlocked = entry.lock == RangeLock::None;
         if is_unlocked && plan.conflicting_paths.contains(file) {
             return Ok(Verdict::Keep);
         }
-        // An earlier execution may have left an outdated copy on this host. It is replaced, unless
-        // another process has modified it since.
+        // `Some` means that this is an outdated copy, which the job abandoned when it moved to
+        // another host. It is replaced, unless another process has modified it since.
         if let Some(is_unmodified) = self.catalog.compare_abandoned(file, &present.status) {
             if is_unmodified && entry.can_be_recreated() {
                 return Ok(Verdict::Recreate);
             }
             return Ok(REFUSE_OTHER_FILE);
         }
-        // Changes to a database between transactions are harmless, because the program reads it
-        // again when it takes its next lock.
+        // A file that the program writes under locks counts as a database. Changes between its
+        // transactions are harmless, because the program reads it again when it takes the next
+        // lock. Changes to a `--shared` file are expected.
         let is_database = entry.uses_locks && present.status.id.is_same_inode(entry.status.id);
         if is_unlocked && (is_shared || is_database) {
             return Ok(Verdict::Keep);
@@ -463,12 +502,16 @@ impl Recovery {
         present: &Present<'_>,
     ) -> Result<Verdict> {
         let root = context.root;
+        // The user owned the file at the checkpoint, but no longer does.
+        let has_other_owner = entry.is_own && !is_own(&root.resolve(&present.location));
+        // If the user has copied the working directory, new inodes and times are expected in it.
+        let is_in_copied_directory = file.path().is_relative() && !root.has_original_inodes;
         let comparison = Comparison {
             file,
             entry,
             present,
-            has_other_owner: entry.is_own && !is_own(&root.resolve(&present.location)),
-            is_in_copied_directory: file.path().is_relative() && !root.has_original_inodes,
+            has_other_owner,
+            is_in_copied_directory,
             job_may_have_ended: self.job_may_have_ended,
             is_resumable: context.host.is_resumable(),
         };

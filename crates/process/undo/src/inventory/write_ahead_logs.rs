@@ -7,6 +7,9 @@
 //!
 //! After any other change to the database, the job must not continue. Its log would override the
 //! pages of the other process, and corrupt the database.
+//!
+//! The `Catalog` is a checkpoint's list of files. *Backups* are files that Plurix retains for a
+//! restore, in hidden directories on the same file system as the originals.
 
 use std::fs;
 use std::path::PathBuf;
@@ -129,6 +132,8 @@ impl Files {
         for database in catalog.open_databases() {
             let (log, log_id) = (database.log, database.log_status.id);
             let name = backup_name(log_id);
+            // `store_backup` passes a backup directory on the log's device to the closure. Its
+            // outer error is a failure of the undo log, and its inner result is that of the link.
             let link_result = self
                 .recorder
                 .store_backup(log, log_id.device, |directory| {

@@ -1,5 +1,8 @@
 //! Decides from sizes and timestamps whether the job or another process has changed an object
-//! (invariant 3).
+//! (the crate's invariant 3: a rollback discards only the job's own data).
+//!
+//! A `Node` is what the undo log knows about a file or directory. A `Version` is a size, an mtime
+//! (`modified`) and a status change time or ctime (`changed`).
 //!
 //! An *unfinished change* is one that the log announces, but whose resulting size and times it does
 //! not have.
@@ -39,13 +42,15 @@ impl ChangeSet {
         // The job may have announced a change, and failed before it has recorded the result.
         if let Some(change) = &node.unfinished_change {
             let has_not_grown = now.size <= change.size.max(recorded.size);
+            // `permits` accepts the sizes before and after the change, and those of a partial one.
             let size_fits = change.permits(now.size) || has_not_grown;
             if size_fits && times.iter().any(|time| self.is_during_change(node, *time)) {
                 return author_of_unfinished_change(node);
             }
         }
 
-        // No record explains the version. It can be the job's only if that record was lost.
+        // No record explains the version. It can be the job's only if its timestamp is in a period
+        // whose records may have been lost in a failure of the job's host.
         if times.iter().any(|time| self.may_be_unrecorded(node, *time)) {
             Author::Unknown
         } else {
@@ -98,6 +103,7 @@ fn is_explained_by_power_failure(node: &Node, now: Version) -> bool {
     // Or it has lost data whose blocks were not allocated yet, but has kept the newer status change
     // time from a rename by the job.
     let has_lost_data = now.size < recorded.size && now.modified <= recorded.modified;
+    // `renamed_until` is the latest such time that the job's renames can have caused.
     let is_time_from_own_rename = now.changed <= node.renamed_until;
     is_earlier || (has_lost_data && is_time_from_own_rename)
 }

@@ -6,6 +6,11 @@
 //!
 //! Each object has a *node*. Its *version* is its size and its times, and its *claim* is its state
 //! before the job's first change. The *occupant* of a directory entry is the object it refers to.
+//!
+//! The *recorder* logs the running job's changes. An *epoch* is the time since a checkpoint. An
+//! object is *new* if the job has created it in that time, and *old* otherwise. The job announces
+//! each change, which is *unfinished* (for an entry: *pending*) until its result is logged too. A
+//! *lease* is a logged period in which the job may change files.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -194,6 +199,7 @@ impl ChangeSet {
     /// writes records, and a rollback as it reads them.
     pub(crate) fn apply(&mut self, record: Record) {
         match record {
+            // These two introduce an old and a new object.
             Record::Found(id, kind, location) => self.on_found(id, kind, location),
             Record::Created(id, kind, version, creation) => {
                 let node = self.add(Node {
@@ -210,13 +216,16 @@ impl ChangeSet {
                     self.on_event(node, event);
                 }
             }
+            // This hidden directory holds old contents and deleted files for a rollback.
             Record::BackupDirectory(location) => {
                 let node = self.find_or_add_directory(&location);
                 self.backup_directories.push(node);
             }
+            // The clock of a file server, which sets the timestamps, differs from the job's.
             Record::Clock(device, skew) => _ = self.clocks.insert(device, skew),
             Record::Lease(lease) => self.lease = Some(lease),
             Record::Released(time) => self.on_lease_ended(time),
+            // The backups were deleted for lack of space, so this epoch cannot be rolled back.
             Record::Forfeited => self.is_forfeited = true,
             // These records describe the log or the job, rather than changes to files.
             Record::RolledBack(..) | Record::Note(_) => {}
@@ -248,7 +257,7 @@ impl ChangeSet {
 
     /// Applies a record that the existing object `id`, of the file type `kind` (`S_IFREG` etc.),
     /// was found at `location`. Adds a node for the object unless it has one, and gives it that
-    /// name.
+    /// name. `location` is `None` if no name of the object is known.
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
         // The object's directory entry, as the parent directory's node and the name in it.
         let mut entry = None;
@@ -289,11 +298,12 @@ impl ChangeSet {
         (self[node].kind == kind && has_same_inode).then_some(node)
     }
 
-    /// Applies a logged `event` to the file or directory `id`. Saved contents and listings are
-    /// added to the object's claim, which is its state before the job's first change.
+    /// Updates the node `id` with an `event`, which is a log record about that file or directory.
     fn on_event(&mut self, id: NodeId, event: Event) {
         let node = &mut self.nodes[id.0];
         match event {
+            // These three build the claim: metadata, a file's old bytes, and the hashes of a
+            // directory's old names.
             Event::Claimed(version, attributes) => self.on_claimed(id, version, attributes),
             Event::Saved(extents) => {
                 if let Some(claim) = &mut node.claim {
@@ -316,14 +326,18 @@ impl ChangeSet {
             Event::EntryChanged(name, occupant) => {
                 self.on_entry_changed(Place::new(id, name), occupant)
             }
+            // These two announce the job's change to the object itself, and give its result.
             Event::Changing(change) => self.on_changing(id, change),
             Event::Changed(version) => self.on_changed(id, version),
+            // Another process has changed the object.
             Event::Foreign(version) => node.on_foreign_change(version),
+            // Tells whether to expect other writers, for example because the job uses locks.
             Event::Sharing(sharing) => node.sharing = sharing,
             // The object has been replaced with a copy, which has another identity.
             Event::Copied(copy) => self.set_file_id(id, copy),
             // A rollback has found that the job has changed the entry `name` without a record.
             Event::Restoring(name) => node.entries.entry(name).or_default().is_changed = true,
+            // The object counts as the job's, but another process may have created or written it.
             Event::Unattributed => node.is_unattributed = true,
         }
     }
@@ -331,8 +345,9 @@ impl ChangeSet {
     /// Applies a claim: the `version` and `attributes` that object `id` had before the job's first
     /// change in an epoch. A rollback restores that state.
     fn on_claimed(&mut self, id: NodeId, version: Version, attributes: Attributes) {
-        // A rollback can span several epochs, and must restore the earliest state. A later claim
-        // only shows whether another process has changed the object in between.
+        // A rollback can span several epochs, and an earlier one may have claimed or created the
+        // object. That earliest state is the one to restore. This claim then only updates the
+        // version, from which `author` infers whether another process has written in between.
         if self[id].is_claimed_or_new() {
             match self.author(&self[id], version) {
                 Author::Other => self.nodes[id.0].on_foreign_change(version),
@@ -340,6 +355,8 @@ impl ChangeSet {
             }
             return;
         }
+
+        // This is the first claim. Later events add the old contents or the directory's listing.
         self.claimed.push(id);
         let node = &mut self.nodes[id.0];
         node.version = version;
@@ -370,14 +387,17 @@ impl ChangeSet {
         let directory = entry.directory;
         let occupant = occupant.and_then(|id| self.find(id));
         if let Some(occupant) = occupant {
-            // Losing a name advances the occupant's status change time.
+            // Losing a name advances the occupant's status change time, which must not be blamed on
+            // another process.
             self.expect_status_change(directory, occupant);
         }
+        // Remember the occupant, so that a rollback can put it back.
         let state = self.note_found_occupant(entry, occupant);
         state.is_changed = true;
         state.is_pending = true;
 
-        // The directory itself changes too. The recorded size of a directory is always zero.
+        // The directory's own timestamps change too, so announce a write to it. The recorded size
+        // of a directory is always zero.
         let change = Change {
             kind: ChangeKind::Write,
             size: 0,
@@ -404,7 +424,7 @@ impl ChangeSet {
     }
 
     /// Applies the result of the job's announced change to the directory entry `entry`, which now
-    /// refers to `occupant`, or to nothing.
+    /// refers to `occupant`, or to nothing. The entry is then no longer pending.
     fn on_entry_changed(&mut self, entry: Place, occupant: Option<FileId>) {
         // Do not use `find`, which skips an object that was just created and has no name yet.
         let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
@@ -418,8 +438,9 @@ impl ChangeSet {
             // That advances its status change time, which must not be blamed on another process.
             self.expect_status_change(entry.directory, node);
 
-            // A rollback may leave a new file in place if repeating the `open` that has created it
-            // finds it again. With another name, that is uncertain, so forget the `open`.
+            // A rollback may leave a file with `Creation::Open` in place, because the program will
+            // repeat that `open` and find it. That is uncertain once the file has another name, so
+            // record it as created by some other call.
             if has_other_occupant && self[node].is_new() {
                 self.nodes[node.0].creation = Some(Creation::Other);
             }

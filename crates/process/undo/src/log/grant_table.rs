@@ -3,6 +3,7 @@
 //! It is a file in `/dev/shm`, so a rollback on the same host still finds it after all processes
 //! have been killed. The program maps only the first two parts. A *grant* lets its threads write
 //! one file on the *fast path*, without a request to the recorder. Each grant occupies a *slot*.
+//! The *recorder* is this process, which writes the job's changes to the undo log.
 //!
 //! ```text
 //!   │ header │ a hash table of grants │ a ring with the latest records of the journal │
@@ -175,13 +176,15 @@ impl GrantTable {
         }))
     }
 
-    /// Creates an empty table of write grants for the job, and deletes its previous one.
+    /// Creates an empty table of write grants for the job. First deletes its previous table, and
+    /// the expired ones of the user's other jobs.
     ///
     /// The table is a file in `/dev/shm`, so that a rollback still finds it after the job has been
     /// killed. If that fails, an anonymous memory file is used, which does not survive a kill.
     pub(super) fn create(root: &Root) -> io::Result<Arc<Self>> {
         Self::remove(root);
         remove_abandoned();
+        // The path contains the job's id, so there is none if `root` belongs to no job.
         if let Some(path) = Self::path(root)
             && let Ok(table) = create_private(&path).and_then(Self::allocate)
         {

@@ -6,6 +6,11 @@
 //! A *lease* is a record of the period in which the job may change files. Under a *lazy* lease,
 //! changes may precede the sync of their records, and *grants* let the program's threads write on
 //! the *fast path*, without a request to the recorder.
+//!
+//! The `Host` is the trait that stores the undo log, as a sequence of *entries*. Each entry holds
+//! one *batch* of records. An *execution* is one run of the job between a start or restore and its
+//! end or failure, and has its own `Journal`. The *heartbeat* is a time in the grant table that a
+//! running job keeps advancing, so after a kill it bounds the time of the job's last change.
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -112,8 +117,10 @@ pub(crate) struct Journal {
 
 impl Journal {
     /// Starts the writer of the undo log for one execution of the job. If the previous execution
-    /// was killed on this host, first logs the records that it has left in shared memory.
+    /// was killed on this machine, first logs the records it has left in shared memory.
     pub(crate) fn open(root: &Root, host: &Arc<dyn Host>) -> Result<Self> {
+        // Recover first, because creating the table deletes that of the killed execution. If there
+        // is nothing to recover, the log still ends where the caller has found it to end.
         let position = Self::recover(root, host)?.unwrap_or(root.history.log_end);
         let table = GrantTable::create(root).context("create the table of write grants")?;
         // The table and each log entry carry this id, so that `recover` can tell whether they
@@ -132,7 +139,7 @@ impl Journal {
     /// Completes the log after the previous execution was killed. Its last records and fast-path
     /// writes exist only in its grant table, which survives in `/dev/shm`.
     ///
-    /// Returns the new end of the log, or `None` if this host has no table that continues the log.
+    /// Returns the new end of the log, or `None` if no table on this machine continues the log.
     fn recover(root: &Root, host: &Arc<dyn Host>) -> Result<Option<u64>> {
         let table = GrantTable::find(root);
         // The entry before `u64::MAX` is the last one of the log.
@@ -392,13 +399,14 @@ impl Journal {
     pub(crate) fn wait_before_change(&self) -> Result<()> {
         loop {
             self.sync_if_required()?;
-            // The host has a lease of its own, and fails if the job may be running elsewhere.
+            // This is not the journal's lease, but the `Host`'s right to run the job. The call
+            // fails if the job may be running elsewhere.
             self.host.check_lease()?;
 
             let mut queue = lock(&self.queue);
             let lazy_since = queue.lease.and_then(|latest| latest.lazy_since);
             if let Some(durable_lease) = queue.durable_lease.filter(has_time_left) {
-                // Note that the job is alive, with no extra delay until the next heartbeat.
+                // Advance the heartbeat by just its usual timeout, so that it covers this change.
                 self.heartbeat(0);
                 // Fast-path writes precede their records, which only a lazy lease permits. Both the
                 // durable lease and the latest one must be lazy.

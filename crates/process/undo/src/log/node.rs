@@ -1,4 +1,8 @@
 //! The state of one object in a [change set](super::change_set).
+//!
+//! An *epoch* is the time since a checkpoint, to which a *rollback* returns the job's files. A
+//! *version* is an object's size and timestamps. A *lease* is a logged period in which the job may
+//! change files. On the *fast path*, the program writes directly, and only a summary is logged.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -116,7 +120,8 @@ impl Node {
     }
 
     /// Returns whether a rollback can leave this file as it is, like a log that other processes
-    /// append to as well. The program then repeats its work, and its repeated appends are dropped.
+    /// append to as well. The restored program then repeats its work, and Plurix drops the appends
+    /// that the file already has.
     ///
     /// That requires that the job has at most appended, and that repeating its `open` neither fails
     /// nor truncates the file. The job's redirected output can always stay.
@@ -194,10 +199,14 @@ impl Node {
                 Vec::new()
             });
         }
+
+        // `change.size` is the size after the job's completed writes. Attribute that growth to the
+        // job before replacing the previous unfinished change, which has the former size.
         self.note_own_growth(change.size);
         self.unfinished_change = Some(change);
 
-        // The latest time at which the change can happen is unknown until the job's lease ends.
+        // A rollback blames timestamps after the `deadline` on other processes. This change has no
+        // such limit until the end of the job's lease sets one.
         self.deadline = None;
     }
 

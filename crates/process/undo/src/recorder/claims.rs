@@ -1,9 +1,11 @@
-//! Adds objects to the change set, claims them before their first change (invariant 1), and
-//! notices the changes of other processes (invariant 3).
+//! Adds objects to the change set, claims them durably before their first change (invariant 1), and
+//! notices the changes of other processes, which a rollback must not discard (invariant 3).
 //!
 //! The *change set* has a *node* for each file or directory that the job has touched in this
 //! *epoch*, the time since the last checkpoint. A *claim* records an object's original state. Its
-//! *version* is its size and its times.
+//! *version* is its size and its times. A change is *unfinished* if the undo log announces it, but
+//! does not have the resulting version yet. While an object is *reserved*, no other request changes
+//! it. On the *fast path*, the program writes without a request, and its writes are recorded later.
 
 use std::fs::File;
 
@@ -31,10 +33,12 @@ impl Recorder {
     /// if the object is not known yet.
     ///
     /// Returns `None` if changes to the object need no undo records, because no rollback could
-    /// reach it: it has no name, is a kernel file, or is visible only in a container.
+    /// reach it: it has no name, is a kernel file, or is visible only in a container. The
+    /// `REQUESTS` file is exempt too.
     ///
     /// # Errors
-    /// [`Error::Busy`] if another thread is changing the object's name.
+    /// [`Error::Busy`] if another thread is changing the object's name, and `Error::Protected` if
+    /// the object belongs to Plurix.
     pub(super) fn find_or_add_node(
         &self,
         caller: &mut dyn Caller,
@@ -51,6 +55,7 @@ impl Recorder {
         // Keep the job from renaming a directory until the path is recorded.
         let _rename_lock = self.rename_lock.read();
         let Some(location) = self.locate(caller, file) else {
+            // Only the caller's container has mounted the file system.
             return Ok(None);
         };
 
@@ -60,7 +65,8 @@ impl Recorder {
             return Ok(None);
         }
         let name = if is_deleted(&location) {
-            // The name under which the file was opened is gone, but a hard link may remain.
+            // The name under which the file was opened is gone. Use a hard link that the program
+            // has made to it, or `None` if no such link remains.
             self.other_name(stat.id.inode)
         } else {
             // The job must not change its `--dir`, unless the user has redirected its output there.
@@ -82,13 +88,15 @@ impl Recorder {
 
     /// Adds an object that predates this epoch to the change set under `name`, and returns its
     /// node. Fails with `Error::Busy`, so that the call is retried, if another thread is changing
-    /// `name`.
+    /// `name`. The name is `None` for a deleted file that only a backup keeps alive.
     fn add_existing_object(&self, stat: &Stat, name: Option<Location>) -> Result<Option<NodeId>> {
         // A name in scratch space, such as `/tmp`, can be lost with the host. If the file still has
         // a known hard link outside scratch space, that link is therefore recorded too.
         let inode = stat.id.inode;
         let outside_link = self.state().hard_links.anchors.get(&inode).cloned();
         let outside_link = outside_link.filter(|link| self.root.refers_to(link, inode));
+
+        // Once per epoch, also record the directory to which the recorded names are relative.
         self.record_working_directory()?;
 
         let state = &mut *self.state();
@@ -149,6 +157,9 @@ impl Recorder {
     /// times and attributes that a rollback restores. If the object is already claimed, or the job
     /// has created it in this epoch, only checks whether another process has changed it since.
     ///
+    /// With a claim, this also records what is known about the file server's clock and about other
+    /// writers, notes the file for the next checkpoint, and updates the log's marker file.
+    ///
     /// The caller must have reserved the object, and `stat` must be current.
     pub(super) fn claim_original_state(
         &self,
@@ -169,6 +180,9 @@ impl Recorder {
         }
         let claimed = Event::Claimed(stat.version, attributes);
         self.record(&mut state, Record::Object(stat.id, claimed));
+
+        // Record whether other processes use the object. They do if the job writes it under a file
+        // lock, and it has changed since the previous epoch.
         self.check_locked_file_unchanged(&mut state, stat);
 
         // The change must wait until the claim is durable (invariant 1).
@@ -214,6 +228,7 @@ impl Recorder {
         };
         let state = &mut *self.state();
         let kinds_before = kinds_of_change(state);
+        // Recording the event also applies it to the object's node, which may add a kind.
         self.record(state, Record::Object(id, event));
         let is_first_of_its_kind = kinds_of_change(state) != kinds_before;
 
@@ -223,14 +238,16 @@ impl Recorder {
             "invariant 1: the object has no claim"
         );
 
-        // In lazy mode, records are synced only periodically, so a crash of the host can lose them.
-        // That is acceptable unless a rollback needs this record to know what to restore, or to
-        // tell the job's change from those of other writers.
+        // While the job changes files frequently, the log is lazy: it is synced only periodically,
+        // so a crash of the host can lose records. That is acceptable unless a rollback needs this
+        // record to know what to restore, or to tell the job's change from those of other writers.
         let has_other_writers = node.is_some_and(|it| it.sharing.is_contended);
         let may_sync_later = self.journal.is_lazy() && !is_first_of_its_kind && !has_other_writers;
         if !may_sync_later {
             self.journal.require_sync();
         }
+
+        // After many changes by the job alone, the other writers count as gone.
         self.count_own_change(state, id);
     }
 
@@ -259,7 +276,8 @@ impl Recorder {
 
     /// Compares an object's current version (size and times) in `stat` with what the job's recorded
     /// changes explain, and records whether the job or another process has caused any difference
-    /// (invariant 3). The caller must have reserved the object.
+    /// (invariant 3). If another process has, also corrects the recorded position of the job's
+    /// latest append. The caller must have reserved the object.
     pub(super) fn check_for_other_writers(&self, stat: &Stat) {
         // A `Mutant` is a deliberate bug that only tests enable.
         if Mutant::UncheckedVersion.is_active() {
@@ -295,8 +313,8 @@ impl Recorder {
     ///
     /// Call this before the job advances the status change time itself, which erases the trace.
     pub(super) fn check_status_time(&self, stat: &Stat) {
-        // Fast-path writes that are not recorded yet would explain the time too. They move from
-        // shared memory to the change set, so checking in this order cannot miss them.
+        // Fast-path writes that are not recorded yet would explain the time too. Another thread may
+        // be moving them from this table to the change set, so look at the table first.
         if self.journal.table.has_unrecorded_changes(stat.id) {
             return;
         }
@@ -336,13 +354,14 @@ impl Recorder {
             return;
         };
 
-        // A `Foreign` event sets the file's recorded size, and attributes that to another process.
+        // The file itself stays as it is. A `Foreign` event sets its recorded size, and attributes
+        // the bytes that this adds or removes to another process.
         let record_foreign_size = |size: u64| {
             self.record_event(stat.id, Event::Foreign(stat.version.with_size(size)));
         };
-        // Only the log changes. First withdraw the job's bytes from where it has expected them.
+        // Shrink the recorded size, which withdraws the job's bytes from their intended offset.
         record_foreign_size(append.intended.start);
-        // Then log the other process's bytes, and the job's after them.
+        // Then grow it by the other process's bytes, and record the job's bytes after those.
         record_foreign_size(append.actual.start);
         self.record_own_append(stat.id, append.actual);
     }
@@ -354,10 +373,11 @@ fn is_deleted(location: &Location) -> bool {
     let path = location.path();
     let name = path.file_name().unwrap_or_default();
     if is_hidden_name(name) {
-        // The file is a backup, or has been unlinked. Any other hidden file is Plurix's own, and
-        // has never been the program's.
+        // A hidden file counts only if it is the backup of a deleted object, or `/proc` marks it
+        // with " (deleted)". Any other one is Plurix's own, and has never been the program's.
         BackupName::decode(name).is_some() || crate::strip_deleted(path).is_some()
     } else {
+        // This recognizes " (deleted)", and the name that NFS gives to a deleted open file.
         is_unlinked(path)
     }
 }

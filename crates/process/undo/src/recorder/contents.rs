@@ -2,6 +2,11 @@
 //!
 //! Each reserves and claims its [`Target`], saves the bytes that it destroys, and brackets the
 //! thread's call with [`Recorder::begin_change`] and [`Recorder::end_change`].
+//!
+//! To *reserve* an object excludes other requests, and to *claim* it records its original state in
+//! the undo log. An object that is subject to rollbacks has a *node* in the change set of the
+//! *epoch*, the time since the last checkpoint. A *grant* lets the program write a file on the
+//! *fast path*, without a request to the recorder.
 
 use std::fs::File;
 use std::ops::Range;
@@ -68,6 +73,7 @@ impl Recorder {
         file: &'a File,
     ) -> Result<Target<'a>> {
         let id = Stat::identify(file).context(INSPECT)?.id;
+
         // Exclude other threads' operations, and then fast-path writes, by revoking the grant that
         // permits them.
         let reservation = self.reservations.reserve(id);
@@ -76,7 +82,7 @@ impl Recorder {
         // Fail if this is the job's redirected output, and another process has truncated it.
         self.check_output(id)?;
 
-        // Read the metadata again, now that the job can no longer change it.
+        // Read the size and times only now that the job can no longer change them.
         let stat = Stat::of(file).context(INSPECT)?;
 
         // Only a file that is subject to rollbacks gets a node in the epoch's change set. That
@@ -114,6 +120,8 @@ impl Recorder {
             };
             self.announce_change(target.stat.id, Event::Changing(change));
         }
+        // Even a change without a record must wait, because this also checks that the job may still
+        // change files at all.
         self.journal.wait_before_change()
     }
 
@@ -182,6 +190,8 @@ impl Recorder {
         // These bytes are cut off, or added as zeros.
         let replaced = size.min(old_size)..size.max(old_size);
         let outcome = self.replace_range(caller, &mut target, replaced, size)?;
+
+        // Grant writes that extend the file from its new end, as after `open` with `O_TRUNC`.
         self.try_grant_writes(target, Pattern::Extend, size)?;
         Ok(outcome)
     }
@@ -243,7 +253,8 @@ impl Recorder {
     /// Prepares `target` for stores through a shared mapping. Stores are not observed, so the whole
     /// file is saved, and counts as being changed until the epoch ends.
     ///
-    /// The caller must wait for the log before it lets a new mapping be created.
+    /// This only marks the records as requiring a sync. The caller must wait for that sync with
+    /// `wait_before_change` before it lets a new mapping be created.
     pub(super) fn prepare_mapped_stores(&self, target: &Target<'_>) -> Result<()> {
         let id = target.stat.id;
         let size = target.stat.version.size;

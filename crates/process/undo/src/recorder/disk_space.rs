@@ -7,7 +7,11 @@
 //!
 //! A file server reports an exceeded quota only when the data is flushed, which is too late to
 //! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
-//! flushes each write while backups exist. (A *grant* lets the program write without a request.)
+//! flushes each write while backups exist. (A *grant* lets the program write on the *fast path*,
+//! without a request to the recorder.)
+//!
+//! *Backups* hold the old contents of files for a rollback. An *epoch* is the time between two
+//! checkpoints, and its *change set* is the in-memory summary of its undo records.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,10 +104,11 @@ impl Space {
         }
     }
 
-    /// Counts a file operation that is about to write `new_bytes`, and decides what must precede
-    /// it. Free space is checked only once per `CHECK_BYTES` of writes, to keep most calls cheap.
+    /// Decides what must precede a file operation that is about to write `new_bytes`. Free space is
+    /// checked only once per `CHECK_BYTES` of writes, to keep most calls cheap.
     fn admit(&mut self, new_bytes: u64) -> Admission {
-        // Every call counts, so that operations without data also lead to a check.
+        // Every call counts as `CALL_BYTES`, so that operations without data also lead to a check.
+        // `new_bytes` are added to the count later, by the write itself.
         self.count_unchecked_bytes(CALL_BYTES);
 
         let is_checkpoint_requested = self.directories_at_request.is_some();
@@ -172,6 +177,8 @@ struct Shortage {
 
 impl Shortage {
     /// Examines each disk that has `backups`, as if the program had written `new_bytes` more to it.
+    /// A checkpoint is needed if the backups on some disk take more blocks or inodes than are free.
+    /// A disk is tight if less than `ROOM_BYTES` are free.
     fn measure(backups: &Backups, new_bytes: u64) -> Self {
         let mut directories = backups.all();
         directories.sort_by_key(|it| it.device);
@@ -180,12 +187,12 @@ impl Shortage {
             let Ok(disk) = fstatvfs(&on_device[0].handle) else {
                 continue;
             };
-            let used = Usage::of(on_device);
+            let backup_usage = Usage::of(on_device);
             let available = disk.f_bavail.saturating_mul(disk.f_frsize);
             let free = available.saturating_sub(new_bytes);
             // A file system without a limit reports a total of zero.
-            let lacks_blocks = disk.f_blocks > 0 && free < used.bytes;
-            let lacks_inodes = disk.f_files > 0 && disk.f_favail < used.inodes;
+            let lacks_blocks = disk.f_blocks > 0 && free < backup_usage.bytes;
+            let lacks_inodes = disk.f_files > 0 && disk.f_favail < backup_usage.inodes;
             shortage.needs_checkpoint |= lacks_blocks || lacks_inodes;
             if disk.f_blocks > 0 && free < ROOM_BYTES {
                 shortage.tight_devices.insert(on_device[0].device);
@@ -232,6 +239,7 @@ impl Recorder {
             Admission::WaitForCheckpoint => true,
             Admission::CheckFreeSpace => {
                 let shortage = Shortage::measure(&self.backups, new_bytes);
+                // Nearly full disks get no new grants, so that a failed write can be retried.
                 self.state().space.tight_devices = shortage.tight_devices;
                 if shortage.needs_checkpoint {
                     self.request_reclaim();
@@ -279,10 +287,11 @@ impl Recorder {
         Ok(())
     }
 
-    /// Checks whether a write with `result` has run out of space. Always succeeds unless Plurix can
-    /// free space by releasing backups of old file contents, since a retry would be useless.
+    /// Fails if the `write` that has returned `result` has run out of space, so that the caller can
+    /// have it retried. The check is skipped if Plurix cannot free any space for such a retry.
     ///
-    /// NFS and SMB report a lack of space only when data is flushed, so this flushes a write there.
+    /// NFS and SMB (`FileSystem::Caching`) report a lack of space only when data is flushed. There,
+    /// this flushes the write, and fails with any error of the flush.
     pub(super) fn check_write(
         &self,
         target: &Target<'_>,
@@ -299,6 +308,7 @@ impl Recorder {
         // A short write means a full disk, unless the source of a call such as `sendfile` has run
         // out, or a part of the program's buffer is inaccessible. A dry run tests for the latter.
         let is_buffer_readable = || {
+            // This fetches the program's bytes, and discards them as if they had been written.
             let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
             dry_run.is_ok_and(|count| count == length)
         };
@@ -327,8 +337,8 @@ impl Recorder {
         self.journal.append(&Record::Note(Note::WritesLost));
         self.journal.sync()?;
 
-        // The grant table lists the rejected writes as done, so hide it from the rollback. That
-        // then proceeds as after the loss of the host, and expects that writes may be missing.
+        // The table of grants lists the rejected writes as done, so delete it. Without the table,
+        // the rollback expects that writes may be missing, as after the loss of the host.
         GrantTable::remove(&self.root);
         self.host.warn(format!(
             "a file server has rejected the program's writes: {error}; rolling back to repeat \
@@ -337,6 +347,7 @@ impl Recorder {
         let error = Error::WritesLost(format!(
             "cannot write the program's files to their server: {error}"
         ));
+        // All further changes and checkpoints fail, which forces the rollback.
         self.journal.fail(&error);
         Err(error)
     }
@@ -372,6 +383,7 @@ impl Recorder {
         let directories_before = state.space.directories_at_request;
         let has_fewer_backups = directories_before.is_some_and(|before| directories_now < before);
         let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
+        // After a refusal, `is_reclaim_useful` holds only for backups that are worth forfeiting.
         state.space.was_checkpoint_refused = !has_checkpoint;
         drop(state);
 
@@ -397,7 +409,7 @@ impl Recorder {
 
     /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
     /// If the epoch's log exceeds its limit, *forfeits* the epoch: gives up the ability to roll
-    /// back until the next checkpoint.
+    /// back until the next checkpoint. If the change set of a forfeited epoch is large, empties it.
     pub(crate) fn limit_epoch_size(&self) -> Result<()> {
         // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
         let _housekeeping = crate::lock(&self.housekeeping);

@@ -2,6 +2,8 @@
 //!
 //! A *lease* is a record of the period in which the job may change files. Under a *lazy* lease,
 //! *grants* let the program's threads write on the *fast path*, without a request to the recorder.
+//! The *change set* lists the objects that the epoch has touched. The *marker file* has the undo
+//! log's position, so that a resume from an outdated copy of the log is detected.
 //!
 //! ```text
 //!   no lease ── a request ──▶ ordinary lease ── frequent requests ──▶ lazy lease
@@ -101,10 +103,11 @@ impl Recorder {
     /// syncs instead of waiting for one each.
     pub(super) fn begin_request(&self) -> Request<'_> {
         let load = &mut self.state().load;
+        // A lazy lease needs nothing here, because the flusher thread renews it and ends it.
         if !self.journal.is_lazy() {
             let becomes_lazy = load.add_request(self.journal.sync_time());
             if becomes_lazy || self.journal.lease().is_none() {
-                // A lazy lease has the time from which changes may precede their syncs.
+                // `Some` makes the lease lazy from that time on, and `None` an ordinary one.
                 let lazy_since = if becomes_lazy { Some(now()) } else { None };
                 self.journal.renew_lease(lazy_since);
                 self.journal.require_sync();
@@ -148,15 +151,15 @@ impl Recorder {
         }
     }
 
-    /// Performs one iteration of the flusher thread: syncs the log if that is due, and extends the
-    /// lease and the grants.
+    /// Performs one iteration of the flusher thread: if a flush is due, syncs the log and limits
+    /// the size of the epoch. Then extends the lease and the grants.
     fn maintain_lease(&self) -> Result<()> {
         if self.journal.lease().is_none() {
             return Ok(());
         }
 
-        // If the job is killed, its last heartbeat bounds the time of its changes. The sync below
-        // can delay the next heartbeat, so make this one last longer.
+        // A heartbeat stores a deadline for the next one in shared memory. If the job is killed,
+        // that bounds the time of its changes. Allow extra time for the sync below.
         self.journal.heartbeat(SYNC_DELAY_MAX);
 
         // On a slow disk, sync less often, so that syncs take a bounded share of the time.
@@ -186,7 +189,8 @@ impl Recorder {
             // that end would have no record, so prevent new ones.
             self.journal.suspend_grants();
         }
-        // Fast-path writes are possible only under a lazy lease.
+        // Record the fast-path writes, which are possible only under a lazy lease.
+        // `collect_grants` returns whether any grant is in use.
         let has_fast_writes = self.journal.is_lazy() && self.collect_grants()?;
 
         let mut state = self.state();
@@ -231,11 +235,15 @@ impl Recorder {
         // Record the fast path's writes, and stop further ones. They would overwrite bytes that
         // are saved only for the ending epoch.
         self.revoke_grants()?;
+        // Fail if another process has truncated the job's redirected output.
         self.check_outputs()?;
 
+        // Keep the flusher thread out, and end the epoch's part of the log. Its records are written
+        // but not synced: that happens with the files, before the checkpoint commits.
         let _housekeeping = lock(&self.housekeeping);
         self.journal.end_lease();
         let position = self.journal.send_queued()?;
+        // Further backups go to new directories, which expire with the new epoch.
         self.backups.begin_epoch(position);
 
         // Reset everything that describes only one epoch.
@@ -262,11 +270,12 @@ impl Recorder {
             Err(crate::Error::Busy) => {}
             result => result?,
         }
+
+        // Fail if another process has truncated the job's redirected output, or a sync has failed.
         self.check_outputs()?;
         self.journal.check_not_failed()?;
 
-        // The file that marks the log's position will be removed. Keep late requests from creating
-        // it again.
+        // The marker file will be removed. Keep late requests from creating it again.
         self.marker.freeze();
         let state = self.state();
         let forgotten_devices = &state.space.forgotten_devices;

@@ -4,6 +4,9 @@
 //! A *grant* covers the bytes of one file that are new or already saved. It is a cache of the
 //! change set, so it can be evicted at any time, and issuing it needs no sync. A thread notes its
 //! writes in the grant's [slot], from which they are recorded periodically, or after a kill.
+//!
+//! The *change set* has a *node* for each file that a rollback would restore or delete. While a
+//! file is *reserved*, no other request changes it. A file's *version* is its size and its times.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -102,9 +105,11 @@ fn grant_flags(coverage: &Coverage, pattern: Pattern, file_system: FileSystem) -
     // The fast path tracks that time for local files that can be rolled back.
     let is_timed = file_system == FileSystem::Local && *coverage != Coverage::Untracked;
     let pattern_flags = match pattern {
+        // Writes go to the end of the file wherever that is, as with `O_APPEND`.
         Pattern::Append => slot::APPENDS,
-        // Writes at the end of the file need no flag.
+        // Every grant permits writes whose offset is the end of the file.
         Pattern::Extend => 0,
+        // Writes start at other offsets, so they may overwrite.
         Pattern::Seek if is_timed => slot::MAY_SEEK | slot::IS_TIMED,
         Pattern::Seek => slot::MAY_SEEK,
     };
@@ -159,13 +164,14 @@ impl Recorder {
             is_forfeited: state.changes.is_forfeited,
         };
         let Some(coverage) = candidate.coverage() else {
+            // The recorder must see each write to this file.
             return Ok(());
         };
         drop(state);
 
         if self.may_reject_writes_later(id.device, target.file_system) {
-            // Each open file description reports a rejected write only once. Open a separate one,
-            // so that the program cannot consume the error before the recorder sees it.
+            // Keep a descriptor on which the recorder can later check for rejected writes. Each
+            // open file description reports such an error only once, so do not share the program's.
             let Ok(file) = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY) else {
                 return Ok(());
             };
@@ -254,6 +260,9 @@ impl Recorder {
 
     /// Moves the fast-path writes that a locked grant has accumulated to the log, notes their byte
     /// ranges for the next checkpoint, and resets the grant to unused.
+    ///
+    /// If a file server may still reject the writes, also flushes them, and disables the grant.
+    /// Fails if they are rejected.
     fn record_fast_writes(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
@@ -286,6 +295,9 @@ impl Recorder {
     /// Records the writes that the fast path has made under the locked grant `guard`, and then the
     /// file's resulting version (size and times). The grant gets that modification time, so that
     /// the next write notices if another process has changed the file in between.
+    ///
+    /// Ends the grant if the file is not found at a recorded path, or turns out to have other
+    /// writers.
     fn record_writes_and_version(&self, guard: &SlotGuard<'_>) -> Result<()> {
         let grant = guard.slot;
         let id = grant.file();
@@ -300,7 +312,7 @@ impl Recorder {
         let location = self.state().changes.location_of_file(id);
         let stat_at_path = location.and_then(|location| self.root.stat(&location).ok()?);
         let Some(stat) = stat_at_path.filter(|stat| stat.id == id) else {
-            // The file has lost its name. Another file could reuse its inode, and thus its grant.
+            // The file may be deleted. Another file could reuse its inode, and thus its grant.
             grant.invalidate();
             return Ok(());
         };
@@ -331,6 +343,9 @@ impl Recorder {
 
     /// Records what the fast path has written under `grant`, as part of a periodic flush. If the
     /// file or the grant is busy, leaves that to the next flush.
+    ///
+    /// While the writes continue, only their progress is recorded. Once a whole flush period has
+    /// passed without a write, the file's resulting version is recorded too.
     fn collect_grant(&self, grant: Slot<'_>) -> Result<()> {
         let id = grant.file();
         let Some(_reservation) = self.reservations.try_reserve(id) else {
@@ -343,7 +358,8 @@ impl Recorder {
             return Ok(());
         }
 
-        // Each write sets this word to `USED`, and each flush lowers that to `SEEN`.
+        // Each write sets this word to `USED`, and each flush lowers that to `SEEN`. A word that is
+        // still `SEEN` has therefore had no write since the previous flush.
         let usage = grant.word(slot::USE);
         let previous = usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed);
         let was_written_since_last_flush = previous.is_ok();
@@ -360,6 +376,7 @@ impl Recorder {
                 self.check_writes_accepted(&file)?;
             }
         } else if has_become_idle && let Some(guard) = grant.lock(Duration::ZERO) {
+            // This also resets the word, so that flushes skip the grant until its next write.
             self.record_writes_and_version(&guard)?;
         }
         Ok(())

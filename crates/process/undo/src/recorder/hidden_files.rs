@@ -18,9 +18,12 @@ impl Recorder {
     /// A retained directory is one that the program created after the checkpoint, and that a
     /// rollback had to leave in place. It stays hidden until the program creates it again.
     pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
+        // Backups and Plurix's other files have a reserved prefix.
         if is_hidden_name(name) {
             return true;
         }
+
+        // For the `--dir`, compare the name first, so that other entries need no `stat`.
         if let Some(job_directory) = &self.job_directory
             && job_directory.name() == Some(name)
             && let Ok(Some(stat)) = Stat::at(&directory, name)
@@ -28,6 +31,8 @@ impl Recorder {
         {
             return true;
         }
+
+        // Retained directories are known by path. Look that up in `/proc` only if there are any.
         if !self.has_retained_directories() {
             return false;
         }

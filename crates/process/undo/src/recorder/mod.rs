@@ -136,9 +136,11 @@ impl Recorder {
             housekeeping: Mutex::default(),
             flusher: OnceLock::new(),
         };
-        recorder
-            .backups
-            .begin_epoch(recorder.journal.send_queued()?);
+
+        // Writing out the queued records yields the end of the log. Backups are tagged with that
+        // position, which decides when they expire.
+        let log_end = recorder.journal.send_queued()?;
+        recorder.backups.begin_epoch(log_end);
         Ok(recorder)
     }
 
@@ -149,11 +151,13 @@ impl Recorder {
     /// After any error, the program must not continue.
     pub fn perform(&self, caller: &mut dyn Caller, operation: &Operation) -> Result<Outcome> {
         self.journal.check_not_failed()?;
+        // If backups are crowding the disk, the thread retries until a checkpoint has freed them.
         if self.must_wait_for_space(operation) {
             return Ok(Outcome::Retry);
         }
 
-        // Keeps the lease, under which the job may change files, from ending during the operation.
+        // The job may change files only during a period that the log announces, its lease. This
+        // starts one if necessary, and keeps it from ending during the operation.
         let _request = self.begin_request();
         let outcome = match operation {
             Operation::Write(write) => self.write(caller, write),
@@ -170,6 +174,7 @@ impl Recorder {
             Operation::Rename(from, to, flags) => self.rename(caller, from, to, *flags),
         };
         match outcome {
+            // Another thread or process is changing the same file or name.
             Err(Error::Busy) => Ok(Outcome::Retry),
             // Plurix's own files appear not to exist.
             Err(Error::Protected) => Ok(Outcome::failure(libc::ENOENT)),

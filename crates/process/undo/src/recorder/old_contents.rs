@@ -5,7 +5,8 @@
 //! further epoch links that backup, and adds only the modified pages.
 //!
 //! An *epoch* is the time between two checkpoints. A file's *before-image* lists the *extents*
-//! (byte ranges) that are saved so far, and where their bytes are.
+//! (byte ranges) that are saved so far, and where their bytes are. The *target* is the file that a
+//! request is about to change. On the *fast path*, the program writes without a request.
 
 use std::fs::{self, File};
 use std::io;
@@ -71,8 +72,10 @@ impl Backup {
                 return Err(error);
             }
             end = offset + (range.end - range.start);
-            let source = Source::Backup(Arc::clone(&self.location), offset);
-            extents.push(Extent { range, source });
+            extents.push(Extent {
+                range,
+                source: Source::Backup(Arc::clone(&self.location), offset),
+            });
         }
         Ok((file, extents))
     }
@@ -126,13 +129,14 @@ impl Recorder {
         if is_beyond_end || !self.needs_old_contents(target) {
             return Ok(());
         }
-        let ranges = self.plan_save(target, range.clone());
+        let planned = self.plan_save(target, range.clone());
 
         let start = Instant::now();
-        if let Some(backup_directory) = self.save_ranges(target, &ranges)? {
+        if let Some(backup_directory) = self.save_ranges(target, &planned)? {
             // Account for the disk space that the next checkpoint will free.
-            backup_directory.bytes.fetch_add(ranges.len(), Relaxed);
+            backup_directory.bytes.fetch_add(planned.len(), Relaxed);
         }
+        // Report the time as a cost of checkpointing, since each new epoch must save bytes again.
         self.host.on_saved(start.elapsed());
 
         let unsaved = self.with_before_image(target, |image| image.unsaved(range));
@@ -160,6 +164,7 @@ impl Recorder {
         if cost_in_copied_bytes >= target.stat.version.size {
             self.with_before_image(target, BeforeImage::all_unsaved)
         } else {
+            // These are the unsaved bytes of `range`, possibly widened to aligned blocks.
             self.with_before_image(target, |image| image.ranges_to_save(range))
         }
     }
@@ -246,6 +251,7 @@ impl Recorder {
         data: &RangeSet,
         action: &str,
     ) -> Result<()> {
+        // Each range gets one record, so split the ranges to at most `INLINE_BYTES_MAX` each.
         let chunks = data.chunks(INLINE_BYTES_MAX);
         for range in chunks.iter().flat_map(RangeSet::iter) {
             let mut bytes = vec![0; (range.end - range.start) as usize];
@@ -255,8 +261,11 @@ impl Recorder {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 read => read.context(action)?,
             }
-            let source = Source::Inline(bytes.into());
-            self.record_extents(target, &[Extent { range, source }])?;
+            let extent = Extent {
+                range,
+                source: Source::Inline(bytes.into()),
+            };
+            self.record_extents(target, &[extent])?;
         }
         Ok(())
     }
@@ -363,9 +372,11 @@ impl Recorder {
         file: &File,
         previous: Option<(&BeforeImage, &RangeSet)>,
     ) -> Result<()> {
-        let _request = self.begin_request();
+        // Proceed as for a request that maps the file, and first record its original state.
         // No thread is making a call, so `MappingOwner` stands in for one.
+        let _request = self.begin_request();
         let target = self.prepare_target(&mut MappingOwner, file)?;
+
         let has_unsaved_bytes = |image: &BeforeImage| !image.all_unsaved().is_empty();
         if let Some((previous_image, unchanged)) = previous
             && self.with_before_image(&target, has_unsaved_bytes)
@@ -403,7 +414,8 @@ impl Recorder {
             return Ok(());
         };
 
-        // Refer to the same offsets, but through the new link.
+        // Take over the extents of the `equal` ranges that are in the old backup. They keep their
+        // offsets, but refer to the new link. Holes and bytes in the log are left to the caller.
         let mut extents = Vec::new();
         for Extent { range, source } in equal.iter().flat_map(|range| image.within(range)) {
             if let Source::Backup(file, offset) = source
@@ -429,17 +441,20 @@ fn find_reusable(
     unchanged: &RangeSet,
 ) -> Option<(Arc<Location>, RangeSet)> {
     let size = target.stat.version.size;
+
+    // Find the backup file that the saved extents refer to.
     let backup = image
         .within(0..size)
         .find_map(|extent| match extent.source {
             Source::Backup(file, _) => Some(file),
             Source::Hole | Source::Inline(_) => None,
         })?;
-    let file = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
 
+    // Compare the current contents with the saved ones, wherever they may differ.
+    let current = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
     let whole_file = RangeSet::from(0..size);
     let possibly_changed = whole_file.difference(unchanged);
-    let changed = image.differences(root, &file, &possibly_changed).ok()?;
+    let changed = image.differences(root, &current, &possibly_changed).ok()?;
 
     // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new
     // backup once it would exceed 1.5 times the size of the file.

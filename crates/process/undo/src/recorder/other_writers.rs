@@ -5,6 +5,9 @@
 //!
 //! An object is *contended* if another process has changed it recently. A *conflict* is a file that
 //! the job has changed since the last checkpoint, and another process has then changed or removed.
+//!
+//! An *epoch* is the time between two checkpoints. Its change set (`changes`) has a *node* for each
+//! object that the job has touched. A *lock file* is an empty file whose lock guards other files.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -68,7 +71,7 @@ impl OtherWriters {
     /// checkpoint should make them permanent soon. That is assumed after the release of a lock
     /// file, and after a transaction on a database.
     fn poll_published_changes(&mut self, changes: &ChangeSet) -> bool {
-        // The release of a lock file sets this flag.
+        // This flag requests an early checkpoint, mainly after the release of a lock file.
         let mut has_published = self.needs_checkpoint;
         for (id, locked_file) in &mut self.locked {
             // A file that the job overwrites under an `fcntl` lock counts as a database.
@@ -76,7 +79,8 @@ impl OtherWriters {
                 && let Some(database) = changes.get(*id)
                 && database.access == Access::Written
             {
-                // A transaction counts as finished once the file has been quiet for a while.
+                // A transaction counts as finished once the file has been quiet for `QUIET_AFTER`.
+                // `seen_at` is the start of that period, so a write in progress resets it.
                 if database.unfinished_change.is_some() {
                     locked_file.seen_at = Instant::now();
                 }
@@ -117,7 +121,8 @@ impl OtherWriters {
     /// Notes that the job has released its exclusive lock on `id`. If that is a lock file, and
     /// `changes` has a changed file with data, the epoch should end early.
     fn on_unlocked(&mut self, changes: &ChangeSet, id: FileId) {
-        // Libraries such as HDF5 lock an empty file and then write it. That is no lock file.
+        // The file was empty when it was locked, and is a lock file unless the job has filled it
+        // since, as libraries such as HDF5 do. Without a node, the job has not touched it.
         let is_lock_file = changes.get(id).is_none_or(|it| it.size() == 0);
         // The job's redirected output does not count as data that the lock protects.
         let is_changed_data =
@@ -130,7 +135,8 @@ impl OtherWriters {
     /// Returns the paths of the files that would make a rollback fail. These are the known
     /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
-        // A rollback can leave a log or a lock file that another process has changed as it is. The
+        // A rollback can leave a lock file, or a log that the job only appends to, as it is. That
+        // applies if another process has changed the file, but not if it has only removed it. The
         // job's redirected output is expected to have other writers.
         let is_harmless = |node: &Node| {
             let is_log_or_lock = node.can_stay_as_log() || node.is_lock_file();
@@ -308,7 +314,8 @@ impl Recorder {
     /// Checks whether another process has changed or removed file `id`, and notes a conflict if so.
     /// Does nothing if the file is busy or cannot be examined; a later search tries again.
     fn check_for_conflict(&self, id: FileId) {
-        // Keep the epoch from ending, and requests and fast-path writes from changing the file.
+        // Keep the epoch from ending, and the job from changing the file: reserve it against
+        // requests, and revoke the grant that lets the program write it without a request.
         let _housekeeping = crate::lock(&self.housekeeping);
         let Some(_reservation) = self.reservations.try_reserve(id) else {
             return;
@@ -324,6 +331,7 @@ impl Recorder {
             return;
         };
         match self.root.stat(&location) {
+            // This notes a conflict if the job's records do not explain the file's size and times.
             Ok(Some(stat)) if stat.id.inode == id.inode => self.check_for_other_writers(&stat),
             // The path is gone, or refers to another file.
             Ok(_) => self.state().on_file_missing(node, location),

@@ -1,4 +1,7 @@
 //! Drops the appends that the program repeats after a rollback has left a shared log in place.
+//!
+//! A *shared log* is a file to which both the job and other processes append, so that a rollback
+//! cannot truncate it. Its *filter* has the bytes that the program is expected to append again.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -76,20 +79,22 @@ impl Recorder {
     ) -> Option<Vec<u8>> {
         // Take the filter out, so that it runs without the lock of the state. The file is reserved,
         // so no other request looks for the filter meanwhile.
+        // A file without a filter has no repeated appends.
         let mut log = self.state().shared_logs.logs.remove(&id)?;
-        let mut new = Vec::new();
+        let mut new_bytes = Vec::new();
         let order = if caller.is_alone() {
             LineOrder::Reproducible
         } else {
             LineOrder::Varying
         };
 
-        // If the program has diverged from its earlier output, discard the filter for good.
-        if log.filter.filter(bytes, order, &mut new).is_err() {
+        // If binary data differs from the earlier output, discard the filter for good.
+        let has_diverged = log.filter.filter(bytes, order, &mut new_bytes).is_err();
+        if has_diverged {
             self.warn_of_different_appends(&log.location);
             return None;
         }
-        // A difference that the filter can continue after only needs a warning.
+        // Text that differs only needs a warning, because the filter continues line by line.
         if log.filter.take_difference() {
             self.warn_of_different_appends(&log.location);
         }
@@ -98,7 +103,7 @@ impl Recorder {
         if !log.filter.is_idle() {
             self.state().shared_logs.logs.insert(id, log);
         }
-        Some(new)
+        Some(new_bytes)
     }
 
     /// Flushes the filters that drop repeated appends after a rollback, once the program has ended.

@@ -4,6 +4,9 @@
 //! the write, it tries to [grant](super::grants) further writes with the same pattern, which the
 //! program then makes without a request. If a write fails because backups have filled the disk, the
 //! program repeats it after a checkpoint, as far as that is safe.
+//!
+//! The *target* is the written file. Its `stat` is updated by `end_change` after each change. The
+//! *fast path* is the program's code that writes under a grant.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
@@ -184,11 +187,15 @@ impl Recorder {
             return Ok(Outcome::failure(EINVAL));
         }
 
+        // If this write will be flushed to a file server to check for space, flush the earlier ones
+        // first, so that their errors are not taken for its own.
         if let Err(error) = self.flush_earlier_writes(&target) {
             // Without Plurix, a later `write` or `close` would have reported this error.
             return Ok(Outcome::Return(error_result(&error)));
         }
 
+        // Plan and make the write. Before an overwrite, note any file lock that the thread holds,
+        // because it suggests other writers.
         let before = self.examine_open_file(&target, write, flags);
         let plan = WritePlan::new(write, before);
         let is_overwrite = plan.range.start < before.size;
@@ -200,7 +207,8 @@ impl Recorder {
         let result = self.execute_write(caller, &mut target, write, &plan)?;
 
         // Find out whether backups have made the write run out of space. A write beyond the
-        // program's `RLIMIT_FSIZE` is short for another reason.
+        // program's `RLIMIT_FSIZE` is short for another reason. `on_write_error` returns `None` if
+        // the program simply gets `result`.
         if plan.range.end <= write.size_limit
             && let Err(failure) = self.check_write(&target, write, result)
             && let Some(outcome) =
@@ -245,6 +253,8 @@ impl Recorder {
             Reaction::ReturnResult => return Ok(None),
             Reaction::ReportError(error) => return Ok(Some(Outcome::Return(error))),
             Reaction::TruncateAndRetry => {
+                // Remove the appended bytes, which the retry would duplicate. That is a change too,
+                // so it is recorded.
                 let old_size = plan.range.start;
                 self.begin_change(target, ChangeKind::Undo, old_size)?;
                 write.file.set_len(old_size).context(INSPECT)?;
@@ -252,13 +262,16 @@ impl Recorder {
             }
             Reaction::Retry => {}
         }
+
+        // The call will be retried, so restore the file offset, which the program shares.
         (&write.file)
             .seek(SeekFrom::Start(old_position))
             .context(INSPECT)?;
         Err(failure.into_error()).context("write a file")
     }
 
-    /// Classifies what a `write` with `result` has done to `target`.
+    /// Classifies what a failed `write` has already done to `target`, which decides whether it can
+    /// be repeated safely. `result` is its byte count or negated error number.
     fn classify_progress(
         &self,
         target: &Target<'_>,
@@ -275,6 +288,9 @@ impl Recorder {
         if plan.pattern != Pattern::Append {
             return Progress::WrittenAtOffset;
         }
+
+        // Appended bytes can be truncated only if no other process writes the file. That is unknown
+        // for a file without a node, which is not tracked. The size is that after the write.
         let is_private = target
             .node
             .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
@@ -357,6 +373,7 @@ impl Recorder {
     ) -> Result<io::Result<usize>> {
         let id = target.stat.id;
         let size = target.stat.version.size;
+        // This is `None` if nothing is to be dropped, which is the usual case.
         let without_repeated = self.drop_repeated(caller, id, bytes);
         let new_bytes = without_repeated.as_deref().unwrap_or(bytes);
         if new_bytes.is_empty() {

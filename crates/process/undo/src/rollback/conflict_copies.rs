@@ -3,6 +3,9 @@
 //! Data of an unknown author is *salvaged* into a directory `plurix-unattributed-ID`. Data of
 //! another process is discarded only with `--on-conflict`, and is *set aside* as
 //! `NAME.conflict-ID`.
+//!
+//! The *job* is the checkpointed program. A *node* is what its undo log records about a file. The
+//! node's `claim` has the file's size at the checkpoint, and the old bytes that were saved since.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
@@ -45,7 +48,8 @@ impl<'a> ConflictCopies<'a> {
 
     /// Copies `ranges` of `file`, which the rollback is about to discard although another process
     /// may have written them, into a directory for the user. The copy has the file's own path
-    /// `name` below that directory, or else a name with a random suffix.
+    /// `name` below that directory. If that path is taken or cannot be created, the copy is placed
+    /// directly in the directory, with a random suffix.
     pub(super) fn salvage(
         &mut self,
         file: &File,
@@ -62,10 +66,11 @@ impl<'a> ConflictCopies<'a> {
                 .salvage_directory
                 .insert(create_salvage_directory(self.context)?),
         };
+
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
         let mut path = directory.join(relative);
-        let parent = path.with_file_name("");
-        let is_available = !path.exists() && fs::create_dir_all(parent).is_ok();
+        let parent_directory = path.with_file_name("");
+        let is_available = !path.exists() && fs::create_dir_all(parent_directory).is_ok();
         if !is_available {
             let unique_name = conflict_name(name);
             path = directory.join(unique_name.path().file_name().unwrap_or_default());
@@ -116,7 +121,8 @@ pub(super) fn unattributed_bytes(
     let is_database = node.sharing.is_locked;
 
     let Some(old_state) = &node.claim else {
-        // The file did not exist at the checkpoint, and will be deleted.
+        // The file did not exist at the checkpoint, and will be deleted. If the job has created it
+        // and it has only grown unexpectedly, the tail suffices. Otherwise any byte is in doubt.
         let is_creator_unknown = node.is_unattributed;
         if is_creator_unknown || is_database || unrecorded_tail.is_empty() {
             return Ok(whole_file);
@@ -124,8 +130,12 @@ pub(super) fn unattributed_bytes(
         return Ok(unrecorded_tail.into());
     };
 
-    let file = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
-    let overwritten = old_state.contents.differences(root, &file, &whole_file)?;
+    // The file existed at the checkpoint. Find the pages that the rollback will overwrite. `file`
+    // is an `O_PATH` descriptor, so it must be reopened for that.
+    let reader = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
+    let overwritten = old_state.contents.differences(root, &reader, &whole_file)?;
+    // A mapped database is not copied whole: its author can be unknown even in an ordinary
+    // rollback, because stores to a mapping are not recorded.
     if is_database && node.access != Access::Mapped {
         return Ok(whole_file);
     }

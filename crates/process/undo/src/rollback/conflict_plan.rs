@@ -1,8 +1,17 @@
-//! Decides what a rollback does with each object, without changing anything (invariants 3, 4, 6).
+//! Decides what a rollback does with each object, without changing anything.
 //!
 //! The planner first gives each file a [verdict](super::file_verdict), and then examines the
 //! directory entries in `entry_plan`. Whatever stays in place can force its directory, or another
 //! object, to stay as well.
+//!
+//! The *job* is the checkpointed program. An *object* is a file or directory in its undo log, and
+//! is *new* if the job has created it after the checkpoint. Its *node* is what the log records
+//! about it, including its `claim`: the state from the checkpoint that was saved before the job's
+//! first change. The *scan* has the nodes (`changes`) and the objects' present state (`found`).
+//!
+//! An *output file* (`is_output`) is a regular file on the job's standard output or standard error.
+//! A *conflict* is a change or use by another process that makes undoing unsafe. It stops the
+//! rollback, unless the user passes `--on-conflict`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -131,17 +140,18 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans what happens to the contents of the object `id` at `location`. There is only a choice
-    /// for a regular file that the job has created or modified, and whose path is not exempt from
-    /// the rollback.
+    /// Plans what happens to the contents of the object `id` at `location`, if it is a regular
+    /// file. They stay if the path is exempt from the rollback, or if another process has created
+    /// the file. If the job has created or modified it, `plan_modified_file` decides. Fails if the
+    /// backups of its old contents are missing.
     fn plan_contents(&mut self, id: NodeId, location: &Location) -> Result<()> {
         let Self { context, scan, .. } = *self;
         let node = &scan.changes[id];
         let Some(found) = scan.found.get(&id).filter(|found| found.stat.is_file()) else {
             return Ok(());
         };
-        // Another process has created this file after the checkpoint, and the job has only moved or
-        // deleted it, so it has no old contents.
+        // A file that the job has not created, but that had no name at the checkpoint either, comes
+        // from another process. It has no old contents to restore.
         let is_created_by_other = !node.is_new() && node.old_name.is_none();
         if self.exempt_paths.contains(location) || is_created_by_other {
             self.plan.keeping_contents.insert(id);
@@ -173,8 +183,9 @@ impl Planner<'_> {
             size,
         };
 
-        // If only Plurix's messages are mixed with the job's standard output, the file is undone
-        // and the messages are appended again.
+        // Check whether the file was an output file in the failed execution, and is one again now.
+        // If the only other text in it is Plurix's own messages, the file is undone, and the
+        // messages are appended again.
         let is_standard_stream = node.sharing.is_output && context.root.output(stat.id).is_some();
         if is_standard_stream && let Some(messages) = file.find_messages() {
             self.plan.messages_to_append.insert(id, messages);
@@ -234,12 +245,14 @@ impl Planner<'_> {
         };
 
         let appends = file.own_appends();
+        // If the records of the last appends may be lost, the user gets a warning of duplicates.
         if appends.may_be_incomplete {
             self.plan
                 .incomplete_logs
                 .push(root.describe(&name_after_rollback));
         }
         for range in appends.bytes.iter() {
+            // A range that cannot be read is skipped, so its repetition will not be dropped.
             if let Ok(bytes) = root.read(location, range.clone()) {
                 let checksum = crc32fast::hash(&bytes);
                 self.plan
@@ -248,6 +261,7 @@ impl Planner<'_> {
                     .push((name_after_rollback.clone(), range, checksum));
             }
         }
+
         self.plan.keeping_contents.insert(id);
         // The rollback would otherwise delete a file that the job has created after the checkpoint.
         if node.is_new() {
@@ -269,6 +283,7 @@ impl Planner<'_> {
         if self.is_rollback_forced() {
             self.plan.forced_rollbacks.insert(id);
         } else {
+            // `keep_exempt_paths` later keeps the directory entries of all exempt paths.
             self.exempt_paths.insert(location);
             self.plan.keeping_contents.insert(id);
         }
@@ -285,11 +300,13 @@ impl Planner<'_> {
             return Users::None;
         }
         let path = self.context.root.resolve(location);
-        let open = |access| open(&path, access | OFlags::NOFOLLOW | OFlags::NONBLOCK);
-        let users = open(OFlags::RDONLY).map_or(Users::None, |file| Users::of(&file));
+        let open_for = |access| open(&path, access | OFlags::NOFOLLOW | OFlags::NONBLOCK);
+        let users = open_for(OFlags::RDONLY).map_or(Users::None, |file| Users::of(&file));
+
         let is_unused_database = sharing.is_locked && users == Users::None;
-        if is_unused_database && let Ok(file) = open(OFlags::RDWR) {
+        if is_unused_database && let Ok(file) = open_for(OFlags::RDWR) {
             if !lock_out_others(&file) {
+                // Another process holds a lock, possibly on another host.
                 return Users::Writers;
             }
             // Another process may have completed a transaction between the scan and the lock.

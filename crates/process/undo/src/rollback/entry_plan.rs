@@ -1,7 +1,17 @@
 //! Decides which directory entries a rollback leaves in place, and what must then stay with them.
 //!
 //! An *entry* (`Place`) is a name in a directory, and its *occupant* is the file or directory that
-//! has the name now. A `Foreign` occupant was put there by another process.
+//! has the name now. A `Foreign` occupant was put there by another process, and a `Node` occupant
+//! is an *object* in the undo log of the *job*, the checkpointed program. An object is *new* if the
+//! job has created it after the checkpoint. The *scan* has what the log records (`changes`), and
+//! the objects that exist now (`found`).
+//!
+//! The *plan* lists the exceptions to undoing everything. Its `kept_entries` are neither removed
+//! nor restored, and the objects in `keeping_name` stay where they are. Its `kept_directories` stay
+//! although the restored program will create them again, so that `mkdir` is made to succeed.
+//!
+//! A *conflict* stops the rollback, unless the user chooses `--on-conflict keep`, or *forces* the
+//! rollback with `--on-conflict roll-back`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +21,9 @@ use crate::log::change_set::{NodeId, Place};
 use crate::{Creation, Location, nfs};
 
 impl Planner<'_> {
-    /// Reports a conflict for the directory entry, which is then moved out of the way or kept.
+    /// Reports `problem` as a conflict of the directory entry. Also plans for the case that the
+    /// user continues anyway: a forced rollback renames the occupant to `NAME.conflict-ID`, and
+    /// otherwise the entry is kept.
     fn report_name_conflict(&mut self, entry: &Place, problem: &str) {
         self.report_conflict(
             &self.scan.entry_location(entry).unwrap_or_default(),
@@ -24,21 +36,21 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans for the directory entries that other processes have created (`Foreign`). A directory
-    /// with such an entry is shared, which casts doubt on the entries in it that are attributed to
-    /// the job only by their timestamps, so those are checked too.
+    /// Plans for the directory entries that other processes have created (`Foreign`). Such an entry
+    /// shows that its directory has other writers. That casts doubt on the entries in it that are
+    /// attributed to the job only by their timestamps, so those are checked too.
     pub(super) fn plan_foreign_entries(&mut self) {
         let scan = self.scan;
-        let mut shared_directories = BTreeSet::new();
+        let mut with_other_writers = BTreeSet::new();
         for (entry, occupant) in &scan.entries {
             if let Occupant::Foreign(_) = occupant {
-                shared_directories.insert(entry.directory);
+                with_other_writers.insert(entry.directory);
             }
         }
         for (entry, occupant) in &scan.entries {
             match *occupant {
                 Occupant::Foreign(kind) => self.plan_foreign_entry(entry, kind),
-                Occupant::Node(id) if shared_directories.contains(&entry.directory) => {
+                Occupant::Node(id) if with_other_writers.contains(&entry.directory) => {
                     self.check_presumed_creation(entry, id);
                 }
                 Occupant::Node(_) => {}
@@ -85,7 +97,9 @@ impl Planner<'_> {
     /// was lost with the job's host, and other processes also write to its directory.
     fn check_presumed_creation(&mut self, entry: &Place, id: NodeId) {
         let node = &self.scan.changes[id];
-        // A reconstructed record has one of these two kinds, and never the flags of an `open`.
+        // The scan reconstructs a lost record of a creation with one of these two kinds, and marks
+        // the object `is_unattributed` if its creator is uncertain. That mark can also mean an
+        // uncertain writer, so it does not suffice.
         let may_be_reconstructed =
             matches!(node.creation, Some(Creation::Other | Creation::Directory));
         if !(node.is_unattributed && may_be_reconstructed) {
@@ -101,6 +115,7 @@ impl Planner<'_> {
             &location,
             "the job or another process has created it when the job's host was lost",
         );
+        // If the user continues, only a forced rollback deletes the object.
         if !self.is_rollback_forced() {
             self.plan.keeping_name.insert(id);
         }
@@ -124,8 +139,9 @@ impl Planner<'_> {
                 }
             }
         }
-        // Keep the contents of the objects at these entries. The entries that were kept earlier all
-        // have a `Foreign` occupant, and so do not match.
+
+        // Keep the contents of the objects at these entries. `kept_entries` identifies them,
+        // because so far its only other members have a `Foreign` occupant.
         for (entry, occupant) in &self.scan.entries {
             if let Occupant::Node(id) = occupant
                 && self.plan.kept_entries.contains(entry)
@@ -193,7 +209,8 @@ impl Planner<'_> {
         let Some(entry) = scan.found[&directory].visible_names.first() else {
             return;
         };
-        // Reuse requires that the job's first use of this name was the `mkdir`.
+        // Reuse requires that the job's first use of this name was the `mkdir`. It was not if the
+        // job has renamed the directory, or has removed another object from this name.
         let had_other_object = scan.changes.entry_state_at(entry).has_lost_occupant;
         let is_named_by_mkdir = scan.changes[directory].creation == Some(Creation::Directory);
         if is_named_by_mkdir && !had_other_object {
@@ -208,6 +225,8 @@ impl Planner<'_> {
                 .is_some_and(|path| path.is_within(&location))
         };
         self.plan.kept_directories.retain(|kept| !is_inside(kept));
+
+        // Report the conflict. A forced rollback renames the directory to `NAME.conflict-ID`.
         if !self.exempt_paths.contains(&location) {
             self.report_conflict(
                 &location,
@@ -228,6 +247,9 @@ impl Planner<'_> {
             if node.is_new() || is_top_directory || !scan.found.contains_key(&id) {
                 continue;
             }
+
+            // The return needs a known old name, whose directory still exists, and which the plan
+            // does not keep as it is.
             let can_return = node.old_name.as_ref().is_some_and(|old_entry| {
                 let parent_exists = scan.found.contains_key(&old_entry.directory);
                 parent_exists && !self.plan.kept_entries.contains(old_entry)

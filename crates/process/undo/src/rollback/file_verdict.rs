@@ -1,4 +1,8 @@
 //! Decides whether a rollback may undo the job's changes to one file. It performs no I/O.
+//!
+//! The *job* is the checkpointed program, which repeats its changes after the rollback. A *node* is
+//! what its undo log records about a file. The node's `claim` has the file's size at the checkpoint
+//! and the old bytes that were saved (`contents`). A file that was created later has no claim.
 
 use super::other_users::Users;
 use crate::log::change_set::{Author, Node};
@@ -29,10 +33,12 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
         Users::Readers => old_state.is_some_and(|old| !old.contents.is_empty()),
         Users::Writers => true,
     };
+    // `is_contended` means that the running job has noticed changes by another process.
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
 
-    // The shell's `>` truncates the job's standard output when the job is resumed. Restoring the
-    // size would pad the file with zeros, so it stays, and is refilled from the checkpoint later.
+    // A file on the job's standard output or error never causes a conflict, and stays if it is
+    // shared. It also stays if it has shrunk, as by the shell's `>` when the job is resumed:
+    // restoring the size would pad it with zeros, so it is refilled from the checkpoint later.
     let has_shrunk = old_state.is_some_and(|old| size < old.version.size);
     if node.sharing.is_output && (is_shared || has_shrunk) {
         return Verdict::Stay;
@@ -42,7 +48,7 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
         return Verdict::Stay;
     }
     // A shared log can stay, because the program's repeated appends are dropped. That requires
-    // that the original appends are still in the file.
+    // that the original appends are still in the file, rather than beyond its present end.
     let is_append_only_log = node.can_stay_as_log();
     let has_lost_appends = author == Author::Other && node.appended.overlaps(size..u64::MAX);
     if is_shared && is_append_only_log && !has_lost_appends {

@@ -1,7 +1,15 @@
 //! Decides which recorded object a directory entry refers to. It performs no I/O.
 //!
-//! The inode number is the best evidence. A copy is recognized by its name and version, and an
-//! object whose creation has no record by its timestamps.
+//! The inode number is the best evidence. A copy is recognized by its name, size and modification
+//! time, and an object whose creation has no record by its timestamps.
+//!
+//! The *job* is the checkpointed program, and an *object* is a file or directory. `changes` has the
+//! *node* of each object, which is what the job's undo log records about it. An object is *new* if
+//! the job has created it after the checkpoint. For an entry, the log has the object at the
+//! checkpoint (`old`), and that after the job's last logged call (`current`).
+//!
+//! A creation can lack its record for two reasons. In an *interrupted call*, the job was killed
+//! before it logged the result. A *lost record* was not durable yet when the job's host failed.
 
 use crate::Stat;
 use crate::log::change_set::{ChangeSet, EntryState, NodeId, Place};
@@ -44,10 +52,11 @@ impl ExaminedEntry<'_> {
             let existed_at_checkpoint = !node.is_new();
             return has_same_inode_and_birth || existed_at_checkpoint;
         }
-        // Device numbers differ between hosts, so compare two logged ones: those of the object and
-        // of this entry's directory.
+
+        // Under any other name, the object must also be on the same file system. Device numbers
+        // differ between hosts, so compare the logged ones of the object and the entry's directory.
         let parent_id = self.changes[self.entry.directory].id;
-        has_same_inode_and_birth && parent_id.is_some_and(|id| id.device == logged_id.device)
+        has_same_inode_and_birth && parent_id.is_some_and(|it| it.device == logged_id.device)
     }
 
     /// Returns whether this entry's object has only reused the inode of `id`, which the job has
@@ -73,7 +82,8 @@ impl ExaminedEntry<'_> {
         let present = self.stat.version;
         let is_written_by_job = node.is_claimed_or_new();
 
-        // If the job has changed neither the name nor a file's contents, the name must suffice.
+        // If the job has changed neither the name nor a file's contents, the rollback discards
+        // nothing here, so any object under this name is accepted.
         if !self.logged.is_changed && (node.is_directory() || !is_written_by_job) {
             return true;
         }
@@ -82,7 +92,7 @@ impl ExaminedEntry<'_> {
             return true;
         }
         // If the job was killed during a write, the log has only the period of that write. A copy
-        // preserves the mtime from that period, but gets a ctime outside it.
+        // has the size from before the write and an mtime in that period, but a ctime outside it.
         let is_during_last_write = |time| self.changes.is_during_change(node, time);
         present.size == node.size()
             && is_during_last_write(present.modified)
@@ -100,12 +110,12 @@ impl ExaminedEntry<'_> {
         };
 
         if self.fits_interrupted_call(times) {
-            // An interrupted call leaves an empty object.
+            // A call that creates an object leaves it empty.
             if self.stat.version.size == 0 {
                 return Likelihood::Certainly;
             }
-            // Only linking an `O_TMPFILE` file leaves data. Another process is the better
-            // explanation if one is known to change the directory.
+            // The exception is a link to an `O_TMPFILE` file. But another process is the better
+            // explanation if one is known to change the directory (`is_contended`).
             if !self.changes[self.entry.directory].sharing.is_contended {
                 return Likelihood::Possibly;
             }

@@ -1,4 +1,8 @@
 //! Reads the undo log for a rollback.
+//!
+//! The undo log records the changes to files of the *job*, the checkpointed program. A *backup
+//! directory* is a hidden directory with the old contents and deleted files for a rollback. The
+//! *scan* is the next stage of a rollback, which looks up the logged files on disk.
 
 use crate::log::change_set::ChangeSet;
 use crate::log::journal;
@@ -19,10 +23,12 @@ pub(crate) struct Log {
 
 impl Log {
     /// Reads the undo log that `host` stores, and collects the changes that a rollback to the
-    /// checkpoint at log position `start` must undo.
+    /// checkpoint at log position `start` must undo. Also collects all backup directories, and,
+    /// from `start` on, the notes and what earlier rollbacks have left in place.
     pub(super) fn read(host: &dyn Host, start: u64) -> Result<Self> {
         let mut log = Self::default();
         let mut to_undo = Vec::<(u64, Record)>::new();
+        // The first closure fetches the stored log. The second gets each record, oldest first.
         journal::read(&mut |end| host.entry_before(end), |position, record| {
             // Backup directories from before `start` are collected too, because older checkpoints
             // need them.
@@ -44,6 +50,8 @@ impl Log {
                 record => to_undo.push((position, record)),
             }
         })?;
+
+        // Only now is it known which records remain to be undone.
         for (_, record) in to_undo {
             log.changes.apply(record);
         }
@@ -55,7 +63,8 @@ impl Log {
     /// name, would then miss it.
     pub(super) fn add_present_output_names(&mut self, root: &Root) {
         for output in root.outputs.iter().flatten() {
-            // The identity under which the log knows this file, if the job has changed it.
+            // Find the identity under which the log knows this file. `claimed` has the files from
+            // the checkpoint that the job has changed.
             let logged_id = self
                 .changes
                 .claimed()
@@ -69,6 +78,7 @@ impl Log {
             // If the job has failed while changing this very name, its own records take precedence.
             let has_unfinished_change = self.changes.is_pending(&location);
             if !has_unfinished_change {
+                // Act as if the log had a record that the file was found under this name.
                 self.changes
                     .apply(Record::Found(id, libc::S_IFREG, Some(location)));
             }

@@ -1,4 +1,9 @@
-//! Reconstructs the undo records that were lost with a host from what is on disk (invariant 2).
+//! Reconstructs the undo records that were lost with a host from what is on disk.
+//!
+//! The *job*, the checkpointed program, may make some changes before their records are durable, so
+//! a failure of its host can lose the last records. An *object* is a file or directory, and an
+//! *entry* (`Place`) is a name in a directory. `changes` has what the undo log records. It is
+//! indexed by `NodeId`, whereas records name an object by its `FileId` (device, inode, birth time).
 
 use std::ffi::OsStr;
 
@@ -37,6 +42,7 @@ impl Scan {
     /// Decides whether the job has made the directory entry although the undo log has no record
     /// of that. If so, reconstructs the lost records, and returns the entry's object, whose
     /// metadata is `stat`. `known_object` is set if the log has that object under another name.
+    /// Returns `None` if the entry counts as another process's.
     pub(super) fn infer_unlogged_entry(
         &mut self,
         entry: &Place,
@@ -48,11 +54,14 @@ impl Scan {
             return None;
         }
 
+        // A directory in which the job has changed nothing may have no `FileId` in the log.
         let directory_id = self.changes[entry.directory].id?;
         let file_id = match known_object {
             Some(node) => self.changes[node].id?,
             None => self.infer_creation(stat, directory_id.device),
         };
+
+        // `Restoring` marks the entry as changed by the job, so that the rollback restores it.
         let name_is_changed = Event::Restoring(entry.name.clone());
         self.infer(Record::Object(directory_id, name_is_changed));
         let name_refers_to_file = Event::EntryChanged(entry.name.clone(), Some(file_id));
@@ -73,6 +82,7 @@ impl Scan {
         known_object: Option<NodeId>,
     ) -> Likelihood {
         let user = rustix::process::geteuid();
+        // The job runs as this user, and only root can create files for other users.
         let has_other_owner = stat.owner != user.as_raw() && !user.is_root();
         // The job never moves or links an object from the checkpoint without a durable record.
         let existed_at_checkpoint = known_object.is_some_and(|id| !self.changes[id].is_new());
@@ -80,16 +90,20 @@ impl Scan {
             return Likelihood::No;
         }
 
+        // Estimate when the entry was created, and when its object was last changed.
         let (ctime, mtime) = (stat.version.changed, stat.version.modified);
         let (created, changed) = if self.is_working_directory_copy {
-            // Copying preserves only the modification time.
+            // The user has copied the job's directory, which preserves only the modification time.
             (mtime, mtime)
         } else if stat.id.created.is_some() && known_object.is_none() {
             // The object was created under this name, so its birth time also dates the entry.
-            (stat.id.birth_word() as Time, ctime)
+            let birth_time = stat.id.birth_word() as Time;
+            (birth_time, ctime)
         } else {
+            // Creating, linking and renaming all set the ctime.
             (ctime, ctime)
         };
+        // Compare these times with the periods for which the job's records may be missing.
         self.examine(entry, stat)
             .likelihood_of_job_creation(created, changed)
     }

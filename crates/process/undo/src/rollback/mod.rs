@@ -3,6 +3,16 @@
 //! A rollback [reads the log](log), [scans](scan) the disk for the objects of the change set,
 //! [plans](conflict_plan) what to do with each, and lets the inventory check all other files. Only
 //! then does it [apply] the plan.
+//!
+//! The *job* is the checkpointed program, and an *execution* is one run of it. The *recorder*
+//! writes the job's changes to the *undo log* (`journal`), and keeps old contents in hidden *backup
+//! directories*. The *change set* is the state that the log's records describe. The log's *lease*
+//! is a recorded period in which this host may change files.
+//!
+//! The *inventory* (`catalog`) lists the files that the program needs at a checkpoint. `Recovery`
+//! checks them, and re-creates missing ones from the checkpoint. `root` is the job's working
+//! directory, and `host` stores the log and shows warnings. A *shared log* is a file that the job
+//! and other processes append to, and that a rollback therefore leaves in place.
 
 mod apply;
 mod conflict_copies;
@@ -83,6 +93,7 @@ impl Files {
         checkpoint: Option<Checkpoint<'_>>,
         environment: &[OsString],
     ) -> Result<Self> {
+        // The start of the job is treated as a checkpoint without files.
         let is_job_start = checkpoint.is_none();
         let (open, writable) = match &checkpoint {
             Some(checkpoint) => (checkpoint.open, checkpoint.writable),
@@ -97,6 +108,7 @@ impl Files {
         };
 
         refresh_nfs_cache(&root, open, snapshot);
+        // Refuse to resume from an outdated copy of the job's `--dir`.
         Recovery::check_log_is_latest(&root, policy, snapshot)?;
 
         let journal = Arc::new(Journal::open(&root, &host)?);
@@ -114,7 +126,9 @@ impl Files {
         let (log, mut recovery) = undo_with_retries(&context, open)?;
         let mut restored_root = root.clone();
         if let Some(checkpoint) = checkpoint {
+            // A shell may have truncated the files on standard output and standard error.
             recovery.refill_outputs(&root, checkpoint.pages)?;
+            // Substitutes are in-memory copies of the files that cannot be put in place.
             restored_root.substitutes = recovery.restore_missing(&context, checkpoint.pages)?;
         }
 
@@ -126,9 +140,12 @@ impl Files {
         // that `publish_root` notices a difference and reports the new one.
         files.root_path = old_root_path;
         files.publish_root()?;
+        // Hand the updated inventory to `files`, as the basis of the next checkpoint.
         recovery.finish(&mut files, policy, &snapshot.catalog);
         files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
+
+        // Link SQLite's write-ahead logs, which a reader may delete while the job is down.
         files.retain_write_ahead_logs(&snapshot.catalog)?;
         if is_job_start {
             // Add the files that are already in `TMPDIR`, so that they move with the job.
@@ -147,6 +164,7 @@ impl Files {
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
     /// been rolled back to that checkpoint.
     fn restore_bookkeeping(&mut self, snapshot: &Snapshot) {
+        // This tells whether `mprotect` could make a mapping of a file writable.
         self.has_protected_mapping = snapshot.has_protected_mapping;
         // The program may remember paths that the job's directory no longer has.
         if let Some(current) = &self.root_path {
@@ -158,8 +176,8 @@ impl Files {
         // An earlier rollback could not delete these directories. They count as absent until the
         // program repeats its `mkdir`.
         state.retained_directories = snapshot.retained_directories.clone();
-        // An anchor is a permanent hard link to a temporary file. A restored file may have a new
-        // inode, so look each one up by name.
+        // For a file with a hard link in a temporary directory, the anchor is its name elsewhere.
+        // Anchors are indexed by inode number, which a restore may change, so look it up again.
         for anchor in &snapshot.anchors {
             if let Some(id) = file_id_at(&self.root, anchor) {
                 state.hard_links.anchors.insert(id.inode, anchor.clone());
@@ -175,8 +193,10 @@ impl Files {
         }
     }
 
-    /// Takes over what the undo `log` records about earlier executions, after a rollback to the
-    /// checkpoint at log position `checkpoint_position`.
+    /// Passes three things from the undo `log` to the new recorder, after a rollback to the
+    /// checkpoint at log position `checkpoint_position`: the backup directories that are still
+    /// needed (the others are deleted), whether a file server has lost writes, and the changes that
+    /// rollbacks have left in place.
     fn adopt_log(&self, log: Log, checkpoint_position: u64) -> Result<()> {
         // Older checkpoints still need their backup directories, but the later ones are obsolete.
         for (position, directory) in log.backups {
@@ -187,9 +207,11 @@ impl Files {
             }
         }
 
-        // A file server that has rejected writes before may be short of space.
-        let is_rejection = |note: &Note| matches!(note, Note::WritesLost);
-        self.recorder.state().space.is_cautious = log.notes.iter().any(is_rejection);
+        // A file server that has lost writes may be short of space because of the backups. With
+        // `is_cautious`, the recorder watches each write to a server that holds backups.
+        let is_writes_lost = |note: &Note| matches!(note, Note::WritesLost);
+        self.recorder.state().space.is_cautious = log.notes.iter().any(is_writes_lost);
+
         self.expect_repeated_changes(log.leftovers)
     }
 
@@ -199,7 +221,9 @@ impl Files {
     fn expect_repeated_changes(&self, leftovers: Vec<Leftovers>) -> Result<()> {
         let state = &mut *self.recorder.state();
         for leftover in leftovers {
+            // These directories appear to be absent until the program repeats its `mkdir`.
             state.retained_directories.extend(leftover.directories);
+            // Expect each append again, unless its log has been deleted or rotated since.
             for (location, range, checksum) in leftover.appends {
                 if let Some(id) = file_id_at(&self.root, &location)
                     && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
@@ -213,7 +237,8 @@ impl Files {
         state
             .retained_directories
             .retain(|directory| !shared_paths.contains(directory));
-        // Other processes are known to write to the shared logs.
+        // Other processes are known to write to the shared logs. For such a contended file, the
+        // recorder syncs each record before the write, so that the job's bytes stay identifiable.
         for id in state.shared_logs.ids() {
             state.other_writers.mark_contended(id);
         }
@@ -296,6 +321,7 @@ fn undo_once(
         return Err(Error::Busy);
     }
 
+    // Add the conflicts of the inventory's files, and stop unless `--on-conflict` accepts them.
     let mut conflicts = plan.conflicts.clone();
     conflicts.extend(recovery.check_files(context, &scan, &plan, open)?);
     let must_stop = !conflicts.is_empty() && context.policy.on_conflict == OnConflict::Stop;
@@ -310,12 +336,14 @@ fn undo_once(
     for record in std::mem::take(&mut scan.inferred_records) {
         context.journal.append(&record);
     }
+    // Delete the outdated temporary files that an earlier execution has left on this host.
     recovery.catalog.clean_up_scratch_copies(context, &scan)?;
     // A node without an `id` is not a changed object, but only a directory on the path to one.
     let has_changes = scan.changes.iter().any(|(_, node)| node.id.is_some());
     if has_changes {
         apply_and_record(context, scan, plan, &mut log)?;
     }
+    // This is true only with `Mutant::LateConflict`.
     if must_stop {
         return Err(context.policy.refusal(&conflicts));
     }
@@ -330,11 +358,13 @@ fn read_log(context: &Context<'_>) -> Result<Log> {
     context.journal.send_queued()?;
 
     let mut log = Log::read(context.host, context.snapshot.log_position)?;
+    // The recorder gives up (forfeits) its backups if they need too much space.
     if log.changes.is_forfeited {
         let text = "cannot roll back the program's files, because there was no space to record \
                     their old contents; start over with a new --dir";
         return Err(Error::Incompatible(text.to_owned()));
     }
+    // The user may have renamed the files on standard output and standard error since.
     log.add_present_output_names(context.root);
     Ok(log)
 }

@@ -43,6 +43,7 @@ impl Users {
 
 /// Locks all of `file` until it is closed. Returns `false` if another process has a lock. On a file
 /// server, that process may be the job on a failed host, so this waits for its locks to expire.
+/// Other errors, as from a file system without locks, are ignored.
 pub(super) fn lock_out_others(file: &File) -> bool {
     let start = Instant::now();
     while sys::lock_whole(file).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {

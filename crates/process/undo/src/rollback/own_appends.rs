@@ -1,4 +1,8 @@
 //! Distinguishes the job's bytes from those of other processes in a file that both append to.
+//!
+//! The *job* is the checkpointed program. `changes` is what its undo log records, and `node` is the
+//! part about one file, whose `claim` is its state at the checkpoint. A file has been *rotated* if
+//! another process has truncated or replaced its contents, as `logrotate` does.
 
 use std::ops::Range;
 
@@ -39,6 +43,7 @@ impl AppendedFile<'_> {
             size,
             ..
         } = *self;
+        // Start with the ranges that the undo log records.
         let mut bytes = node.appended.clone();
         // The job may have failed during its last append. Other processes may have appended first,
         // so search for where its bytes have really landed.
@@ -48,6 +53,8 @@ impl AppendedFile<'_> {
             bytes.remove(last.intended);
             bytes.insert(last.actual);
         }
+
+        // The file has been rotated if it no longer contains the job's first append.
         let Some(first) = bytes.within(0..size).next() else {
             return OwnAppends::default();
         };
@@ -56,15 +63,17 @@ impl AppendedFile<'_> {
         }
 
         // A failed host may have lost the records of the last appends, unless the job knew of other
-        // writers and therefore synced each record first.
+        // writers (`is_contended`) and therefore synced each record first.
         let has_host_failed = !self.changes.unrecorded_periods.is_empty();
         let may_lack_records = has_host_failed && !node.sharing.is_contended;
         let mut may_be_incomplete = false;
         if may_lack_records && node.sharing.is_output {
-            // On standard output or standard error, count everything up to the end as the job's:
-            // only the lines of the job's next start can follow its unrecorded ones.
+            // On standard output or standard error, count everything up to the end as the job's.
+            // Other lines follow its unrecorded ones only when the job is started again.
             bytes.insert(first.start..size);
         } else if may_lack_records {
+            // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the
+            // job has used the file purely as a log.
             may_be_incomplete = node.access == Access::Appended;
         }
         OwnAppends {

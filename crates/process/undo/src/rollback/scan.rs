@@ -1,10 +1,16 @@
-//! Finds the objects of a change set on disk, without changing anything.
+//! Finds the objects of a change set on disk. It changes nothing but stale `.nfsXXXX` names.
 //!
-//! A power failure or an interrupted rollback can leave an object under any name that it has had
-//! (invariant 5). The scan also reconstructs the records that were lost with a host (invariant 2).
+//! A power failure or an interrupted rollback can leave an object under any name that it has had.
+//! The scan also reconstructs the last records of the undo log, if they were lost with a host.
 //!
-//! An *object* is a file or directory, and a *node* is what the undo log records about it. An
-//! *entry* (`Place`) is a name in a directory.
+//! The *job* is the checkpointed program. An *object* is a file or directory, and a *node* is what
+//! the undo log records about it. The *change set* (`changes`) has all nodes. An object is *new* if
+//! the job has created it after the checkpoint. Otherwise, its `claim` is the state that was saved
+//! before the job's first change. An *entry* (`Place`) is a name in a directory.
+//!
+//! The job deletes an object from the checkpoint by moving it to a hidden *backup directory*, where
+//! it is a *backup*. All other names are *visible*. A *copy* stands for a logged object but has
+//! another inode, as after the user has moved the files to another file system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -93,12 +99,13 @@ impl Scan {
             is_working_directory_copy: false,
             unvisited: Vec::new(),
         };
-        // If the log does not show that the job has stopped changing files, its host has failed.
-        // Record a stop at an unknown time, which marks the last records as possibly lost.
+        // The job logs a lease while it changes files. If that was never released, its host has
+        // failed. A release at an unknown time (`None`) marks the last records as possibly lost.
         let has_host_failed = scan.changes.lease.is_some();
         if has_host_failed {
             scan.infer(Record::Released(None));
         }
+        // This can add nodes for deletions whose records were lost, so it precedes the indexing.
         let backups = scan.read_backups(root)?;
         scan.index_by_inode();
 
@@ -108,6 +115,7 @@ impl Scan {
         scan.add_backups(root, catalog, backups)?;
 
         delete_nfs_leftovers(root, snapshot);
+        // Add a record with the new identity of each object that was found as a copy.
         scan.record_copies();
         Ok(scan)
     }
@@ -129,16 +137,18 @@ impl Scan {
         catalog: &Catalog,
         backups: Vec<FoundBackup>,
     ) -> Result<()> {
-        // The first inode that is found for an object wins, so the originals come first.
+        // `note_found` retains the first inode that is found for an object, so the originals come
+        // first. A backup with another inode than that is ignored.
         let (copies, originals): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .partition(|backup| self.is_copy(backup.node, &backup.stat));
         for backup in originals.into_iter().chain(copies) {
             let found = self.note_found(backup.node, backup.stat);
-            let is_winning_inode = found.stat.id == backup.stat.id;
-            if is_winning_inode {
+            let has_retained_inode = found.stat.id == backup.stat.id;
+            if has_retained_inode {
                 found.backups.push(backup.location);
             }
+            // If this backup is a directory, it may contain the original of a later backup.
             self.visit_all(root, catalog)?;
         }
         Ok(())
@@ -156,6 +166,7 @@ impl Scan {
     /// Returns the present path of the object `id`: a name that the program can see if it has one,
     /// and otherwise a path in a backup directory. Returns `None` if the scan has not found it.
     pub(crate) fn object_location(&self, id: NodeId) -> Option<Location> {
+        // Walk up the parent directories, which succeeds only if each has a visible name.
         let first_name = |node: NodeId| self.found.get(&node)?.visible_names.first();
         if let Some(visible) = location_by(id, first_name) {
             return Some(visible);
@@ -257,6 +268,7 @@ impl Scan {
     pub(super) fn author(&self, id: NodeId) -> Author {
         let node = &self.changes[id];
         let found = &self.found[&id];
+        // The log itself may record a change by another process.
         if node.has_foreign_changes {
             return Author::Other;
         }
@@ -267,8 +279,10 @@ impl Scan {
         {
             return Author::Job;
         }
-        // An unexplained ctime can mean that another process has written the file and reset its
-        // mtime.
+
+        // Compare the size and times with the logged ones. Even if they point to the job, doubt
+        // remains if the object was only presumed to be the job's (`is_unattributed`), or if its
+        // ctime is unexplained: another process may have written it and reset its mtime.
         let is_ctime_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
         match self.changes.author(node, found.stat.version) {
             Author::Job if node.is_unattributed || !is_ctime_explained => Author::Unknown,
@@ -308,6 +322,8 @@ impl Scan {
                 self.note_found(id, stat);
             }
         }
+        // `has_original_inodes` is false if the user has resumed the job in a copy. The inode must
+        // also differ from the logged one, because the log may have been written in that copy.
         let working = self.found.get(&NodeId::WORKING);
         self.is_working_directory_copy =
             !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
@@ -322,20 +338,23 @@ impl Scan {
     /// name.
     fn read_backups(&mut self, root: &Root) -> Result<Vec<FoundBackup>> {
         let mut backups = Vec::new();
-        for directory in self.changes.backup_directories.clone() {
-            let Some(directory) = self.changes.location(directory) else {
+        for directory_node in self.changes.backup_directories.clone() {
+            let Some(directory) = self.changes.location(directory_node) else {
                 continue;
             };
             for name in list_backups(root, &directory)? {
                 let location = directory.child(&name);
+                // Skip a name that encodes no identity, or that has just been deleted.
                 let (Some(backup), Some(stat)) =
                     (BackupName::decode(&name), stat(root, &location)?)
                 else {
                     continue;
                 };
                 if let Some((former_directory, former_name)) = backup.origin {
+                    // This does nothing if the log has the deletion.
                     self.infer_deletion(former_directory, former_name, backup.id, stat.kind());
                 }
+                // The file type must match too, because inode numbers are reused.
                 if let Some(node) = self.changes.find(backup.id)
                     && !self.changes[node].is_new()
                     && self.changes[node].kind == stat.kind()
@@ -360,7 +379,7 @@ impl Scan {
     }
 
     /// Examines the entries of `directory` that the job has changed or may have created, and adds
-    /// the existing ones to the scan.
+    /// the existing ones to the scan. On NFS, first refreshes the cache and deletes stale names.
     fn visit(&mut self, root: &Root, catalog: &Catalog, directory: NodeId) -> Result<()> {
         let Some(parent) = self.object_location(directory) else {
             return Ok(());
@@ -381,7 +400,8 @@ impl Scan {
             if !is_local {
                 nfs::revalidate(&root.resolve(&location));
             }
-            // A file that an earlier execution has left on this host is skipped, and deleted later.
+            // Skip an outdated temporary file that the job has left when it last ran on this host.
+            // A later stage of the rollback deletes it.
             if let Some(stat) = stat(root, &location)?
                 && !catalog.is_outdated_copy(root, &location)
             {
@@ -405,6 +425,7 @@ impl Scan {
         // The directory must be read if the job has created it, because all of its entries decide
         // whether it can be deleted, or if a failed host may have lost records of new entries.
         let has_host_failed = !self.changes.unrecorded_periods.is_empty();
+        // New entries are recognizable only if the log lists the old names, as hashes.
         let can_recognize_new_names = node.is_listed();
         if node.is_new() || (has_host_failed && can_recognize_new_names) {
             let old_name_hashes = node.claim.as_ref().map(|old_state| &old_state.listing);
@@ -438,12 +459,15 @@ impl Scan {
             stat = follow_moved_directory(root, location, parent)?.unwrap_or(stat);
         }
 
+        // The log explains a logged object under a name that the job has changed, or under its name
+        // from the checkpoint.
         let recognized = self.recognize(&entry, location, &stat);
         let is_explained_by_log =
             recognized.is_some() && (is_changed_by_job || recognized == object_at_checkpoint);
         let node = if is_explained_by_log {
             recognized
         } else {
+            // The record may have been lost. This gives `None` if the entry is not the job's.
             self.infer_unlogged_entry(&entry, &stat, recognized)
         };
         match node {
@@ -470,8 +494,8 @@ impl Scan {
     /// original or as a copy. `location` is the entry's path, and `stat` its present metadata.
     fn recognize(&self, entry: &Place, location: &Location, stat: &Stat) -> Option<NodeId> {
         let examined = self.examine(entry, stat);
-        // In a copy of the job's directory, all inode numbers are different, so only the name
-        // counts.
+        // A relative path is in the job's working directory. In a copy of that, all inode numbers
+        // are different, so take the object that the log expects under this name.
         if self.is_working_directory_copy && location.path().is_relative() {
             return examined.expected_object();
         }
@@ -481,6 +505,7 @@ impl Scan {
         {
             return Some(*id);
         }
+        // No inode matches, but the entry may be a copy of the object that the log expects here.
         examined
             .expected_object()
             .filter(|id| examined.is_copy_of(*id))
@@ -491,13 +516,15 @@ impl Scan {
 /// the checkpoint of `snapshot`. An NFS client removes such a name when the file is closed, which a
 /// failed host never does.
 fn delete_nfs_leftovers(root: &Root, snapshot: &Snapshot) {
+    // `hidden` lists these deleted files. Their `.nfsXXXX` names are found by inode number.
     for (inode, location) in &snapshot.hidden {
         let directory = location.parent();
         let path = root.resolve(&directory);
         nfs::delete_silly_renamed(&path, |found| found == *inode);
         if directory.is_hidden() {
             // The file was in a backup directory, and may have kept it from being deleted when it
-            // expired. The call fails harmlessly if the directory still has backups.
+            // expired. The call fails harmlessly if the directory still has backups. `keeping_time`
+            // preserves the modification time of the parent, which the user can see.
             let _ = keeping_time(&path, || fs::remove_dir(&path));
         }
     }

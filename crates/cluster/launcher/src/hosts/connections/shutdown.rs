@@ -3,6 +3,9 @@
 //! An *agent* runs the job's processes on one host, and a *link* is the remote shell that leads to
 //! it. A launcher that has failed to attach to the job, or that another launcher has displaced, may
 //! not stop the job unless the user asks for that.
+//!
+//! `Host::requests` is the sender into a host's link, or `None` if nothing can be sent. A *drained*
+//! host has been removed from the job, and an `Excluded` one is no longer used by this launcher.
 
 use std::time::{Duration, Instant};
 
@@ -42,6 +45,7 @@ impl Connections {
             return;
         }
 
+        // Wait for the agents, and for longer if their page servers write a backup.
         let timeout = if has_backup {
             STOP_TIMEOUT + BACKUP_GRACE
         } else {
@@ -52,6 +56,9 @@ impl Connections {
         if !self.may_stop_job {
             return;
         }
+
+        // Report a backup that the page servers' hosts have not confirmed, and the agents that may
+        // still be running.
         if has_backup
             && let Some(job) = &self.job
             && self.is_backup_unconfirmed(job)
@@ -105,6 +112,8 @@ impl Connections {
         let mut is_interrupted = false;
         loop {
             let now = self.clock.now();
+            // An agent is awaited while its link is open, it is up or can still be sent requests,
+            // and its heartbeats continue.
             let is_stopping = |host: &Host| {
                 let is_reachable = host.requests.is_some() || host.state == State::Up;
                 host.is_link_open && is_reachable && now - host.last_seen < self.heartbeat_timeout
@@ -151,14 +160,14 @@ impl Connections {
         None
     }
 
-    /// Ends the remote shells to all hosts, and kills those that are still running. Returns the
-    /// names of the hosts whose agents are still connected, and so have not confirmed their exit.
+    /// Ends the remote shells to all hosts. Returns the names of the hosts whose agents were still
+    /// connected, and so have not confirmed their exit.
     fn close_links(&mut self) -> Vec<String> {
         let started_at = self.clock.now();
-        let mut running = Vec::new();
+        let mut unconfirmed = Vec::new();
         for host in &mut self.hosts {
             if host.is_link_open && host.state == State::Up {
-                running.push(host.name.clone());
+                unconfirmed.push(host.name.clone());
             }
             // Dropping the sender closes the shell's standard input.
             host.requests = None;
@@ -173,9 +182,10 @@ impl Connections {
             {
                 std::thread::sleep(POLL_PERIOD);
             }
+            // This kills and reaps the shell unless it has exited.
             link.close();
         }
-        running
+        unconfirmed
     }
 
     /// Whether a voter's host was lost during the shutdown, or all of them before it.

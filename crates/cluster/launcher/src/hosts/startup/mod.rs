@@ -12,7 +12,12 @@
 //! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
 //!
 //! A *replica* is a page server's directory with the heap of an earlier run. A *shard store* is the
-//! part of a page server that holds shards (pieces) of checkpoints.
+//! part of a page server that holds shards (pieces) of checkpoints. An *agent* runs the page server
+//! and the *stations* (compute processes) of one host, and the host is *up* while its agent is
+//! connected to the *launcher* (this process). An *excluded* host takes no part in the run.
+//!
+//! `run.poll` waits briefly for messages, stores each agent's reply in its host's `answer`, and
+//! returns the time since the run's clock was started.
 
 mod plan;
 mod reachability;
@@ -108,25 +113,27 @@ impl Startup<'_, '_> {
     fn connect(&mut self) -> Result<()> {
         let mut is_reported = false;
         loop {
-            let now = self.run.poll(Duration::MAX)?;
+            let since_start = self.run.poll(Duration::MAX)?;
             let timeout = if self.run.remote.is_majority_up() {
                 STRAGGLER_TIMEOUT
             } else {
                 ANSWER_TIMEOUT
             };
             let hosts = self.run.remote.hosts.iter();
-            let awaited = hosts.filter(|it| it.state == State::Connecting);
-            let awaited = awaited.filter(|it| now - it.last_seen < timeout);
-            let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
+            let connecting = hosts.filter(|it| it.state == State::Connecting);
+            let not_timed_out = connecting.filter(|it| since_start - it.last_seen < timeout);
+            let awaited: Vec<_> = not_timed_out.map(|it| it.name.as_str()).collect();
             if awaited.is_empty()
                 || find_running_job(&self.run.remote.hosts, SilentHosts::DoNotCount).is_some()
             {
                 return Ok(());
             }
-            if now > REPORT_AFTER && !is_reported {
+
+            // If this takes long, print once which hosts are missing.
+            if since_start > REPORT_AFTER && !is_reported {
                 is_reported = true;
-                let awaited = awaited.join(", ");
-                let text = format_args!("waiting for plurix to start on {awaited}");
+                let names = awaited.join(", ");
+                let text = format_args!("waiting for plurix to start on {names}");
                 self.run.view.print(Level::Failures, text);
             }
         }
@@ -155,8 +162,11 @@ impl Startup<'_, '_> {
         for index in self.run.remote.hosts_up() {
             self.run.remote.send_job(index);
         }
+        // Also use the hosts that were added to the job, and stop using those that were removed.
         self.run.remote.follow_layout();
-        // Any status shows that there is a leader.
+
+        // Only a leader sends a status, so accept any. The result is `None` only if a required host
+        // is lost, and attaching requires no particular host.
         let required_hosts = [];
         let cluster = self.await_cluster(&job, &required_hosts, |_| true)?;
         Ok(cluster.expect("no host is required"))
@@ -167,7 +177,8 @@ impl Startup<'_, '_> {
     fn warn_of_differences(&self, job: &Job) {
         let running = &job.settings;
         let wanted = &self.run.config.settings;
-        if job.homes.len() != self.run.config.stations as usize
+        let running_stations = job.homes.len();
+        if running_stations != self.run.config.stations as usize
             || running.server_arguments != wanted.server_arguments
             || running.backup != wanted.backup
         {
@@ -187,6 +198,7 @@ impl Startup<'_, '_> {
     /// answer in time.
     fn reserve(&mut self) -> Result<()> {
         let Some(dir) = self.run.remote.dir.clone() else {
+            // Without `--dir`, there is nothing to reserve.
             return Ok(());
         };
         let dir = dir.into();
@@ -194,7 +206,8 @@ impl Startup<'_, '_> {
         let recipients = self.run.remote.send_all(&Request::Reserve { dir, run });
         let started_at = self.run.remote.clock.now();
 
-        // The messages about other runs that the agents are waiting for. Each is printed once.
+        // An agent answers `Reserved` or `InUse`. Before that, it may send `Waiting` with a message
+        // about another run that still holds the directory. Each such message is printed once.
         let mut reported = BTreeSet::new();
         let mut is_complete = false;
         while !is_complete {
@@ -204,7 +217,7 @@ impl Startup<'_, '_> {
                 if matches!(answer, Some(Reply::Reserved)) {
                     continue;
                 }
-                // A host is awaited while its `answer` is empty, so remove an interim answer.
+                // A host is awaited while its `answer` is empty, so take a `Waiting` out of it.
                 match answer.take() {
                     Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
                     Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
@@ -238,6 +251,7 @@ impl Startup<'_, '_> {
         let Some(prepared) = self.prepare()? else {
             return Ok(None);
         };
+        // The job's hosts, as indices among the connections.
         let up = self.run.remote.hosts_up();
         let Some(addresses) = self.choose_servers(&prepared)? else {
             return Ok(None);
@@ -251,7 +265,9 @@ impl Startup<'_, '_> {
         }
         let cluster = self.await_cluster(&job, &up, |status| have_all_joined(&job, status))?;
         match cluster {
+            // All have joined, so mark the job as fully started.
             Some(_) => self.commit(job, &up)?,
+            // A host was lost. A retry is safe unless the job resumes from that host's replica.
             None => self.fail_if_seed_excluded(&job, &up)?,
         }
         Ok(cluster)
@@ -272,6 +288,7 @@ impl Startup<'_, '_> {
         });
         let mut prepared = Vec::from_iter(prepared);
         // Earlier hosts are preferred as page servers, so the job resumes from a recent replica.
+        // `commit` is the number of a replica's latest checkpointed transaction.
         prepared.sort_by_key(|host| Reverse(host.info.replica.as_ref().map(|it| it.commit)));
         Ok(Some(prepared))
     }
@@ -305,6 +322,8 @@ impl Startup<'_, '_> {
             job.hosts.join(","),
             servers.join(",")
         );
+
+        // `send_job` sends `remote.job`. `await_answers` waits for each host without an `answer`.
         self.run.remote.job = Some(job);
         for &index in up {
             self.run.remote.hosts[index].answer = None;
@@ -367,6 +386,7 @@ impl Startup<'_, '_> {
         let deadline = self.run.remote.clock.now() + ANSWER_TIMEOUT;
         while self.run.remote.hosts.iter().any(Host::is_awaited) {
             if self.run.poll(Duration::MAX)? > deadline {
+                // An excluded host is no longer awaited, so this ends the loop.
                 let timeout = format_duration(ANSWER_TIMEOUT);
                 self.run
                     .remote
@@ -387,8 +407,11 @@ impl Startup<'_, '_> {
     ) -> Result<Option<Cluster>> {
         let cluster = job.cluster()?;
         let started_at = self.run.remote.clock.now();
+        // Until it is dropped, the probe's thread requests the leader's status. `run.poll` stores
+        // the latest one in the run's stall detector, which also times the warnings.
         let probe = self.run.probe(&cluster)?;
         probe.poll_every(STATUS_PERIOD);
+        // Forget the status of an earlier attempt.
         self.run.stall.reset(started_at);
 
         let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
@@ -399,7 +422,6 @@ impl Startup<'_, '_> {
         loop {
             let now = self.run.poll(Duration::MAX)?;
             let hosts = &self.run.remote.hosts;
-            // The run's stall detector keeps the latest status that the probe has obtained.
             let stall = &mut self.run.stall;
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
@@ -410,6 +432,7 @@ impl Startup<'_, '_> {
                 && is_ready(status)
             {
                 let Some(server) = awaited_store(job, status) else {
+                    // The cluster is ready. Do not count its startup as a stall of the program.
                     stall.reset(now);
                     return Ok(Some(cluster));
                 };
@@ -417,10 +440,11 @@ impl Startup<'_, '_> {
                 reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
             }
 
-            // A missing leader or station is the more specific reason.
+            // `fault` describes a missing leader or station, which is the more specific reason.
             let reason = stall.fault(now).unwrap_or(reason);
-            // The stall detector serves only as a timer here, so its progress count stays 0.
-            let is_warning_due = stall.take_report(now, 0).is_some();
+            // While the progress count stays the same, reports become due at growing intervals.
+            let progress = 0;
+            let is_warning_due = stall.take_report(now, progress).is_some();
             if is_warning_due {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view.warning(text);

@@ -43,11 +43,13 @@ impl Startup<'_, '_> {
         let names = self.run.remote.names(job_hosts);
         let mut job = Job::new(random(), names, config.settings.clone());
         job.dir = self.run.remote.dir.clone().map(OsString::from);
+        // The id under which this run has reserved the data directory.
         job.lease = self.lease_id;
         job.is_resumed = seed.is_some();
         add_voters(&mut job, job_hosts, prepared, &addresses.voters, seed);
 
-        // Assign the stations round-robin to the entries of the host list, skipping excluded hosts.
+        // Give each station its home (its preferred host): round-robin over the entries of the host
+        // list, skipping the hosts that do not participate.
         let entries = self.run.remote.config.slots.iter();
         let usable_hosts = entries.filter_map(|connection| position_in_job(job_hosts, *connection));
         job.homes = usable_hosts
@@ -60,7 +62,8 @@ impl Startup<'_, '_> {
         let ips: BTreeSet<_> = ips.map(ToString::to_string).collect();
         job.keys = JobKeys::generate(ips.into_iter().collect())?;
 
-        // An executable can later move only to CPUs with all extensions of the one it starts on.
+        // An unmodified executable can later move only to CPUs with all extensions of the one it
+        // starts on. So start it on the host from which it can move to the most others.
         if config.is_unmodified && !job.is_resumed {
             let find = |connection: &usize| prepared.iter().find(|it| it.connection == *connection);
             let cpus = Vec::from_iter(job_hosts.iter().filter_map(find).map(|it| &it.info.cpu));
@@ -92,6 +95,7 @@ impl Startup<'_, '_> {
         if let Some(prepared_index) = best_voter
             && let Some(replica) = &prepared[prepared_index].info.replica
         {
+            // Fail if another replica has shards of a different job, which resuming would delete.
             replica.check_same_job(prepared.iter().flat_map(|it| &it.info.replica))?;
             let text = format!(
                 "resuming from the heap {} in --dir on host {}",
@@ -139,19 +143,19 @@ fn add_voters(
     job.voter_count = voters.len();
     for (number, &(prepared_index, ip)) in (1..).zip(voters) {
         let Prepared { connection, info } = &prepared[prepared_index];
-        let seed = seed.filter(|seed| seed.prepared_index == prepared_index);
-        let name = match seed {
+        let seed_on_host = seed.filter(|it| it.prepared_index == prepared_index);
+        let dir_name = match seed_on_host {
             Some(seed) => seed.replica.name.clone(),
             None => format!("server-{number}-{:08x}", job.id as u32),
         };
         // A standalone page server has the number 0.
-        let number = if voters.len() == 1 { 0 } else { number };
+        let member_number = if voters.len() == 1 { 0 } else { number };
         let host =
             position_in_job(job_hosts, *connection).expect("only hosts that are up were surveyed");
         let address = SocketAddr::new(ip, info.endpoint.port);
         job.servers.push(Server {
-            is_seed: seed.is_some(),
-            ..Server::new(number, host, address, name)
+            is_seed: seed_on_host.is_some(),
+            ..Server::new(member_number, host, address, dir_name)
         });
     }
 }

@@ -56,12 +56,15 @@ impl Startup<'_, '_> {
         from_launcher: &[Vec<IpAddr>],
         answers: &[(usize, Reply)],
     ) -> Result<Addresses, Problems> {
-        let reached = answers.iter().filter_map(|answer| match answer {
+        // A tester is a host that has run the test, by its index among the connections.
+        let results = answers.iter().filter_map(|answer| match answer {
             (tester, Reply::Reached(reached)) => Some((*tester, reached.as_slice())),
             _ => None,
         });
-        let (testers, from_hosts): (Vec<_>, Vec<_>) = reached.unzip();
+        let (testers, from_hosts): (Vec<_>, Vec<_>) = results.unzip();
 
+        // Each voter is an index into `prepared`, with an address. `choose_addresses` considers
+        // only hosts that this machine reaches, so too few voters mean that it misses some hosts.
         let voter_count = self.run.config.page_servers as usize;
         let voters = choose_addresses(endpoints, from_launcher, &from_hosts, voter_count);
         if voters.len() < voter_count {

@@ -35,6 +35,8 @@ impl AddressPredictor {
         group: Pages,
         cached_below: u32,
     ) {
+        // The sequential prefetcher predicts `window` consecutive page numbers. A descending sweep
+        // can reach negative numbers, which the conversion drops.
         let sweep = self.sequential.on_fault(address, access, cached_below);
         for page_number in sweep.positions().flat_map(u64::try_from) {
             push_merging(wanted, Pages::at(page_number * PAGE_BYTES));
@@ -44,8 +46,8 @@ impl AddressPredictor {
         // stride prefetcher, which would mistake them for a stride.
         let sweep_pages = sweep.window.max(group.mask.count_ones());
         if sweep_pages < SWEEP_MIN {
-            for predicted in self.strides.on_fault(address, access) {
-                push_merging(wanted, Pages::at(predicted));
+            for predicted_address in self.strides.on_fault(address, access) {
+                push_merging(wanted, Pages::at(predicted_address));
             }
         }
     }

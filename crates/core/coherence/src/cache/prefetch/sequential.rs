@@ -32,19 +32,21 @@ impl Sequential {
         let page = (address / PAGE_BYTES) as i64;
 
         // If an earlier sweep has started at this page, assume that it repeats, and request up to
-        // 64 of its pages together.
+        // 64 of its pages together. Otherwise, the fault continues a known sweep or starts one.
         let request = detector
             .repeat(page, BLOCK_PAGES)
             .or_else(|| continue_sweep(detector, page, cached_below))
             .unwrap_or_else(|| start_sweep(detector, page));
+
+        // `start_sweep` recognizes a descending sweep from the recent misses.
         detector.record_miss(page);
         request
     }
 }
 
 /// Returns the pages to fetch for a miss on page number `page`, and records them in `detector`, if
-/// the miss continues a known sweep over consecutive pages. Each such request is larger than the
-/// previous one (its `window` grows).
+/// the miss continues a known sweep over consecutive pages. The request's size (its `window`)
+/// doubles each time, within the limits `GROWTH_MAX` and `WINDOW_MAX`.
 ///
 /// The `cached_below` pages directly below `page` cause no miss, so a sweep may have passed them.
 fn continue_sweep(
@@ -55,12 +57,12 @@ fn continue_sweep(
     for skipped in 0..=i64::from(cached_below) {
         // Look for a sweep whose next expected page is `skipped` pages below this one.
         let sweep_end = page - skipped;
-        let Some((sweep, _)) = detector.stream(sweep_end, EXACT) else {
+        let Some((sweep, _was_continued)) = detector.stream(sweep_end, EXACT) else {
             continue;
         };
 
-        // A single earlier miss is no evidence that the thread has passed the cached pages.
-        // The stride is 1 for an ascending sweep, and -1 for a descending one.
+        // Only an ascending sweep (stride 1, not -1) can have passed the pages below. It must have
+        // requested more than one page, because a single earlier miss is no evidence of a sweep.
         let has_ascended_several_pages = sweep.stride * i64::from(sweep.window) > 1;
         if skipped == 0 || has_ascended_several_pages {
             let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
@@ -69,6 +71,7 @@ fn continue_sweep(
                 stride: sweep.stride,
                 window: sweep.next_window(window_max),
             };
+            // This replaces the previous request of the sweep, which is found by its end.
             detector.record_request(sweep_end, EXACT, request);
             return Some(request);
         }
@@ -82,6 +85,8 @@ fn continue_sweep(
 /// If the two pages above have recently missed, the sweep descends, and the page below is fetched
 /// too. Any other miss fetches only its own page.
 fn start_sweep(detector: &mut Detector<STREAMS>, page: i64) -> Stream {
+    // `Detector::stride` returns the distance at which `page` and two recent misses are equally
+    // spaced, if any. Only a distance of zero, which is the same page again, is ignored.
     let longest_ignored_stride = 0;
     let is_descending = detector.stride(page, EXACT, longest_ignored_stride) == Some(-1);
     let request = Stream {

@@ -51,8 +51,10 @@ impl Strides {
         };
 
         if request.window == 0 {
+            // Only the faults outside all streams are kept as candidates for a new stride.
             detector.record_miss(address);
         } else {
+            // This replaces the stream that the fault has continued, or else adds a stream.
             detector.record_request(address, SAME_PAGE, request);
         }
 

@@ -50,7 +50,7 @@ impl Surroundings {
         let is_wrapper = match self.code {
             // With a REX prefix, the `b8` below would be part of another instruction.
             [0x40..=0x4f, 0xb8, ..] => false,
-            // mov eax, NUMBER; syscall; cmp rax, -4096
+            // mov eax, NUMBER; syscall; cmp rax, -4096 or -4095 (the check for an error)
             [_, 0xb8, _, _, 0, 0, 0x0f, 0x05, 0x48, 0x3d, 0 | 1, 0xf0, 0xff, 0xff]
             // mov rax, [rsp + 16]; syscall (a single thread in glibc 2.41)
             | [_, 0x48, 0x8b, 0x44, 0x24, 0x10, 0x0f, 0x05, 0x5b, 0xc3, ..]
@@ -61,6 +61,7 @@ impl Surroundings {
         if !is_wrapper {
             return None;
         }
+        // Skip the preceding byte, and take the five bytes of the instruction.
         self.code[1..].first_chunk().copied().map(Instruction)
     }
 
@@ -121,10 +122,11 @@ pub(crate) fn redirect(
 /// handler could not unwind the stack from there. Does nothing for a thread that is elsewhere.
 ///
 /// A trampoline is injected code that executes the instruction that a patch has replaced with a
-/// jump, and then enters the fast path. Its *site* is the `syscall` after that jump.
+/// jump, and then enters Plurix's system call handler. Its *site* is the `syscall` after that jump.
 pub(crate) fn leave_trampoline(tracee: Tracee, mut registers: Registers) -> io::Result<()> {
     // Trampolines are aligned to their size, so rounding down gives the start of one.
     let offset = registers.instruction_pointer() % TRAMPOLINE_BYTES as u64;
+    // `site_of` returns `None` if the code there is not a trampoline.
     let Some(site) = site_of(tracee, registers.instruction_pointer() - offset) else {
         return Ok(());
     };

@@ -84,8 +84,8 @@ impl Context {
             match component.filter(|it| it.len() == bytes.len()) {
                 Some(component) => component.copy_from_slice(bytes),
                 // This CPU lacks the component. It can be dropped if it is the protection key
-                // register, or if it is all zeros: a CPU may report a component as in use although
-                // it has its initial value.
+                // register, which holds only access rights that such a CPU cannot enforce, or if it
+                // is all zeros: a CPU may report a component as in use with its initial value.
                 None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,
                 None => {
                     return Err(Error::Incompatible(format!(

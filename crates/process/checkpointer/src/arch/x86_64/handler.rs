@@ -67,12 +67,14 @@ pub(crate) fn enter(registers: &mut Registers, site: u64) {
 /// Returns the system call that the thread was making, and the lock in shared memory that it may
 /// hold, so that the caller can finish or restart the call.
 pub(crate) fn unwind(tracee: Tracee, registers: &mut Registers) -> io::Result<Frame> {
-    // The value with which the thread marks a lock as its own, and the lock's address. Zero means
-    // none.
+    // The handler takes a lock by storing the thread's `owner` value in the word at address `lock`.
+    // Both are zero until the handler has saved its state.
     let (mut owner, mut lock) = (0, 0);
+
     // From offset `SAVED` on, the handler has saved the entry registers below the stack pointer,
     // and may have changed them. Before that, they are still intact.
-    if registers.instruction_pointer() - HANDLER >= SAVED {
+    let offset_in_handler = registers.instruction_pointer() - HANDLER;
+    if offset_in_handler >= SAVED {
         let stack = registers.stack_pointer();
         let saved_words: [u64; 9] = tracee.read(stack - FRAME)?;
         let [number, site, arguments @ .., saved_owner] = saved_words;
@@ -84,6 +86,8 @@ pub(crate) fn unwind(tracee: Tracee, registers: &mut Registers) -> io::Result<Fr
         owner = saved_owner;
         lock = tracee.read(stack - LOCK)?;
     }
+
+    // In both cases, `rax` now has the call's number, and `rcx` the address of its instruction.
     Ok(Frame {
         number: registers.next_syscall_number(),
         site: registers.rcx,

@@ -62,8 +62,10 @@ pub(crate) fn buffers(number: c_long, arguments: [u64; 6]) -> Option<Vec<Buffer>
     let [address, count, ..] = arguments;
     Some(match number {
         SYS_getpgrp | SYS_alarm | SYS_pause => vec![],
+        // `writes` describes a buffer, by address and size, that the kernel may read and write.
         SYS_poll => vec![writes(address, count.saturating_mul(POLLFD))],
         SYS_select => syscall_buffers::of_select(arguments),
+        // The size of a `timespec` is an upper bound for that of the `time_t`.
         SYS_time => vec![writes(address, TIMESPEC)],
         _ => return None,
     })
@@ -79,7 +81,8 @@ pub(crate) fn obstacle(call: &Syscall) -> Option<crate::tracer::kernel_state::Ob
     // the even ones only read it.
     let writes_table = option & 1 == 1;
     match call.number {
-        // The seccomp filter reports only the options whose effect a checkpoint does not save.
+        // Plurix's seccomp filter lets the harmless options, such as `ARCH_SET_FS`, pass unseen.
+        // Any option that gets here has an effect that a checkpoint does not save.
         SYS_arch_prctl => Some(Obstacle::of_process(format!(
             "has used arch_prctl option {option:#x}"
         ))),

@@ -65,7 +65,7 @@ impl SpinLoop {
         let bytes_from = |at: u64| &code[(at - start) as usize..];
 
         // A loop around `address` ends with a later jump back to `address` or before it. Search for
-        // such jumps up to the next call or return.
+        // such jumps up to the next call or return. Other instructions have a branch target of 0.
         let mut jumps = decode(bytes_from(address), address)
             .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
             .filter(|it| (start..=address).contains(&it.near_branch_target()));
@@ -209,6 +209,8 @@ fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
             reads_memory |= !info.used_memory().is_empty();
         }
 
+        // Track the registers, with `eax` counted as `rax`. An instruction reads before it writes,
+        // and any access but an unconditional write depends on the register's old value.
         for used in info.used_registers() {
             let register = used.register().full_register();
             if used.access() != OpAccess::Write && !written.contains(&register) {

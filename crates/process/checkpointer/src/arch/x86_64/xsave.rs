@@ -166,12 +166,15 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
 
     // The stack has the number of arguments, the arguments, a null, the environment, another null,
     // and then the keys and values of the auxiliary vector.
-    let environment_index = words[0] as usize + 2;
+    let argument_count = words[0] as usize;
+    let environment_index = 1 + argument_count + 1;
     let variables = words
         .iter()
         .skip(environment_index)
         .take_while(|it| **it != 0);
     let mut index = environment_index + variables.count() + 1;
+
+    // `index` is that of a key in the auxiliary vector. Its value is the next word.
     while let Some(&[key, value]) = words.get(index..index + 2)
         && key != libc::AT_NULL
     {
@@ -194,17 +197,17 @@ pub(crate) fn return_from_handler(
     layouts: &[RegisterLayout],
 ) -> Result<()> {
     const ACTION: &str = "return from a signal handler";
-    // The stack has a `ucontext_t`, in which this field points to the frame's XSAVE area.
+    // The stack pointer is at the frame's `ucontext_t`, whose `fpregs` field points to the area.
     let entry_registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    let pointer = entry_registers.stack_pointer() + AREA_POINTER;
-    let Some((layout, area)) = foreign_area(layouts, tracee, pointer) else {
-        // The frame has this CPU's layout, so the kernel can restore it.
+    let fpregs_field = entry_registers.stack_pointer() + AREA_POINTER;
+    let Some((layout, area)) = foreign_area(layouts, tracee, fpregs_field) else {
+        // The frame is not from another CPU, or is unreadable, so leave it to the kernel.
         return Ok(());
     };
 
-    // With a null pointer, the kernel restores only the general registers. Let it do so, and then
-    // set the vector registers through ptrace.
-    tracee.write(pointer, &0_u64).context(ACTION)?;
+    // With a null pointer, the kernel restores only the general registers. Let the thread run to
+    // the end of the call, and then set the vector registers through ptrace, in this CPU's layout.
+    tracee.write(fpregs_field, &0_u64).context(ACTION)?;
     events.complete_syscall(tracee.tid)?;
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
     Context::decode(registers, &area, &layout).write(tracee.tid)
@@ -214,19 +217,22 @@ pub(crate) fn return_from_handler(
 /// it, and returns it with that CPU's layout. Returns `None` if it is unreadable or matches no such
 /// CPU.
 ///
-/// `pointer` is the address of the frame's pointer to the area. `layouts` are those of the CPUs on
-/// which the program has run.
+/// `fpregs_field` is the address of the frame's pointer to the area. `layouts` are those of the
+/// CPUs on which the program has run.
 fn foreign_area(
     layouts: &[RegisterLayout],
     tracee: Tracee,
-    pointer: u64,
+    fpregs_field: u64,
 ) -> Option<(RegisterLayout, Vec<u8>)> {
-    let address: u64 = tracee.read(pointer).ok()?;
+    let address: u64 = tracee.read(fpregs_field).ok()?;
+
     // The kernel describes the area in a `struct _fpx_sw_bytes`. Its second word is the bitmap of
     // the components, and the low half of the third is the size. Together they identify the layout.
-    let [_, bitmap, size]: [u64; 3] = tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
+    let description_address = address.checked_add(FRAME_DESCRIPTION)?;
+    let [_, bitmap, size_word]: [u64; 3] = tracee.read(description_address).ok()?;
     // A CPU without XSAVE writes a shorter area without a header, so round up to the minimum.
-    let size = BASE_BYTES.max(size as u32 as usize);
+    let size = BASE_BYTES.max(size_word as u32 as usize);
+
     let mut others = layouts.iter().filter(|it| **it != *HOST_LAYOUT);
     let layout = others.find(|it| it.matches(bitmap, size))?;
     let mut area = vec![0; size];

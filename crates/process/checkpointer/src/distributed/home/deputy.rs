@@ -61,13 +61,15 @@ impl Home {
     /// must not execute the program's code, whose pages may be on the nodes.
     pub(super) fn park(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let mut registers = ptrace::registers(tid).context(ACTION)?;
+        // The code at `stub::END` sleeps forever.
         registers.jump_to(RESERVED.start + stub::END);
         ptrace::set_registers(tid, registers).context(ACTION)?;
 
         let task = tree.tasks.get(tid);
         task.is_paused = false;
 
-        // `timed_wait` lets the tracer resume an interrupted call with the rest of its timeout.
+        // If the thread was interrupted in a system call with a timeout, `timed_wait` is the
+        // tracer's record of that timeout. Keep it in `thread` until that call continues.
         if let Some(thread) = self.threads.get_mut(&tid) {
             // Always take it from the tracer, which would apply it to the sleep in the stub.
             let timed_wait = task.timed_wait.take();
@@ -103,10 +105,13 @@ impl Home {
                 self.deputies.newborn.insert(tid);
                 Ok(())
             }
+            // The deputy has executed `clone`. The ordinary tracer must register the thread too.
             Stop::Spawned => {
                 self.on_spawned(tree, tid)?;
                 tree.handle(host, tid, stop)
             }
+            // The signal is saved for later or dropped. What remains is a stopped deputy, as after
+            // an interrupt.
             Stop::Signal(_) => {
                 self.on_deputy_signal(tid)?;
                 self.on_deputy_stopped(tree, tid)
@@ -130,11 +135,12 @@ impl Home {
     /// Handles a signal for which deputy `tid` has stopped. The deputy is only the stand-in at home
     /// for a thread that runs on a node, so it cannot run a handler now.
     ///
-    /// Unless the program ignores the signal, this saves it, and requests that all threads stop and
-    /// return their registers, after which it is delivered.
+    /// Saves the signal, and requests that all threads stop and return their registers, after which
+    /// it is delivered. A signal that the program ignores, or that is meant for the tracer's
+    /// parent, is not saved.
     fn on_deputy_signal(&mut self, tid: Pid) -> Result<()> {
         let info = ptrace::signal_info(tid).context(ACTION)?;
-        // As in the kernel, SIGCONT discards the pending stop signals of all threads.
+        // As in the kernel, SIGCONT discards all threads' saved stop signals, such as SIGTSTP.
         if info.signal == libc::SIGCONT {
             for thread in self.threads.values_mut() {
                 thread
@@ -143,7 +149,8 @@ impl Home {
             }
         }
 
-        // `intercept` diverts a stop signal from outside the job to the tracer's parent.
+        // `intercept` passes a SIGHUP, SIGINT or SIGTERM from outside the job on to the tracer's
+        // parent, and returns whether it has done so.
         let is_intercepted = crate::sys::termination_signals::intercept(&info);
         if is_intercepted || Disposition::of(tid, info.signal)? == Disposition::Ignored {
             return Ok(());
@@ -153,23 +160,27 @@ impl Home {
         thread.signals.push(info);
         let node = thread.node;
 
-        // This keeps the thread from continuing after a futex call before it has handled the
-        // signal.
+        // The node executes futex calls itself. `Signaled` makes it hold the thread at the end of
+        // such a call, so that the program does not continue before the handler has run.
         self.peers.send(node, ToNode::Signaled(tid))?;
         self.request_stop(StopReason::Signal);
         Ok(())
     }
 
     /// Handles a *deputy* (the stand-in at home for a thread on a node) that an interrupt or a
-    /// signal has stopped at an arbitrary point. It stays stopped if its system call or a pause
-    /// needs that. Otherwise, it is *parked*: it sleeps again.
+    /// signal has stopped at an arbitrary point. It is *parked* (sleeps again), unless its system
+    /// call needs it, or all deputies are being stopped (`Phase::Pausing`).
+    ///
+    /// A deputy without a call is first used to free the pages that have moved to the nodes.
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         // Keep the stop from making a blocking system call fail with `EINTR`.
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
 
-        let may_park = match self.calls.by_tid.get(&tid).map(Delegation::stage) {
-            // The deputy is free only if its call has just ended.
+        let call_stage = self.calls.by_tid.get(&tid).map(Delegation::stage);
+        let may_park = match call_stage {
+            // `on_call_interrupted` returns `true` if the call has ended. Otherwise, it postpones
+            // the call or resumes the deputy.
             Some(Stage::Executing { .. }) => self.on_call_interrupted(tree, tid)?,
             // The call is about to start, which requires a stopped deputy.
             Some(Stage::Waiting { .. }) => false,
@@ -193,6 +204,8 @@ impl Home {
     /// Handles a `clone` that the deputy `parent` has executed at home for a thread on a node. The
     /// new kernel thread becomes a sleeping deputy too, and the program's new thread is started on
     /// a node, with the registers that it inherits from the calling thread.
+    ///
+    /// Requests a gather if the program now has far more threads than the nodes have cores.
     fn on_spawned(&mut self, tree: &mut ProcessTree, parent: Pid) -> Result<()> {
         let tid = ptrace::child(parent).context(ACTION)?;
 
@@ -203,7 +216,9 @@ impl Home {
 
         let clone_call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
         let context = clone_call.context_of_new_thread(tid)?;
-        let mut thread = Thread::new(self.placement.place(tid, self.peers.len()));
+        let node_count = self.peers.len();
+        let node = self.placement.place(tid, node_count);
+        let mut thread = Thread::new(node);
         if self.phase == Phase::Distributed {
             self.peers.send(
                 thread.node,
@@ -214,12 +229,12 @@ impl Home {
                 },
             )?;
         } else {
-            // The threads are being stopped, so only store the registers, as for the others.
+            // All threads are returning their registers to the home, so this one's stay here.
             thread.context = Some(context);
         }
         self.threads.insert(tid, thread);
 
-        // With far more threads than cores, one host is faster, so move all threads here.
+        // One host is faster for so many threads, provided that it has room for all pages.
         if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
             self.request_gather(None);
         }

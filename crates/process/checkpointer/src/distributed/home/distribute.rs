@@ -39,23 +39,27 @@ impl Home {
     }
 
     /// Moves the threads of the most suitable process from this host (the *home*) to the nodes, if
-    /// that process has run here long enough, which is until `retry_at`. Otherwise, schedules the
-    /// next call.
+    /// that process has run here long enough. Until then, patches its spin loops to yield.
+    ///
+    /// `schedule.retry_at` is the earliest time for the move, and `schedule.check_at` is when the
+    /// tracer must call this function again.
     pub(super) fn try_to_distribute(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
     ) -> Result<()> {
+        // A shortage of memory on this host affects which process moves, and when.
         self.schedule.measure_memory();
         let Some(pid) = self.schedule.candidate(tree) else {
             return Ok(());
         };
+
+        // This postpones `retry_at` if the process has not run here long enough.
         self.schedule.update_retry_time(tree, pid, &self.options);
         if now() < self.schedule.retry_at {
             // The threads share this host's cores for now, so patch their spin loops to yield.
-            let next_search =
-                self.spin_search
-                    .run(tree, host, pid, self.peers.home().cpus.count())?;
+            let home_cpus = self.peers.home().cpus.count();
+            let next_search = self.spin_search.run(tree, host, pid, home_cpus)?;
             self.schedule.check_no_later_than(next_search);
             return Ok(());
         }
@@ -107,6 +111,7 @@ impl Home {
         host: &mut dyn Host,
         pid: Pid,
     ) -> Result<bool> {
+        // Admit the nodes that have joined, and drop those that have failed.
         self.peers.update_membership();
         if !self.peers.has_remote() {
             return Ok(false);
@@ -119,9 +124,10 @@ impl Home {
         let (layout, vdso) = inspect_process(tree, pid)?;
         check_paused_threads(tree, pid)?;
 
-        let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
+        // Read the vDSO's code, for the nodes.
+        let mut vdso_code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         Tracee::main(pid)
-            .read_bytes(vdso.range.start, &mut code)
+            .read_bytes(vdso.range.start, &mut vdso_code)
             .context(ACTION)?;
 
         // The nodes start without mappings, so all of the program's count as changes.
@@ -132,7 +138,9 @@ impl Home {
         self.cache = Cache::new(MEMORY, self.options.invalidation);
         self.enter(Phase::Paused);
 
-        self.peers.send_setups(&vdso, &code)?;
+        // Set up the nodes. They report their measurements at the highest rate at first, so that a
+        // slowdown is noticed early.
+        self.peers.send_setups(&vdso, &vdso_code)?;
         self.monitor
             .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
         self.broadcast_layout(regions)?;
@@ -153,20 +161,30 @@ impl Home {
     /// sleeping *deputy*, which executes the system calls.
     fn start_threads(&mut self, tree: &mut ProcessTree) -> Result<()> {
         let contexts = read_contexts(tree, self.memory.pid)?;
+
+        // The program's OpenMP team, which is empty if it has none.
         let mut team = Team::read(self.memory.pid);
+
+        // Forget the default nodes of the threads that have exited.
         let still_exists = |tid: Pid| tree.tasks.by_id.contains_key(&tid);
         self.placement.retain(still_exists);
+
         self.enter(Phase::Distributed);
         self.needs_new_placement = false;
 
-        // Hand out pages again, if a checkpoint has stopped that.
+        // Serve the nodes' requests for the process's pages again, if a checkpoint stopped that.
         self.cache.thaw();
 
-        // The members of an OpenMP team are placed by their number in the team. Its primary thread
-        // (number zero) may move separately, to follow its pages in serial code.
+        // The members of the team are placed by their number in it.
         let members = team.threads();
         let team_nodes = place_team(members.len(), self.peers.len());
-        self.primary.node = team.place_primary(self.primary.node);
+
+        // The primary thread (number zero) may follow its pages to another node, but only in serial
+        // code. Elsewhere, `place_primary` returns the home instead of the wanted node.
+        let wanted_node = self.primary.node;
+        self.primary.node = team.place_primary(wanted_node);
+
+        // Send the team and its placement to the nodes, and start measuring the round's speed.
         self.announce_round(&team, &team_nodes)?;
         self.monitor.on_round(&self.peers, &members);
 
@@ -232,6 +250,8 @@ fn unsupported(reason: &str) -> Error {
 ///
 /// Fails with `Error::Unsupported` if they cannot. The reason is phrased to follow "the program".
 fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
+    // State that prevents a checkpoint, such as the program's own seccomp filter, also prevents
+    // distribution.
     tree.check_obstacles()?;
 
     // This is the case after a restore on a host without user namespaces, where the tracer converts
@@ -239,6 +259,9 @@ fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     if crate::tracer::translation::translates_ids() {
         return Err(unsupported("has translated ids"));
     }
+
+    // The process must not be suspended by a signal such as SIGSTOP, nor have `/proc/PID/mem` open,
+    // through which it would miss the pages on the nodes.
     tree.tasks.check_not_suspended(pid)?;
     memory::check_descriptors(pid)?;
 
@@ -298,16 +321,19 @@ fn read_contexts(tree: &ProcessTree, pid: Pid) -> Result<Vec<(Pid, Context)>> {
 /// the thread can move to a node.
 ///
 /// Linux would continue such a wait with `restart_syscall`, on the futex in this host's kernel,
-/// where no wake-up would arrive. The thread instead repeats the original call on its node.
+/// where no wake-up would arrive. The thread instead repeats the original call on its node, or,
+/// for `FUTEX_WAIT`, returns from it.
 fn restart_futex_wait(registers: &mut Registers) {
     if !registers.needs_restart_block() || registers.syscall_number() != libc::SYS_futex {
         return;
     }
+
+    // This code restarts the original call instead of `restart_syscall`.
     registers.set_result(-ERESTARTNOINTR);
 
     // The timeout of `FUTEX_WAIT` is relative, and its rest is unknown. Repeating all of it after
-    // every move could keep it from ever expiring. The call therefore returns zero, as after a
-    // spurious wake-up, which its caller must expect anyway.
+    // every move could keep it from ever expiring. That call therefore returns zero instead, as
+    // after a spurious wake-up, which its caller must expect anyway.
     let operation = registers.argument(1) as i32 & !libc::FUTEX_PRIVATE_FLAG;
     if operation == libc::FUTEX_WAIT {
         registers.finish_syscall(0);

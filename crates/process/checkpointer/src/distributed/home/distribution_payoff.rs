@@ -5,6 +5,10 @@
 //! moving them costs (the ski rental rule of Karlin et al., "Competitive snoopy caching",
 //! Algorithmica 1988). They are distributed again after a much longer time, because the program may
 //! have entered another phase.
+//!
+//! The *home* is the host of the original process, and the *nodes* run its threads. A *gather*
+//! moves all threads and pages to the home, and the *stay* is the time for which they remain there.
+//! A page is *pushed* if it is sent to a node at a barrier, before a thread there faults on it.
 
 use plurix_coherence::Micros;
 
@@ -64,6 +68,9 @@ impl Totals {
     /// Estimates how much time distributing the threads has saved in a measurement window of length
     /// `elapsed`, compared with running them all on the home host's `cpus` cores. `self` has the
     /// threads' summed times in that window.
+    ///
+    /// Also determines whether the threads *thrash*: they lose time, and the home alone would be
+    /// `THRASHING_SLOWDOWN` times as fast.
     fn estimate(self, elapsed: Micros, cpus: f64) -> Estimate {
         let elapsed = elapsed as f64;
         let computing = self.computing as f64;
@@ -74,7 +81,7 @@ impl Totals {
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
         let time_at_home = computing / parallelism;
 
-        // Pages that arrive at a barrier cause no measurable wait, so their cost is estimated.
+        // Pushed pages cause no measurable wait, so their cost is estimated.
         let pushing = TRANSFER_COST * self.pushed_pages as f64;
 
         // A loss is at most the time of the communication, because the rest is idle time, which the
@@ -167,6 +174,7 @@ impl Balance {
         cpus: f64,
         pages: u64,
     ) -> Option<Micros> {
+        // Add this window's gain or loss to `total_gain` and `thrashing_loss`, and start the next.
         let window = totals.since(self.totals);
         let estimate = window.estimate(now - self.start, cpus);
         self.start_window(now, totals);
@@ -181,7 +189,8 @@ impl Balance {
             self.stay_factor = 0;
         }
 
-        // Earlier gains make up for later losses, but not for a long period of thrashing.
+        // The threads may lose their earlier gains, or the tolerance if that is more. A long period
+        // of thrashing, in which the home would be several times as fast, has a separate limit.
         let is_loss_tolerable = self.remaining_tolerance(pages) > 0.0;
         let moving_cost = PAGE_COST * pages as f64;
         let is_thrashing_tolerable = self.thrashing_loss < THRASHING_MAX + moving_cost;

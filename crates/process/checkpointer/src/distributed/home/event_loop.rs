@@ -5,7 +5,8 @@
 //! system calls of its thread, which runs on a node. `tree` is the ordinary tracer of the job's
 //! processes, and `host` receives its notifications, such as warnings for the user. A *gather*
 //! moves all threads and pages back to the home. `peers` has the connections to the nodes, and
-//! `cache` tracks which pages the original process has.
+//! `cache` tracks which pages the original process has. A checkpoint reads the nodes' pages from a
+//! copy-on-write `snapshot`. The remote nodes upload their part, following *orders* from the home.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -34,12 +35,15 @@ impl Home {
     pub(crate) fn is_due(&self, tree: &ProcessTree) -> bool {
         match self.phase {
             Phase::Local => {
+                // The threads cannot move while a restore is still loading their pages, or while
+                // the tracer has paused them.
                 let is_loading_memory = tree.tasks.loading.is_some();
                 self.peers.has_remote()
                     && !is_loading_memory
                     && self.schedule.is_due(tree)
                     && !tree.tasks.iter().any(|task| task.is_paused)
             }
+            // No thread runs: the job is paused, as for a checkpoint, or has been killed.
             Phase::Paused | Phase::Ended => false,
             Phase::Distributed | Phase::Stopping | Phase::Pausing => true,
         }
@@ -105,6 +109,9 @@ impl Home {
 
     /// Runs the event loop for distributed threads, which handles the nodes' messages, page faults
     /// and `ptrace` events, until `is_done` holds or the descriptor `wake` is readable.
+    ///
+    /// Meanwhile, monitors the threads' speed: requests a gather if the home alone would be faster,
+    /// and warns the user if they mostly communicate.
     pub(super) fn run_until(
         &mut self,
         tree: &mut ProcessTree,
@@ -148,11 +155,16 @@ impl Home {
                 .connections()
                 .map(|it| PollFd::new(it, it.interest())),
         );
-        let children_index = fds.len();
+
+        // Then follow the descriptor that announces `ptrace` events (SIGCHLD), and `wake`.
+        let ptrace_index = fds.len();
         fds.push(tree.namespaces.poll_children());
         let wake_index = fds.len();
         fds.extend(wake.iter().map(|it| PollFd::new(it, PollFlags::IN)));
-        let ready = wait(&mut fds, deadline, home_node.waiting())?;
+
+        // Node 0 decides whether to spin before sleeping, because it knows whether a core is idle.
+        let wait_mode = home_node.waiting();
+        let ready = wait(&mut fds, deadline, wait_mode)?;
 
         for node in self.peers.ids() {
             if node != HOME_NODE && ready[usize::from(node)] {
@@ -164,7 +176,7 @@ impl Home {
         if ready[usize::from(HOME_NODE)] {
             self.with_home_node(Node::on_faults)?;
         }
-        if ready[children_index] {
+        if ready[ptrace_index] {
             // Clear the notification first, so that an event during the loop sets it again.
             tree.namespaces.reset_children();
             while let Some((tid, stop)) = tree.events.try_next()? {
@@ -181,22 +193,26 @@ impl Home {
         tree: &mut ProcessTree,
         host: &mut dyn Host,
     ) -> Result<Option<Micros>> {
-        // The number of bytes of pages that may be sent. It is zero while a connection is
-        // congested.
-        let initial_budget = send_budget(self.peers.connections());
+        // The send budget is the number of bytes of pages that may be queued. It is zero while a
+        // connection is congested.
+        let was_congested_at_start = send_budget(self.peers.connections()) == 0;
         let (deadline, last_budget) = self.advance_until_idle(tree, host)?;
+        let was_congested_at_end = last_budget == 0;
         self.peers.flush()?;
 
         // Threads that have passed a barrier resume only now, so that they do not delay the
         // messages that other nodes are waiting for.
         self.with_home_node(Node::resume_released)?;
 
-        // If the flush has ended a congestion, the pages and the checkpoint's upload orders that
-        // were held back can be sent immediately.
-        let was_congested = initial_budget == 0 || last_budget == 0 || self.snapshot.has_orders();
-        if was_congested && send_budget(self.peers.connections()) > 0 {
+        // A congestion holds back pages and the snapshot's orders. If the flush has ended it, they
+        // can be sent immediately.
+        let may_have_unsent =
+            was_congested_at_start || was_congested_at_end || self.snapshot.has_orders();
+        if may_have_unsent && send_budget(self.peers.connections()) > 0 {
             return Ok(Some(IMMEDIATELY));
         }
+
+        // A paused job waits only for a limited time for the reports of uploading nodes.
         Ok(earliest(deadline, self.upload_report_deadline()))
     }
 
@@ -214,9 +230,12 @@ impl Home {
             self.has_work = false;
             self.peers.has_new_inbox = false;
 
+            // Deferred events have arrived while the tracer was waiting for one particular thread.
             while let Some((tid, stop)) = tree.events.next_deferred() {
                 self.on_event(tree, host, tid, stop)?;
             }
+
+            // The inbox has the messages for node 0, which runs in this process.
             self.deliver_inbox(tree)?;
             let budget = send_budget(self.peers.connections());
             let deadline = self.advance(tree, budget)?;
@@ -243,6 +262,8 @@ impl Home {
     /// Node 0 and the memory each send about `send_budget` bytes of pages at most.
     fn advance(&mut self, tree: &mut ProcessTree, send_budget: usize) -> Result<Option<Micros>> {
         let mut deadline = self.with_home_node(|node| node.advance(send_budget))?;
+
+        // Node 0 has no connection, so take its outgoing messages directly.
         while let Some(message) = self.node.as_mut().and_then(Node::poll) {
             self.on_message(tree, HOME_NODE, message)?;
         }
@@ -250,7 +271,8 @@ impl Home {
         deadline = earliest(deadline, self.advance_calls(tree)?);
 
         // During a checkpoint, a thread's write can wait for room in node 0's copy-on-write buffer.
-        // Such a thread cannot stop, so keep draining that buffer.
+        // Such a thread cannot stop, so while the threads are being stopped, drain that buffer by
+        // requesting its pages.
         if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
             self.snapshot.request_pages(&mut self.peers)?;
         }
@@ -329,6 +351,8 @@ impl Home {
                     self.peers.send(node, ToNode::Unlearn)?;
                 }
             }
+            // For a checkpoint, the nodes list the pages that they own. Node 0 then sends its part
+            // of the snapshot (`Saved`), and the others report on their uploads (`Uploaded`).
             ToHome::Owned(owned) => {
                 self.snapshot.owners.insert(node, owned);
             }
@@ -343,7 +367,9 @@ impl Home {
                     self.snapshot.on_upload_ended(snapshot);
                 }
             }
+            // The node has applied a change of the program's mappings.
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
+            // A thread asks its deputy to execute a system call.
             ToHome::Call(tid, call) => {
                 // A new call proves that the node has received the result of the previous one.
                 self.threads.entry(tid).and_modify(|it| it.result = None);
@@ -351,6 +377,8 @@ impl Home {
             }
             ToHome::Gather(reason) => self.request_gather(Some(reason)),
             ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
+            // The node has stopped its threads as requested. It returns their registers, its copy
+            // of the OpenMP team's state, and its futex wake-ups, which may still be in transit.
             ToHome::Stopped {
                 threads,
                 team,
@@ -366,6 +394,7 @@ impl Home {
                 self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
             }
             ToHome::Report(report) => self.on_report(tree, node, *report)?,
+            // The node answers a request for the page faults that it has recorded.
             ToHome::Profile(pages) => {
                 peer.pages.extend(pages);
                 self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);

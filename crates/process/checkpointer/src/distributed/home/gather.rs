@@ -64,17 +64,20 @@ impl Home {
             return self.exit_process(tree, host, tid);
         }
 
-        // Nothing is pending, as in a pause for a checkpoint, or the reason must wait until a
-        // checkpoint has read its pages.
+        // There is nothing to handle if no reason is pending, as in a pause for a checkpoint, or if
+        // the reason must wait until a checkpoint has read its pages.
         if !self.is_stop_due() {
             return Ok(());
         }
 
         let (warning, is_forced_by_program) = match self.stop_reason.take() {
+            // A warning names what the program has done that works only on one host. A gather
+            // without one is not counted as forced: it is usually for speed, or to add a node.
             Some(StopReason::Gather(warning)) => {
                 let is_forced = warning.is_some();
                 (warning, is_forced)
             }
+            // `None` cannot occur, because a stop is due. Most signals need no gather.
             Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
                 Handling::Done => return Ok(()),
                 Handling::NeedsGather => (None, true),
@@ -85,6 +88,9 @@ impl Home {
             // If page accesses are being recorded, those that follow on this host will be missing.
             Record::mark_gap()?;
         }
+
+        // Keep the threads here for a multiple of the time that the gather has taken, and discard
+        // the state of the distribution.
         self.schedule.on_gathered(now() - start);
         self.clear(tree)
     }
@@ -100,7 +106,7 @@ impl Home {
         reason: Option<String>,
     ) -> Result<()> {
         if !self.fits_at_home() {
-            // Signals are the usual cause of a gather that is necessary, but has no reason.
+            // The error must name a cause. A gather for a signal passes none, so assume that one.
             let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
             return Err(Error::Incompatible(format!(
                 "the program {reason}, which requires all of its memory on one host; resume the \
@@ -128,14 +134,18 @@ impl Home {
         self.peers.broadcast(|| ToNode::Stop)?;
         self.serve_until(tree, host, |home| home.unanswered_nodes == 0)?;
 
+        // Then the deputies stop.
         self.enter(Phase::Pausing);
         self.run_until(tree, host, None, Self::stop_all_deputies)?;
 
+        // Apply the futex wake-ups that were still in transit, before the registers are loaded.
         self.complete_ended_waits();
         for tid in Vec::from_iter(self.threads.keys().copied()) {
             self.load_deputy(tree, tid)?;
         }
         self.enter(Phase::Paused);
+
+        // Each node has returned its copy of the OpenMP barrier state, which the process needs too.
         self.merge_team_state()
     }
 
@@ -200,8 +210,9 @@ impl Home {
         // Stop answering the nodes' requests for pages.
         self.cache.freeze();
 
-        // Pinning pages for writing takes them from the nodes, and keeps them here. The pin is
-        // never released, because the caller discards the whole cache.
+        // Pin for writing every page that a node owns or has a copy of (`not_exclusive`), which
+        // takes it from the nodes. The pin is never released, because the caller discards the whole
+        // cache.
         let on_nodes = Vec::from_iter(self.cache.not_exclusive(0..u64::MAX));
         let claims = on_nodes.into_iter().map(|pages| (pages, Claim::Write));
         let pin = self.cache.pin(claims);
@@ -220,9 +231,11 @@ impl Home {
     /// Discards all state of the distributed process, after its threads have returned to this host
     /// or it has ended. Makes the nodes do the same, and returns to [`Phase::Local`].
     pub(super) fn clear(&mut self, tree: &mut ProcessTree) -> Result<()> {
+        // Abandon the snapshot from which a checkpoint is still reading the nodes' pages, if any.
         if self.snapshot.is_active() {
             self.snapshot.end(&mut self.peers)?;
         }
+
         self.threads.clear();
         self.calls.by_tid.clear();
         self.ended_waits.clear();
@@ -230,12 +243,15 @@ impl Home {
 
         // This drops the undelivered messages for node 0.
         self.peers.take_inbox();
+
         self.cache = Cache::default();
         self.stop_reason = None;
         self.exiting = None;
         self.unconfirmed_maps = 0;
         self.spin_search = SpinSearch::default();
         self.primary = Primary::default();
+
+        // This shared counter has the number of modified pages that only the nodes have.
         self.options.modified_pages.store(0, Ordering::Relaxed);
         self.enter(Phase::Local);
 
@@ -259,6 +275,7 @@ impl Home {
         host: &mut dyn Host,
         tid: Pid,
     ) -> Result<()> {
+        // With `--profile`, fetch the nodes' measurements while the process's mappings still exist.
         self.collect_profile(tree, host)?;
 
         // The paused original thread already has the call's argument in its registers. It makes the
@@ -273,8 +290,8 @@ impl Home {
         // This bypasses the event loop for distributed threads, which could resume the other
         // threads.
         while tree.processes.by_id.contains_key(&self.memory.pid) {
-            let (tid, stop) = tree.events.next()?.ok_or(Error::Gone)?;
-            ignore_gone(tree.handle(host, tid, stop))?;
+            let (event_tid, stop) = tree.events.next()?.ok_or(Error::Gone)?;
+            ignore_gone(tree.handle(host, event_tid, stop))?;
         }
         self.clear(tree)
     }

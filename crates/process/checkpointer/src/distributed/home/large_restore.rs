@@ -16,7 +16,7 @@ use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree, Tracee};
 
 /// Number of consecutive bytes that go to one node.
-const STEP_BYTES: u64 = 8 << 20;
+const CHUNK_BYTES: u64 = 8 << 20;
 
 /// The pages that a restore has left out. The job stays paused until they are loaded.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Home {
 
     /// Completes the restore of a process that is too large for this host, and resumes the job.
     ///
-    /// The `unloaded` pages are read from the checkpoint `source` in steps of `STEP_BYTES`. Each
-    /// step is written into the process, handed to the node with the most free memory, and freed
+    /// The `unloaded` pages are read from the checkpoint `source` in chunks of `CHUNK_BYTES`. Each
+    /// chunk is written into the process, handed to the node with the most free memory, and freed
     /// here before the next one.
     fn load_through_process(
         &mut self,
@@ -46,6 +46,7 @@ impl Home {
         source: &mut dyn PageSource,
         unloaded: Unloaded,
     ) -> Result<()> {
+        // Set up the nodes for this process, without starting its threads.
         let has_remote_nodes = self.prepare_nodes(tree, host, unloaded.pid)?;
         if !has_remote_nodes {
             return Err(too_small());
@@ -57,6 +58,8 @@ impl Home {
         self.serve_until(tree, host, |home| {
             home.peers.iter().all(|it| it.report.available > 0)
         })?;
+
+        // Fail early if the nodes together lack the room. `pages.len()` is in bytes.
         let available = self.peers.iter().map(|it| it.report.available);
         let mut free_bytes = Vec::from_iter(available.map(|it| it.saturating_sub(RESERVE_BYTES)));
         if free_bytes.iter().sum::<u64>() < unloaded.pages.len() {
@@ -66,12 +69,15 @@ impl Home {
         let main = Tracee::main(unloaded.pid);
 
         // The checkpoint stores this process's addresses at an offset.
-        let source = &mut Shifted(source, unloaded.base);
-        for step in unloaded.pages.chunks(STEP_BYTES) {
-            memory::load(source, &step, |range, bytes| main.write(range.start, bytes))?;
+        let shifted = &mut Shifted(source, unloaded.base);
+        for chunk in unloaded.pages.chunks(CHUNK_BYTES) {
+            memory::load(shifted, &chunk, |range, bytes| {
+                main.write(range.start, bytes)
+            })?;
 
-            let node = reserve_on_emptiest_node(&mut free_bytes, step.len())?;
-            for pages in step.iter().flat_map(Pages::covering) {
+            // `cache` tracks the process's pages. `give_away` only queues their transfer.
+            let node = reserve_on_emptiest_node(&mut free_bytes, chunk.len())?;
+            for pages in chunk.iter().flat_map(Pages::covering) {
                 self.cache.give_away(pages, node);
             }
 

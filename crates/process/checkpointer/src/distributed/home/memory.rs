@@ -71,19 +71,22 @@ impl Memory {
     /// Pages that `cache` has received again meanwhile are kept. Ranges beyond `FREE_CALLS_MAX`
     /// remain for the next call.
     pub(super) fn take_madvise_calls(&mut self, cache: &Cache) -> Batch {
+        // `cache` permits reading an evicted page only if it has been received again.
         let evicted = std::mem::take(&mut self.evicted);
         let evicted_pages = evicted
             .iter()
             .flat_map(|range| range.step_by(PAGE_BYTES as usize));
-        let absent = evicted_pages.filter(|page| !cache.permits(*page, Access::Read));
-        let absent = RangeSet::from_iter(absent.map(|page| page..page + PAGE_BYTES));
+        let absent_pages = evicted_pages.filter(|page| !cache.permits(*page, Access::Read));
+        let to_free = RangeSet::from_iter(absent_pages.map(|page| page..page + PAGE_BYTES));
 
         let mut batch = Batch::default();
-        for Range { start, end } in absent.iter().take(FREE_CALLS_MAX) {
+        for Range { start, end } in to_free.iter().take(FREE_CALLS_MAX) {
             let advice = libc::MADV_DONTNEED as u64;
             batch.try_call(libc::SYS_madvise, &[start, end - start, advice]);
         }
-        self.evicted = absent.iter().skip(FREE_CALLS_MAX).collect();
+
+        // Keep the rest for the next call. The length of a `RangeSet` is in bytes.
+        self.evicted = to_free.iter().skip(FREE_CALLS_MAX).collect();
         self.evicted_bytes = self.evicted.len();
         batch
     }
@@ -168,24 +171,25 @@ impl Frames for Memory {
     /// are not mapped read as zeros instead of failing, because a node may prefetch them during an
     /// `munmap`.
     fn read(&mut self, requested: Pages) -> Result<Contents> {
-        // Pages that have never been accessed are known to be zero.
-        let zero = self.untouched(requested);
-        let pages = requested.with(requested.mask & !zero);
+        // Pages that have never been accessed are known to be zero, so only the others are read.
+        // `with` selects pages of the same block by their mask.
+        let zero_mask = self.untouched(requested);
+        let pages = requested.with(requested.mask & !zero_mask);
         let mut bytes = vec![0; pages.bytes()];
         let ranges = Vec::from_iter(pages.ranges());
         let copied = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
         if copied < bytes.len() {
             // The bulk read stops at the first inaccessible page. `/proc/PID/mem` also reads pages
             // that the program itself may not read at the moment.
-            let memory = File::open(format!("/proc/{}/mem", self.pid));
-            let memory = memory.map_err(|_| Error::Gone)?;
+            let opened = File::open(format!("/proc/{}/mem", self.pid));
+            let memory = opened.map_err(|_| Error::Gone)?;
             let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
             for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
                 // A page that cannot be read even this way stays zero.
                 let _ = memory.read_exact_at(page, address);
             }
         }
-        Ok(Contents::with_zeros(requested, zero, bytes))
+        Ok(Contents::with_zeros(requested, zero_mask, bytes))
     }
 
     /// Only notes the pages, because freeing them takes a system call in a deputy.

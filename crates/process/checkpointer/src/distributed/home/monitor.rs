@@ -120,7 +120,11 @@ impl Monitor {
             running: peers.iter().map(|it| it.report.usage.running).sum(),
             communicating: totals(peers).communicating,
         };
-        if let Some(share) = communication.end_window(now, times, peers.resident_bytes())
+
+        // This starts the next window. It returns the percentage of communication only for the
+        // first window that deserves the warning.
+        let share_to_report = communication.end_window(now, times, peers.resident_bytes());
+        if let Some(share) = share_to_report
             && !options.is_profiling
         {
             host.warn(format!(
@@ -178,13 +182,15 @@ impl Communication {
 }
 
 /// Sums the cumulative times and counts in the latest reports of all nodes. Communication comprises
-/// the waits for pages, for unlocking, and for the messages that wake a thread.
+/// the waits for pages (`faulting`), the futex calls that hand over a lock (`locking`), and the
+/// latency of barriers and wake-ups (`wake_latency`).
 fn totals(peers: &Peers) -> Totals {
     let mut totals = Totals::default();
     for usage in peers.iter().map(|it| &it.report.usage) {
         totals.computing += usage.computing;
         totals.communicating += usage.faulting + usage.locking + usage.wake_latency;
         totals.pushed_pages += usage.pushed_pages;
+        // This is a time too: the part of `faulting` for pages that are fetched for the first time.
         totals.cold_miss_time += usage.cold_misses;
     }
     totals
@@ -224,7 +230,8 @@ impl Home {
 
     /// Periodically compares the speed of the distributed threads with an estimate for this host
     /// alone (the [`Balance`]). If this host would be faster, requests that the threads are
-    /// *gathered*, which moves them here with all pages. Also adapts how often the nodes report.
+    /// *gathered*, which moves them here with all pages, and warns the user. Also adapts how often
+    /// the nodes report.
     pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
         let is_running = self.phase == Phase::Distributed && self.stop_reason.is_none();
         if !self.monitor.is_window_over() || !is_running {
@@ -248,8 +255,11 @@ impl Home {
             self.monitor.discard_window(&self.peers);
             return Ok(());
         }
-        if let Some(time_at_home) = self.monitor.evaluate_window(&self.peers) {
-            self.schedule.retry_at = now() + time_at_home;
+
+        // If this host would be faster, the result is how long the threads should stay here before
+        // they are distributed again.
+        if let Some(stay) = self.monitor.evaluate_window(&self.peers) {
+            self.schedule.retry_at = now() + stay;
             self.request_gather(None);
 
             // The following warning replaces the general one about communication.

@@ -34,11 +34,13 @@ impl Placement {
         self.ranks.insert(tid, rank);
         let node = match self.team_size {
             // With a known number of threads, each node gets a range of consecutive ranks, because
-            // neighboring threads tend to share data. Otherwise, the ranks are dealt round-robin.
+            // neighboring threads tend to share data.
             Some(size) if size.get() > nodes => {
+                // Threads beyond the expected number wrap around.
                 let rank_in_team = rank % size;
                 rank_in_team * nodes / size
             }
+            // The number is unknown, or each thread can have its own node: assign round-robin.
             _ => rank % nodes,
         };
         node as NodeId

@@ -4,6 +4,9 @@
 //! A serial loop over a distributed array would otherwise fetch all of it, and the next region
 //! would distribute it again. The thread returns to the home before it synchronizes, so the barrier
 //! among the nodes is unaffected. The decisions affect only the speed.
+//!
+//! The *nodes* run the program's threads. The *home* is node 0, where the primary thread normally
+//! runs. A *serial section* is the code between two parallel regions, and a `Phase` identifies it.
 
 use std::collections::BTreeMap;
 
@@ -46,18 +49,21 @@ impl Primary {
             self.moves = 0;
             self.reports.clear();
         }
+
+        // Count the report, and wait until enough of them name the same node.
         let threshold = self.reports_per_move();
-        let reports = self.reports.entry(cost.node).or_default();
-        *reports += 1;
+        let count = self.reports.entry(cost.node).or_default();
+        *count += 1;
         let is_already_moving = self.target.is_some();
-        if *reports < threshold || is_already_moving {
+        if *count < threshold || is_already_moving {
             return false;
         }
         self.reports.clear();
 
-        // A thread that still stalls after a move needs the pages of several nodes, so moving has
-        // failed.
-        let target = if self.moves > 0 && cost.is_stalled {
+        // A thread that still mostly waits (`is_stalled`) after a move needs the pages of several
+        // nodes. Each such failure raises the threshold for leaving the home again.
+        let has_move_failed = self.moves > 0 && cost.is_stalled;
+        let target = if has_move_failed {
             self.failures += 1;
             self.moves = 0;
             HOME_NODE
@@ -65,6 +71,8 @@ impl Primary {
             self.moves += 1;
             cost.node
         };
+
+        // `self.node` is where the thread runs now.
         self.target = (target != self.node).then_some(target);
         self.target.is_some()
     }

@@ -40,7 +40,8 @@ impl ProcessTree {
     /// `T::default()` if the job has none.
     ///
     /// An error while the threads are distributed kills their process, which cannot continue
-    /// without the nodes.
+    /// without the nodes, and usually the whole job. After the latter, the phase is `Ended`, and
+    /// every call fails with `Error::Gone`.
     pub(crate) fn with_home<T: Default>(
         &mut self,
         method: impl FnOnce(&mut Home, &mut Self) -> Result<T>,
@@ -75,9 +76,15 @@ impl Home {
 
         // The call fails if the process has already exited, which is harmless.
         let _ = crate::sys::kill(self.memory.pid, libc::SIGKILL);
-        if matches!(result, Err(Error::Gone)) && self.clear(tree).is_ok() {
-            return;
+        if matches!(result, Err(Error::Gone)) {
+            // Discard the state of the distribution. If that fails, the job is killed after all.
+            let is_cleared = self.clear(tree).is_ok();
+            if is_cleared {
+                return;
+            }
         }
+
+        // Kill every process of the job.
         tree.signal(libc::SIGKILL);
         self.enter(Phase::Ended);
 

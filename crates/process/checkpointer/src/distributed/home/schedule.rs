@@ -107,6 +107,8 @@ impl Schedule {
         };
         self.waiting = Some((pid, since));
 
+        // There is no wait if the user has asked for distribution, if the program needs the other
+        // hosts' memory, or if it uses OpenMP.
         let is_requested = options.always_distributes || options.is_profiling;
         if is_requested || self.is_short_of_memory || Team::is_openmp_program(pid) {
             return 0;

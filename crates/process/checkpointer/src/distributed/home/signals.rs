@@ -106,7 +106,8 @@ impl Pending {
     /// Chooses how to deliver this signal to a distributed program: *in place*, which leaves the
     /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
     ///
-    /// Only a signal with a handler works well in place, so any other gathers if that is possible.
+    /// A signal with a handler is normally delivered in place. Any other leads to a gather if the
+    /// pages fit at home. The first matching arm decides.
     fn classify(self, conditions: Conditions) -> Delivery {
         match self.disposition {
             // Each delivery in place stops all nodes, which is too slow for frequent signals.
@@ -121,6 +122,8 @@ impl Pending {
             _ if conditions.fits_at_home => Delivery::Gather,
             // The process could be stopped only at home, where it does not fit.
             Disposition::Stops => Delivery::Discard,
+            // A gather is impossible, and the kernel can ignore the signal or kill the process
+            // without the pages.
             Disposition::Ignored | Disposition::Terminates => Delivery::InPlace,
         }
     }
@@ -177,6 +180,8 @@ impl Home {
 
     /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
     /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
+    ///
+    /// Returns `NeedsGather`, without delivering anything, if a gather is necessary or faster.
     fn deliver_to_thread(
         &mut self,
         tree: &mut ProcessTree,
@@ -213,6 +218,8 @@ impl Home {
             return self.deliver_first_signal(tree, host, tid, pending.classify(conditions));
         }
 
+        // A thread that has called `rt_sigreturn` on its node was stopped with that call still to
+        // be executed, which its registers show as a call to restart.
         let is_leaving_handler =
             registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn;
         if is_leaving_handler {
@@ -380,8 +387,9 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
     loop {
         ptrace::resume_to_syscall(tid, NO_SIGNAL).context(ACTION)?;
         if tree.events.wait_for(tid)? == Stop::Seccomp {
-            // The frame may have been written on another CPU model, before a restore, so its
-            // register layout may need to be converted before the kernel reads it.
+            // The tracer's seccomp filter stops this call only if the job has run on several CPU
+            // models, through restores. `return_from_handler` converts the frame's vector registers
+            // if they have the XSAVE layout of an earlier model.
             let layouts = tree
                 .target(tracee.pid)
                 .state

@@ -9,7 +9,8 @@
 //! The *home* is the host of the original process. It coordinates the *nodes*, which run the
 //! threads, and is itself node 0. A *snapshot* is a copy-on-write copy of the nodes' pages. Each
 //! other node has an *uploader*, which stores its part. The checkpoint sends it *orders*, and gets
-//! *reports* back. Both are opaque here.
+//! *reports* back. Both are opaque here. A *frozen* cache, of a node or of the original process,
+//! serves no requests for pages. `Pages` is a set of pages within a 64-page *block*.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -59,11 +60,15 @@ impl Snapshot {
     /// orders for its uploader. All nodes but node 0 upload their pages themselves.
     fn begin(&mut self, peers: &mut Peers, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
         self.number += 1;
+
+        // The first share, if any, is node 0's. That node sends its pages here, one block for each
+        // request, and `WINDOW` requests may be outstanding.
         self.blocks_to_request = WINDOW;
         self.home_node_has_more = !shares.is_empty();
         self.uploaders = shares.len().saturating_sub(1);
-        for (node, (pages, orders)) in (0..).zip(shares) {
-            let pages = pages.iter().flat_map(Pages::covering).collect();
+
+        for (node, (addresses, orders)) in (0..).zip(shares) {
+            let pages = addresses.iter().flat_map(Pages::covering).collect();
             peers.send(node, ToNode::Save(self.number, pages))?;
 
             // The event loop sends the orders when the connections have room.
@@ -80,7 +85,11 @@ impl Snapshot {
         // Each entry has the owned pages of one block, and the mask of those that may have changed
         // since the last checkpoint.
         let mut owned = Vec::from_iter(self.owners.values().flat_map(|it| &it.pages));
+
+        // Ascending order makes the sets cheaper to build.
         owned.sort_by_key(|it| it.pages.block);
+
+        // `with` selects the pages of the same block that are in a mask.
         let modified = owned
             .iter()
             .flat_map(|it| it.pages.with(it.modified).ranges());
@@ -180,6 +189,8 @@ impl Home {
 
         // A page that is in transit is in no node's list, so ask again until all have arrived.
         loop {
+            // Freeze the original process's cache and those of the nodes. The event loop stores
+            // each node's answer in `owners`.
             self.cache.freeze();
             self.snapshot.owners.clear();
             self.peers.broadcast(|| ToNode::Freeze)?;

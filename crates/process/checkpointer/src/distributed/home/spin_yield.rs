@@ -46,17 +46,18 @@ impl SpinSearch {
     ) -> Result<Micros> {
         let start = now();
         if start >= self.due_at {
-            // Back off exponentially. A search that has patched a loop resets the schedule, because
-            // there may be more.
+            // Back off exponentially.
             self.period = (2 * self.period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
             self.due_at = start + self.period;
             let has_patched = patch_spin_loops(tree, host, pid, cpus)?;
             if has_patched {
+                // There may be more loops, so search again soon, and restart the backoff.
                 *self = Self::default();
             }
         }
 
-        // A search stops every thread, so a slow one postpones the next.
+        // A search stops every thread, so a slow one postpones the next. Without a search, there is
+        // no excess time.
         let excess_time = (now() - start).saturating_sub(SEARCH_TIME_MAX);
         self.due_at = self.due_at.max(now() + SEARCH_PAUSE_FACTOR * excess_time);
         Ok(self.due_at)
@@ -128,6 +129,8 @@ fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
     let Some(spin_loop) = code.and_then(|code| SpinLoop::find(&code, address)) else {
         return Ok(false);
     };
+
+    // Not every loop has an instruction that the jump can replace.
     let Some(site) = spin_loop.site() else {
         return Ok(false);
     };
@@ -140,7 +143,7 @@ fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
         return Ok(false);
     }
 
-    // The trampoline needs an unmapped page within the reach of a jump.
+    // Find an unmapped page within the reach of a jump, and generate the code for that address.
     let Some(page) = free_page(&maps, site) else {
         return Ok(false);
     };
@@ -148,6 +151,8 @@ fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
         return Ok(false);
     };
 
+    // Map the page, and write the trampoline and then the jump. Writes through `/proc/PID/mem` work
+    // even on read-only code.
     let mut batch = Batch::default();
     batch.map(ACTION, page..page + PAGE_BYTES, libc::PROT_EXEC);
     tree.events.run(tracee, &mut batch)?;

@@ -119,7 +119,8 @@ impl Delegation {
         Ok(context)
     }
 
-    /// Starts to pin the call's buffers in `cache`. Parts that `layout` does not map are skipped.
+    /// Enters `Pinning`: asks `cache` to fetch and retain the pages of the call's buffers, each for
+    /// reading or writing (its `claim`). Parts that `layout` does not map are skipped.
     fn pin_buffers(&mut self, cache: &mut Cache, layout: &Layout) {
         let claims = self.plan.buffers.iter().flat_map(|buffer| {
             layout
@@ -281,6 +282,7 @@ impl Home {
                 }
                 self.deputies.try_to_stop(tree, tid)?;
             }
+            // Here, the pin has removed the nodes' outdated copies of the remapped pages.
             Stage::Updating { result } if is_pinned && have_nodes_mapped => {
                 self.finish_call(tid, result)?;
             }
@@ -314,8 +316,8 @@ impl Home {
             return self.finish_call(tid, result);
         }
 
-        // Changes of the mappings happen one at a time. And if this call replaces pages, their old
-        // contents must not arrive from a node afterwards.
+        // Wait for a conflicting `mmap` or the like of another thread. If this call replaces
+        // pages, also wait for those in transit, whose old contents would overwrite the new ones.
         let must_wait =
             self.calls.conflict_with(tid, &plan) || self.cache.is_requested(plan.replaced.clone());
         if must_wait {
@@ -326,10 +328,9 @@ impl Home {
             return Ok(());
         }
 
+        // The previous plan's buffers are pinned by now, so a plan with the same ones can execute.
+        // A new call starts with an empty plan, so one without buffers executes immediately.
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-
-        // If the plan has the same buffers as the previous one, they are pinned already. The
-        // initial plan has no buffers, so a call without any is executed immediately.
         let is_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
         if is_pinned {
@@ -360,7 +361,7 @@ impl Home {
         let memory = (delegation.stage == Stage::Pinning).then_some(self.deputy(tid));
         let plan = match number {
             libc::SYS_exit_group => {
-                // The process is ended once all threads have stopped.
+                // The request only stops the threads: with `exiting` set, the process then exits.
                 self.exiting = Some(tid);
                 self.request_gather(None);
                 return Ok(None);
@@ -457,9 +458,9 @@ impl Home {
             return Ok(true);
         }
 
+        // `skip_written_bytes` changes a partial `write` into a call for its remaining bytes, and
+        // returns whether it has done so.
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-
-        // A partial `write` is changed into a call for its remaining bytes.
         let has_begun = address == RETURN;
         let is_partial_write = has_begun && delegation.skip_written_bytes(registers.result());
         let is_unfinished = !has_begun || is_partial_write || registers.is_restarting();
@@ -467,8 +468,8 @@ impl Home {
             // Release the call's pages for a while, and then continue it.
             self.postpone_call(tid, now() + BACKOFF);
         } else {
-            // The call has just returned, but may have raised a signal, such as SIGPIPE, which must
-            // be reported before the result. Resume the deputy, so that it reports both.
+            // The call has returned, but a signal that it may have raised, such as SIGPIPE, must be
+            // seen first. Resume the deputy: it stops for that signal, and then with the result.
             tree.tasks.get(tid).is_paused = false;
 
             // It soon stops anyway, so mark it as interrupted, which prevents a further interrupt.
@@ -525,7 +526,8 @@ impl Home {
         let remapped = self.memory.layout.mapped_or_unmapped_by(&changes);
         let outdated = remapped.into_iter().chain(delegation.replaced(result));
 
-        // A pin with `Claim::Discard` takes the pages from the nodes without their old contents.
+        // `not_exclusive` selects the pages that a node owns or has a copy of. A pin with
+        // `Claim::Discard` takes them from the nodes without their old contents.
         let on_nodes = Vec::from_iter(outdated.flat_map(|range| self.cache.not_exclusive(range)));
         let claims = on_nodes.into_iter().map(|it| (it, Claim::Discard));
         let pin = self.cache.pin(claims);

@@ -147,21 +147,23 @@ pub(super) fn exit_plan(
     tracee: Tracee,
     memory: Option<Tracee>,
 ) -> Result<Option<Plan>> {
-    // Ask the kernel for both addresses, with injected calls.
+    // Ask the kernel for both addresses, with injected calls. `query` and `put` reserve space for a
+    // call's output and return its address, from which `get` reads after the calls have run.
     let mut batch = Batch::default();
     let output_argument = 1;
-    let tid_address = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], output_argument);
+    let tid_output = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], output_argument);
 
     // `get_robust_list` stores the address of the list's head, and then its size.
-    let list = batch.put(&[0_u64; 2]);
+    let list_output = batch.put(&[0_u64; 2]);
     let calling_thread = 0;
-    let arguments = [calling_thread, list, list + 8];
+    let arguments = [calling_thread, list_output, list_output + 8];
     batch.call(ACTION, SYS_get_robust_list, &arguments);
     tree.events.run(tracee, &mut batch)?;
-    let tid_address: u64 = batch.get(tid_address);
-    let head: u64 = batch.get(list);
+    let tid_address: u64 = batch.get(tid_output);
+    let head: u64 = batch.get(list_output);
 
-    // The head of an empty list points to itself.
+    // The head of an empty list points to itself. Without `memory`, `read` returns `None`, and the
+    // caller asks again once the head has been fetched.
     let holds_mutex = read::<u64>(memory, head).is_some_and(|first| first != head);
     if tracee.tid == tracee.pid || holds_mutex {
         return Ok(None);

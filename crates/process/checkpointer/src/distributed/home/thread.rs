@@ -1,6 +1,7 @@
 //! What the home knows about a thread that runs on a node.
 //!
-//! The thread's *deputy* is the original kernel thread, which stays at home, executes the thread's
+//! The *home* is the host of the original process, and a *node* runs some of its threads. A
+//! thread's *deputy* is the original kernel thread, which stays at home, executes the thread's
 //! system calls, and receives its signals. Futex calls are emulated on the node instead.
 
 use plurix_coherence::{Micros, NodeId, Waiter};
@@ -47,32 +48,38 @@ impl Thread {
         }
     }
 
-    /// Stores the registers and the futex wait with which the thread's node has stopped it.
+    /// Records that the thread's node has stopped it: stores its registers and any futex wait, and
+    /// drops the stored system call `result` unless the thread still needs it.
     pub(super) fn on_stopped(&mut self, stopped: StoppedThread) {
-        // `result` is a copy of the result of the deputy's latest system call. Keep it only if the
-        // thread has stopped before receiving it.
+        // The thread needs `result` only if it has stopped while waiting for its deputy. A futex
+        // wait also sets `awaits_result`, but does not involve the deputy.
         let is_in_futex_wait = stopped.waiter.is_some();
         let awaits_deputy = stopped.awaits_result && !is_in_futex_wait;
         if !awaits_deputy {
             self.result = None;
         }
+
+        // The hosts' clocks differ, so the node sends the wait's remaining time, not its deadline.
         self.waiter = stopped.waiter;
-        self.deadline = stopped.timeout.map(|it| now().saturating_add(it));
+        self.deadline = stopped.timeout.map(|left| now().saturating_add(left));
         self.context = Some(stopped.context);
     }
 
     /// Takes the registers of the stopped thread. If it was in a system call, they get either that
     /// call's result, or an error code that makes the call restart.
     ///
-    /// `restart_code` is the kernel's code if the deputy was interrupted in that call.
+    /// `restart_code` is the kernel's code, such as `-ERESTARTSYS`, if the deputy was interrupted
+    /// in that call. Returns `None` unless `on_stopped` has stored registers.
     pub(super) fn take_context(&mut self, restart_code: Option<i64>) -> Option<Context> {
         let mut context = self.context.take()?;
         if let Some(result) = self.result.take() {
+            // The deputy has completed the call, but the result has not reached the thread.
             context.registers.finish_syscall(result);
         } else if self.waiter.is_some() {
             // The thread was in a futex wait on its node, which it repeats.
             context.registers.set_result(-ERESTARTSYS);
         } else if let Some(code) = restart_code {
+            // The deputy has not completed the call, so the kernel may restart it.
             context.registers.set_result(code);
         }
         Some(context)

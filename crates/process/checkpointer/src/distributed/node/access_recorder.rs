@@ -1,5 +1,8 @@
 //! Records which pages a node's threads read and write between the program's barriers.
 //!
+//! A *node* runs some of the program's threads in its *shadow process*. Its *cache* keeps their
+//! pages coherent with the other nodes. A *phase* is the interval between two barriers.
+//!
 //! The cache only sees misses. The recorder therefore keeps the cached pages out of the shadow
 //! process, and moves each one in when a thread accesses it. At every barrier, it takes them out
 //! again.
@@ -216,6 +219,8 @@ impl Recorder {
         for (_, permitted) in self.permitted.range_mut(range.clone()) {
             *permitted = access;
         }
+
+        // `Read < Write`, so this finds the writable pages that become read-only.
         for (page, mapped) in self
             .mapped
             .range_mut(range)
@@ -281,8 +286,9 @@ impl Node {
             return Ok(());
         };
 
-        // The length of a file that all nodes share counts the futex barriers. OpenMP's barriers
-        // are counted in the team's state.
+        // The phase is the number of barriers so far. For each one that uses futexes, such as a
+        // pthread barrier, `record_barrier` appends a byte to a file that all nodes share. OpenMP's
+        // barriers are counted in a word that this node shares with its threads.
         let futex_barriers = recorder.barriers.metadata().context(ACTION)?.len();
         let openmp_barriers = self.shadow.team[openmp::RELEASED].load(SeqCst);
         let phase = futex_barriers + openmp_barriers;

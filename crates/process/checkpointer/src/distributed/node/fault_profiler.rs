@@ -3,6 +3,9 @@
 //! A fault is due to *true sharing* if another node has changed the accessed word since this node
 //! lost the page, and due to *false sharing* if only other words have changed (after Dubois et al.,
 //! "The detection and elimination of useless misses in multiprocessors", ISCA 1993).
+//!
+//! A *node* runs some of the program's threads in its `shadow` process. Its `cache` fetches their
+//! pages, which arrive in `Supply` messages, and loses a page when another node writes it.
 
 use std::collections::BTreeMap;
 
@@ -58,14 +61,12 @@ impl Profiler {
     /// for the profile. That is possible for the pages whose old contents were saved when this node
     /// lost them. Call this before the cache handles the message, which ends those faults.
     pub(super) fn on_supply(&mut self, shadow: &mut Shadow, supply: &Supply) {
+        // A run is a range of consecutive pages, with their bytes.
         for (range, bytes) in supply.contents.runs() {
             let pages = range.step_by(PAGE_BYTES as usize);
             for (page, new) in pages.zip(bytes.chunks(PAGE_BYTES as usize)) {
-                if let Some(old) = shadow
-                    .evicted_copies
-                    .as_mut()
-                    .and_then(|it| it.remove(&page))
-                {
+                let saved_at_loss = shadow.evicted_copies.as_mut();
+                if let Some(old) = saved_at_loss.and_then(|copies| copies.remove(&page)) {
                     self.classify(shadow, page, &old, new);
                 }
             }

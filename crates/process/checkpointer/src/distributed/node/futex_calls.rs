@@ -3,7 +3,8 @@
 //! The kernel's queues do not span hosts, so the nodes emulate them. The *preloaded library*
 //! (`preload.c`) replaces the program's barriers, and uses special futex calls to talk to its node.
 //! The *shadow process* is the local process in which a node runs the program's threads. The
-//! `cache` decides which of its pages are present.
+//! `cache` decides which of its pages are present. Each futex has a *manager*, the node that queues
+//! its waiters from all nodes. The *team* is the set of the program's OpenMP threads.
 
 use libc::*;
 use plurix_coherence::{Access, Claim, Fault, Futex, FutexCommand, Micros, Outcome, Pages};
@@ -53,6 +54,7 @@ pub(super) fn command_of(operation: u64) -> i32 {
 /// is phrased to follow "the program".
 pub(super) fn describe(operation: u64) -> String {
     match command_of(operation) {
+        // All priority-inheritance operations have numbers in these two ranges.
         FUTEX_LOCK_PI..=FUTEX_TRYLOCK_PI | FUTEX_WAIT_REQUEUE_PI.. => {
             "waits for a priority-inheritance mutex".to_owned()
         }
@@ -84,12 +86,17 @@ impl Node {
     /// Emulates a `futex(2)` call with these `arguments`, using wait queues that span all nodes,
     /// and returns how the call proceeds. `thread` is the id that the program knows, and `tid` is
     /// the local thread that executes it.
+    ///
+    /// Besides waits and wake-ups, this handles the preloaded library's special calls: the
+    /// operation `FUTEX_BARRIER`, and calls on the words through which the team synchronizes.
     pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
-        let [address, operation, value, _, _, bitset] = arguments;
+        let [address, operation, value, _, _, bitset_argument] = arguments;
         let command = command_of(operation);
+
+        // An operation without a bitset matches all waiters.
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
-            FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
+            FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset_argument as u32,
             // This is no Linux operation. The preloaded library uses it to wait at a barrier.
             FUTEX_BARRIER => {
                 let thread_count = value as u32 as usize;
@@ -99,15 +106,17 @@ impl Node {
             _ => return Ok(Step::Unsupported),
         };
 
-        // The preloaded OpenMP library makes futex calls on its own words to talk to this node.
+        // `index_of` tells which of the team's words is at `address`, if any.
         match openmp::index_of(address) {
-            // The team's size word requests that the threads be placed on the nodes again.
+            // A call on the team's size requests that the threads be placed on the nodes again.
             Some(openmp::SIZE) => return Ok(Step::ChangeTeam),
             // A barrier wait that has begun before the thread moved here. After this spurious
             // wake-up, the library waits again, and `try_to_wait_at_barrier` handles that.
             Some(_) => return Ok(Step::Return(0)),
             None => {}
         }
+
+        // This is an ordinary futex, so make the kernel's checks.
         if bitset == 0 || !address.is_multiple_of(size_of::<u32>() as u64) {
             return Ok(Step::fail(EINVAL));
         }
@@ -157,31 +166,33 @@ impl Node {
         } else {
             &[address]
         };
-        for &address in accessed {
-            if let Some(step) = self.fail_or_fetch_unless_readable(tid, address) {
+        for &byte in accessed {
+            if let Some(step) = self.fail_or_fetch_unless_readable(tid, byte) {
                 return Ok(step);
             }
         }
 
-        let mut nanoseconds = None;
+        // Validate the timeout, and then compare the futex word, in the kernel's order.
+        let mut timeout_nanoseconds = None;
         if has_timeout {
-            let Some(valid) = to_nanoseconds(self.shadow.peek(timespec)?) else {
+            let Some(nanoseconds) = to_nanoseconds(self.shadow.peek(timespec)?) else {
                 return Ok(Step::fail(EINVAL));
             };
-            nanoseconds = Some(valid);
+            timeout_nanoseconds = Some(nanoseconds);
         }
         if self.shadow.peek::<u32>(address)? != expected as u32 {
             return Ok(Step::fail(EAGAIN));
         }
-        let timeout = nanoseconds.map(|it| remaining_time(it, operation as i32, self.clock_shift));
+        let remaining =
+            timeout_nanoseconds.map(|it| remaining_time(it, operation as i32, self.clock_shift));
 
-        // A wait that is repeated after a checkpoint keeps its deadline. Otherwise, a relative
-        // timeout would start again each time.
+        // The thread already has a deadline if it repeats a wait after a checkpoint. Keep that one,
+        // or a relative timeout would start again each time.
         let deadline = &mut self.threads.get(tid)?.deadline;
-        *deadline = timeout.map(|timeout| deadline.unwrap_or(now().saturating_add(timeout)));
+        *deadline = remaining.map(|left| deadline.unwrap_or(now().saturating_add(left)));
 
-        // Retain the word's page until the waiter is queued at the futex's managing node, so that
-        // no other node can change the word and miss this waiter with its wake-up.
+        // Pin the word's page on this node, so that no other node can change the word and miss this
+        // waiter with its wake-up. `run_futex_commands` unpins it once the waiter is queued.
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
         self.futexes
             .wait(thread, Futex { address, bitset }, *deadline, pin);
@@ -204,7 +215,7 @@ impl Node {
     }
 
     /// Performs the actions that the emulated futex queues have requested: sends their messages,
-    /// releases the pages that were retained for new waiters, and resumes the threads whose calls
+    /// unpins the pages that were pinned for new waiters, and resumes the threads whose calls
     /// have ended.
     pub(super) fn run_futex_commands(&mut self) -> Result<()> {
         while let Some(command) = self.futexes.poll() {
@@ -226,6 +237,8 @@ impl Node {
     /// thread unless it has a signal to handle. Also adds the wait to the node's statistics.
     fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
         let tid = self.threads.find(id).ok_or(Error::Gone)?;
+
+        // `accounted_at` is the time of the current event.
         let waited = self
             .accounted_at
             .saturating_sub(self.threads.get(tid)?.stopped_at);
@@ -245,7 +258,8 @@ impl Node {
     }
 
     /// Adds a futex call that has ended with `outcome`, after its thread has `waited` this long, to
-    /// the node's statistics. A barrier is also reported to the cache and to any access recording.
+    /// the node's statistics. If the thread has passed a barrier, also informs the cache's
+    /// heuristics and any recording of page accesses, which both start a new interval there.
     fn count_futex_wait(&mut self, outcome: Outcome, waited: Micros) -> Result<()> {
         // Only the start of a wait for another node counts as communication, because a thread that
         // waits longer would be idle on one host too.
@@ -255,9 +269,12 @@ impl Node {
                 is_lock: is_probably_lock,
                 is_managed: came_through_manager_node,
             } => {
+                // A wake-up of a single waiter is taken for an unlock.
                 if is_probably_lock {
                     self.usage.lock_waits += waited;
                 }
+
+                // A wake-up that has bypassed the manager came from a thread on this node.
                 if came_through_manager_node {
                     self.usage.wake_latency += latency;
                 }
@@ -266,8 +283,8 @@ impl Node {
                 self.usage.wake_latency += latency;
                 self.cache.on_barrier();
 
-                // Exactly one thread of all nodes is the barrier's serial thread, so the barrier is
-                // recorded once.
+                // Like `PTHREAD_BARRIER_SERIAL_THREAD`, `is_serial` is set for exactly one thread
+                // of all nodes, so the barrier is recorded once.
                 if is_serial {
                     self.record_barrier()?;
                 }

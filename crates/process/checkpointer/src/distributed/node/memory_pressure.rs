@@ -1,4 +1,7 @@
 //! Keeps a node within the memory of its host, by moving pages to the nodes that have room.
+//!
+//! A *node* runs some of the program's threads, and its `cache` holds their pages. The *reserve* is
+//! the memory that the node leaves free (`RESERVE_BYTES`).
 
 use plurix_coherence::{Cache, Micros, NodeId};
 use plurix_sys::cgroup::available_memory;
@@ -57,6 +60,8 @@ impl Capacity {
         if now < self.next_measurement_at && installed < self.next_measurement_bytes {
             return Ok(self.next_measurement_at);
         }
+
+        // Measure, and schedule the next measurement.
         self.available = available_memory();
         let deficit = RESERVE_BYTES.saturating_sub(self.available);
         let period = if deficit > 0 {
@@ -71,7 +76,8 @@ impl Capacity {
         self.next_measurement_bytes = installed + allowed_growth;
 
         // While `exhausted_at` is set, the node handles no page faults, so that it stops growing.
-        if deficit > RESERVE_BYTES / 2 {
+        let is_below_half_of_reserve = deficit > RESERVE_BYTES / 2;
+        if is_below_half_of_reserve {
             let exhausted_at = *self.exhausted_at.get_or_insert(now);
             if now > exhausted_at + EXHAUSTION_TIMEOUT {
                 return Err(too_small());
@@ -98,7 +104,8 @@ impl Capacity {
             return;
         }
 
-        // The node that takes the pages of which no other node has a copy.
+        // A page of which no other node has a copy moves to `target`, or stays if that is `None`.
+        // `shed` only starts the eviction, and returns the number of bytes that will leave.
         let target = self.reserve_elsewhere(id, bytes);
         let leaving = cache.shed(bytes as usize, target) as u64;
 

@@ -8,6 +8,10 @@
 //! The *home* is the host of the original process. The *shadow process* is the local process in
 //! which a node runs the program's threads. The `cache` keeps its pages coherent with those of the
 //! other nodes. A *round* lasts from starting the threads on the nodes until they stop again.
+//!
+//! When another node writes a page, the cache may *delay the invalidation*, and let the threads
+//! read the old copy for a while. That is harmful for a thread in a *spin loop*, which waits for
+//! the page to change. The node finds such loops by *sampling* its threads' registers.
 
 mod access_recorder;
 mod fault_profiler;
@@ -106,7 +110,8 @@ impl Node {
     pub(super) fn new(events: &mut Events, offer: &Offer) -> Result<Self> {
         let mut shadow = Shadow::new(events, offer.clock_shifts)?;
 
-        // A profile compares the contents of evicted pages with those that return.
+        // With `Some`, the shadow saves copies of evicted pages, which the profiler later compares
+        // with the returning pages.
         shadow.evicted_copies = offer.is_profiling.then(BTreeMap::new);
         Ok(Self {
             id: 0,
@@ -125,6 +130,7 @@ impl Node {
             exclusive_cpus: 0,
             thread_nice: None,
             futexes: Futexes::default(),
+            // Futex timeouts need only the first shift, that of `CLOCK_MONOTONIC`.
             clock_shift: offer.clock_shifts[0],
             member: None,
             threads_to_resume: Vec::new(),
@@ -200,43 +206,50 @@ impl Node {
     }
 
     /// Does this node's pending work: limits its memory, advances the protocols for pages, futexes
-    /// and barriers, samples or stops its threads, and reports to the coordinating host. Sends
-    /// about `send_budget` bytes of pages at most.
+    /// and barriers, samples or stops its threads, and reports to the home. Sends about
+    /// `send_budget` bytes of pages at most.
     ///
     /// Returns when to call this again. The caller sends the queued messages, which `poll` returns.
     pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
         let now = self.update_time_statistics();
 
-        // `round` counts the starts of the threads. A start since the node was last cleared means
-        // that it takes part in running a process.
+        // The node runs a process if a round has begun since the previous process was cleared.
         let has_process = self.round > self.cleared_round;
+
+        // Each step below may need another call. `deadline` is the earliest of those times.
         let mut deadline = None;
+
+        // Evict pages if the host is short of memory.
         if has_process {
-            let installed = self.shadow.installed;
+            let received_bytes = self.shadow.installed;
             let next_measurement =
                 self.capacity
-                    .measure_and_evict(&mut self.cache, self.id, installed, now)?;
+                    .measure_and_evict(&mut self.cache, self.id, received_bytes, now)?;
             deadline = Some(next_measurement);
         }
         deadline = earliest(deadline, self.advance_protocols(send_budget, now)?);
 
+        // Profile the faults that have just been resolved, and sample the threads if that is due.
         if let Some(profiler) = &mut self.profiler {
             profiler.update(&self.shadow, &self.cache, now);
         }
         deadline = earliest(deadline, self.sample_for_spin_loops(now)?);
+
+        // The home has asked for the threads. Stopping them all may take several attempts.
         if self.is_stopping {
             let has_stopped = self.try_to_stop()?;
             if !has_stopped {
                 deadline = earliest(deadline, Some(now + STOP_RETRY));
             }
         }
+
         if has_process {
             deadline = earliest(deadline, Some(self.report_if_due(now)));
         }
         self.send_cache_messages();
 
-        // Checking whether recent faults are in spin loops is slow, and must not delay messages.
-        // If messages are queued, the caller sends them first, and then calls this again.
+        // Examining the faults in `possible_spin_faults`, which empties that list, is slow and must
+        // not delay messages. If any are queued, ask to be called again as soon as they are sent.
         if self.messages.is_empty() {
             self.examine_possible_spin_faults();
             self.send_cache_messages();
@@ -255,14 +268,17 @@ impl Node {
         let futex_deadline = self.futexes.advance(now);
         self.run_futex_commands()?;
 
-        // The order matters. Arriving at a barrier makes the cache push the pages that other nodes
-        // need next. Those are queued before the barrier's own messages, so that they arrive before
-        // the other nodes' threads continue.
+        // If all threads have reached an OpenMP barrier, this informs the cache, whose `advance`
+        // then sends the pages that other nodes need next.
         self.observe_barrier()?;
+
+        // How long the cache retains pages depends on whether the threads compute or wait.
         let node_state = self.threads.node_state(&self.cache);
         let cache_deadline = self
             .cache
             .advance(&mut self.shadow, now, node_state, send_budget)?;
+
+        // Queue the pages first, so that they arrive before the barrier releases other nodes.
         self.send_cache_messages();
         self.send_barrier_messages();
         self.release_threads_at_barrier();
@@ -299,6 +315,8 @@ impl Node {
         if let Some(profiler) = &mut self.profiler {
             profiler.on_fault(&self.shadow, fault, now);
         }
+
+        // `with_recorder` returns `None` if page accesses are not being recorded.
         self.shadow
             .with_recorder(|recorder, shadow| recorder.on_fault(shadow, fault))
             .transpose()?;
@@ -307,7 +325,8 @@ impl Node {
         if let Some(thread) = self.threads.by_tid.get_mut(&fault.thread)
             && thread.is_spinning
         {
-            // The latest sample has found the thread spinning. The fault may end that loop.
+            // The latest sample has found the thread spinning. The fault may end that loop, so the
+            // thread counts as computing until it is sampled again.
             thread.is_spinning = false;
             self.cache.on_spin_loop(fault.address);
         } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {

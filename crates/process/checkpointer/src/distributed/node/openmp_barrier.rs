@@ -3,6 +3,11 @@
 //! The *team* is the set of OpenMP threads. They synchronize through an array of *words*
 //! (`shadow.team`) that each node shares with its threads, in which each thread has a *slot*. A
 //! *phase* is a count of barriers. The nodes' barrier runs over a tree of nodes.
+//!
+//! A node *arrives* at a phase when all of its threads have reached that barrier, and the phase is
+//! *released* when all nodes have arrived. The *primary thread* alone runs the serial code between
+//! two parallel regions. The `cache` keeps the node's pages coherent. It serves another node's
+//! request for a phase only after this node has arrived at that phase.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -98,10 +103,12 @@ impl Node {
             Some(index) if spans_several_nodes => {
                 let is_here = |id: &usize| placement[*id] == self.id;
                 let threads = Vec::from_iter((0..placement.len()).filter(is_here));
-                self.join_barrier(&nodes, index, threads, team.released())
+                let completed_barriers = team.released();
+                self.join_barrier(&nodes, index, threads, completed_barriers)
             }
             _ => {
-                // This node takes part in no barrier, so the cache must not wait for one.
+                // This node takes part in no barrier among nodes. With `None`, the cache serves
+                // requests without waiting for an arrival.
                 self.cache.set_arrived(None);
                 Ok(())
             }
@@ -125,7 +132,7 @@ impl Node {
         words[openmp::MAY_SPIN].store(has_core_per_thread.into(), SeqCst);
         words[openmp::REPORTED].store(phase, SeqCst);
 
-        // For the cache, all nodes start out having arrived at `phase`.
+        // The cache and the barrier start as if all nodes had just passed barrier `phase`.
         self.cache.on_release(&mut self.shadow, phase)?;
         self.member = Some(Member {
             barrier: Barrier::new(nodes, index, phase),
@@ -133,6 +140,8 @@ impl Node {
             arrived: phase,
             released: phase,
         });
+
+        // The cache may serve the other nodes' requests up to this phase.
         self.cache.set_arrived(Some(phase));
         Ok(())
     }
@@ -156,7 +165,7 @@ impl Node {
 
     /// Handles the system `call` of thread `tid` if it is the futex wait with which the preloaded
     /// OpenMP library waits at a barrier, and returns whether it is. The thread then stays stopped
-    /// until the barrier is complete.
+    /// until `release_threads_at_barrier` finds the barrier complete.
     ///
     /// This is a fast path: such waits are frequent, and need neither the thread's registers nor a
     /// result.
@@ -176,6 +185,8 @@ impl Node {
         // `value` is the number of completed barriers that the thread has seen.
         thread.state = State::Synchronizing(value as u32);
         thread.is_spinning = false;
+
+        // The statistics measure the wait from `accounted_at`, the time of the current event.
         thread.stopped_at = self.accounted_at;
         true
     }
@@ -187,8 +198,8 @@ impl Node {
     /// cache, which then pushes the pages that other nodes need next. When all nodes have arrived,
     /// informs the cache that the phase begins.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
-        // OpenMP's primary thread may have moved here to run serial code near its data. The node is
-        // then still computing, even if its own threads have all arrived.
+        // The primary thread belongs to the home node, but may have moved here to run serial code
+        // near its data. This node is then still computing, even if its own threads have arrived.
         let hosts_primary_thread = self.id != HOME_NODE && self.runs_serial_code();
         if hosts_primary_thread {
             return Ok(());
@@ -201,7 +212,7 @@ impl Node {
             self.cache.on_arrival(phase, site);
         }
 
-        // The barrier releases a phase once all nodes have arrived at it.
+        // `member.released` is the latest release that the cache has been told about.
         if member.barrier.released() > member.released {
             member.released = member.barrier.released();
             self.cache.on_release(&mut self.shadow, member.released)?;

@@ -3,7 +3,11 @@
 //! The *home* is the host of the original process. The *shadow process* is the local process in
 //! which a node runs the program's threads. A thread has an `id`, which the program knows, and a
 //! `tid` in that process. It runs under `PTRACE_SYSEMU`, so it stops at each system call without
-//! executing it.
+//! executing it. The node emulates the call, or *delegates* it to the home.
+//!
+//! The node *samples* a thread by interrupting it, to see whether it is in a spin loop. Some
+//! samples are periodic, for the statistics. The others are for the `cache`, which keeps the node's
+//! pages coherent, and gives them up sooner if the threads only spin.
 
 use plurix_coherence::Micros;
 
@@ -49,6 +53,8 @@ impl Node {
             Some(tid) => tid,
             None => self.shadow.create_thread(events)?,
         };
+
+        // An interrupted call has a restart code, such as `-ERESTARTSYS`, as its result.
         let was_in_system_call = context.registers.is_restarting();
         let mut thread = Thread::new(id, tid, context.registers, self.accounted_at);
         if was_in_system_call {
@@ -56,7 +62,8 @@ impl Node {
         }
         self.threads.insert(tid, thread);
 
-        // The node emulates or delegates the call, so this host's kernel must not restart it.
+        // Load the registers without the call, so that this host's kernel does not restart it.
+        // `on_call` finds the call in `thread`, which has a copy of the unchanged registers.
         context.registers.cancel_syscall();
         context.write(tid)?;
         if was_in_system_call {
@@ -66,9 +73,9 @@ impl Node {
         }
     }
 
-    /// Handles a `ptrace` stop of one of the threads that run the program's code on this node.
-    /// Their system calls are never executed here, but are emulated or sent to the original
-    /// process.
+    /// Handles a `ptrace` stop of thread `tid`, which runs the program's code on this node. Stores
+    /// its registers, and then emulates or delegates a system call, reports a signal that an
+    /// instruction has raised to the home, or handles an interrupt.
     pub(in crate::distributed) fn on_event(
         &mut self,
         events: &Events,
@@ -80,19 +87,20 @@ impl Node {
         if stop == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;
 
-            // The fast path for a wait at an OpenMP barrier.
+            // A wait at an OpenMP barrier is frequent, and needs none of the steps below.
             if self.try_to_wait_at_barrier(tid, &call) {
                 return Ok(());
             }
             is_32_bit_call = !call.is_64_bit();
 
-            // The call may come from code that the tracer has patched into the program. The thread
-            // is then moved back to the original call site.
+            // The tracer may have patched the call site to jump to an injected handler. If so, move
+            // the thread back to that site. The result is the stop to handle.
             stop = events.leave_handler(tid, stop);
         }
 
-        // The program receives its signals in the original process. One that another process sends
-        // here is dropped, except that a stop signal is passed to the tracer's parent.
+        // The program receives its signals at home. Drop one that another process has sent here, by
+        // treating the stop as an interrupt. `intercept` forwards a request to terminate the job to
+        // this process's parent.
         if let Some(info) = sent_signal(tid, stop) {
             sys::termination_signals::intercept(&info);
             stop = Stop::Interrupted;
@@ -105,7 +113,7 @@ impl Node {
                 // node before it has a result.
                 self.threads.get(tid)?.registers.set_result(-ERESTARTNOINTR);
                 if is_32_bit_call {
-                    // The threads must move back to the original process to make this call.
+                    // The call cannot be delegated, so ask the home to take all threads back.
                     self.send(ToHome::Gather("runs 32-bit code".to_owned()));
                     return Ok(());
                 }
@@ -124,12 +132,14 @@ impl Node {
     fn record_stop(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let mut is_spinning = false;
-        let mut is_statistics_sample = false;
+        let mut is_periodic_sample = false;
         if stop == Stop::Interrupted {
             // This compares with the previous registers, so it must precede storing the new ones.
             is_spinning = self.is_spin_loop(tid, registers);
+
+            // `count_sample` counts only a periodic sample, and returns whether this is one.
             let spins_at = is_spinning.then_some(registers.instruction_pointer());
-            is_statistics_sample =
+            is_periodic_sample =
                 self.sampler
                     .count_sample(&mut self.usage, &self.shadow, tid, spins_at);
         }
@@ -139,9 +149,9 @@ impl Node {
         thread.registers = registers;
         thread.stopped_at = self.accounted_at;
 
-        // A spinning thread counts as idle, which makes the cache release its pages sooner. The
-        // periodic samples for the statistics must not have that effect.
-        if !is_statistics_sample {
+        // `is_spinning` makes the cache give up pages sooner. A periodic sample only measures, and
+        // must not have that effect.
+        if !is_periodic_sample {
             thread.is_spinning = is_spinning;
         }
         Ok(())
@@ -160,7 +170,8 @@ impl Node {
     }
 
     /// Handles thread `tid` after a `ptrace` interrupt. If the node is stopping its threads, the
-    /// thread stays stopped. Otherwise, it was only sampled, and is resumed.
+    /// thread stays stopped, unless it must first leave the vDSO. Otherwise, it was only sampled,
+    /// and is resumed.
     fn on_interrupted(&mut self, tid: Pid) -> Result<()> {
         let thread = self.threads.get(tid)?;
         if self.is_stopping {
@@ -169,9 +180,10 @@ impl Node {
             }
 
             // A thread cannot leave the node from within the vDSO, whose code differs between
-            // hosts. Let it run for a while before it is interrupted again.
-            let backoff = thread.vdso_backoff.next(thread.registers);
-            thread.runs_until = now() + backoff.as_micros() as Micros;
+            // hosts. Let it run, and do not try to stop it again before `runs_until`. The time
+            // grows while the registers show no progress.
+            let run_time = thread.vdso_backoff.next(thread.registers);
+            thread.runs_until = now() + run_time.as_micros() as Micros;
         }
         thread.state = State::Running;
         ptrace::resume_emulating(tid).context(ACTION)
@@ -187,13 +199,16 @@ impl Node {
             libc::SYS_sched_yield => Step::Return(0),
             _ => Step::Delegate(self.prepare_delegation(tid, registers)?),
         };
+
+        // Unless the call ends now, the thread stays stopped in `state`, and the home may get a
+        // `message`. In `Calling`, it waits for a result from the futex queues or from the home.
         let (state, message) = match step {
             Step::Return(result) => return self.finish_call(tid, result),
             Step::Wait => (State::Calling, None),
             Step::Delegate(call) => (State::Calling, Some(ToHome::Call(id, call))),
             Step::Fetch(fault) => {
                 // The call needs a page. It is evaluated again as soon as that page is here: now,
-                // or else in `on_pages`.
+                // or else when it arrives from another node.
                 self.cache.on_fault(&mut self.shadow, fault, now())?;
                 if !self.cache.is_waiting(tid) {
                     return self.on_call(tid);
@@ -201,8 +216,8 @@ impl Node {
                 (State::Fetching, None)
             }
             Step::ChangeTeam => {
-                // The OpenMP team has changed, so the thread waits until all have been placed
-                // again.
+                // The set of OpenMP threads has changed. The call succeeds, but the thread waits
+                // until the home has assigned the threads to the nodes again.
                 self.threads.get(tid)?.registers.finish_syscall(0);
                 (State::Stopped, Some(ToHome::TeamChanged))
             }
@@ -218,6 +233,8 @@ impl Node {
         // The message must not overtake the page messages that were queued before it.
         self.send_cache_messages();
         self.messages.extend(message);
+
+        // A futex call may have produced messages for other nodes, or have woken threads.
         self.run_futex_commands()
     }
 
@@ -244,6 +261,9 @@ impl Node {
             libc::SYS_clone | libc::SYS_clone3 => Some(Context::read(tid, registers)?),
             _ => None,
         };
+
+        // A thread cannot leave its node from the vDSO, so the home must complete such a call even
+        // while it is stopping the threads.
         let is_from_vdso = self.shadow.is_vdso(registers.instruction_pointer());
         Ok(Box::new(Call {
             registers,

@@ -4,6 +4,9 @@
 //! which a node runs the program's threads. The `cache` keeps its pages coherent. A *round* lasts
 //! from starting the threads on the nodes until they stop again. A *snapshot* is a copy-on-write
 //! copy of the node's pages for a checkpoint.
+//!
+//! When another node writes a page, the cache may *delay the invalidation*, and let the threads
+//! read the outdated copy until they next synchronize. `evict_outdated` removes such copies.
 
 use plurix_coherence::{Cache, Futexes, Message, NodeId};
 use rustix::process::setpriority_process;
@@ -38,6 +41,8 @@ impl Node {
         }
         match message {
             ToNode::Peer(envelope) => self.on_envelope(envelope)?,
+
+            // The life cycle of the process, and changes of its mappings.
             ToNode::Clear(round) => self.clear(events, round)?,
             ToNode::Prepare(setup) => self.prepare(events, &setup)?,
             ToNode::Round {
@@ -50,6 +55,7 @@ impl Node {
                 self.send(ToHome::Mapped);
             }
 
+            // Threads and their system calls.
             ToNode::Start {
                 id,
                 context,
@@ -64,14 +70,18 @@ impl Node {
             }
             ToNode::WakeAll(address) => self.futexes.wake_all(address),
             ToNode::Signaled(id) => {
+                // The thread will stay stopped after a futex call, so that it can get its signal.
                 if let Some(tid) = self.threads.find(id) {
                     self.threads.get(tid)?.has_signal = true;
                 }
             }
             ToNode::Exit(id) => self.remove_thread(id),
+            // `advance` does the stopping, which may take several attempts.
             ToNode::Stop => self.is_stopping = true,
 
+            // Checkpoints.
             ToNode::Freeze => {
+                // No page may leave this node while the home determines which node saves it.
                 let owned = self.cache.freeze();
                 self.send(ToHome::Owned(owned));
             }
@@ -90,8 +100,10 @@ impl Node {
             // The node's event loop has already passed this message to the uploader.
             ToNode::Upload(..) => {}
 
-            // OpenMP's primary thread moves, so the transfers that it has caused will not repeat.
+            // OpenMP's primary thread moves, so the cache must stop predicting its page transfers.
             ToNode::Unlearn => self.cache.unlearn_phase(),
+
+            // Statistics.
             ToNode::Available(bytes) => self.capacity.available_by_node = bytes,
             ToNode::ReportEvery(period) => self.reporter.period = period,
             ToNode::GetProfile => {
@@ -99,6 +111,8 @@ impl Node {
                 self.send(ToHome::Profile(pages.unwrap_or_default()));
             }
         }
+
+        // The message may have made the futex queues wake threads, or answer other nodes.
         self.run_futex_commands()
     }
 
@@ -109,26 +123,27 @@ impl Node {
         self.cache = Cache::new(setup.id, self.invalidation);
         self.shadow.reset(events, &setup.vdso, &setup.code)?;
         self.shadow.recorder = Recorder::new(setup.id)?.map(Box::new);
-        self.bind(&setup.cpus);
+        self.set_affinity_and_priority(&setup.cpus);
         Ok(())
     }
 
     /// Restricts this process's calling thread and the *shadow process*, which runs the program's
     /// threads, to `cpus`. Also gives the calling thread the higher priority, so that it handles
     /// page faults promptly even if the program's threads spin.
-    fn bind(&mut self, cpus: &Cpus) {
+    fn set_affinity_and_priority(&mut self, cpus: &Cpus) {
         const CALLING_THREAD: Pid = 0;
         cpus.bind(CALLING_THREAD);
 
         // `prefer_low_latency` runs only once. It changes this thread's scheduling, and returns
         // the nice value for the program's threads.
-        let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
+        let program_nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
 
-        // Threads that are created later inherit these settings from the main thread.
+        // The shadow process has only its main thread (`shadow::PID`) and the spare threads of
+        // earlier rounds. New threads inherit these settings from the main thread.
         for tid in self.threads.spare.iter().copied().chain([shadow::PID]) {
             cpus.bind(tid);
             // A failure only costs speed.
-            let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
+            let _ = setpriority_process(rustix::process::Pid::from_raw(tid), program_nice);
         }
 
         // The number of CPUs that no other node uses, which decides whether waiting may spin.
@@ -145,10 +160,10 @@ impl Node {
         );
         self.round = number;
 
-        // The baseline for finding out whether the threads mostly wait in this round.
+        // The time statistics are cumulative, so this round's share is measured from this copy.
         self.serial.usage_at_start = self.usage;
 
-        // Hand out pages again, if a checkpoint has stopped that.
+        // Serve other nodes' page requests again, if `ToNode::Freeze` has suspended that.
         self.cache.thaw();
         self.futexes = Futexes::new(self.id, self.nodes);
         self.set_team(team, placement)?;
@@ -184,9 +199,9 @@ impl Node {
         Ok(())
     }
 
-    /// Discards this node's threads, pages and protocol state, and confirms that. The program has
-    /// ended, or has moved back to its original host, in `round` (the latest period in which
-    /// threads ran here).
+    /// Discards this node's threads, pages and protocol state, because the program has ended or has
+    /// moved back home, and confirms that to the home. From now on, other nodes' messages of the
+    /// rounds up to `round` are dropped.
     fn clear(&mut self, events: &mut Events, round: u64) -> Result<()> {
         // Threads that a barrier has released count as running, but are still stopped. Resume them,
         // so that they can be interrupted like the others.
@@ -197,13 +212,13 @@ impl Node {
         self.cache = Cache::default();
         self.futexes = Futexes::default();
         self.capacity = Capacity::default();
-        self.member = None;
+        self.member = None; // Leaves the OpenMP barrier.
         self.snapshot = None;
         self.is_stopping = false;
         self.round = round;
         self.cleared_round = round;
 
-        // Other nodes may already have sent messages for the next distribution of the threads.
+        // Other nodes may already have sent messages for a later round.
         self.early_messages.retain(|it| it.round > round);
         self.send(ToHome::Cleared);
         Ok(())
@@ -241,8 +256,10 @@ impl Node {
         // loops starts over.
         self.sampler.restart_search();
         self.threads.forget_samples();
+
+        // A `Supply` carries page contents, which the statistics and the profile count.
         if let Message::Supply(supply) = &message {
-            // This may make OpenMP's primary thread move to the sender.
+            // If OpenMP's serial code fetches many pages from `sender`, the home may move it there.
             self.count_serial_supply(sender, supply.pages);
             self.usage.received_bytes += supply.contents.attachment().len() as u64;
             if let Some(profiler) = &mut self.profiler {
@@ -252,6 +269,7 @@ impl Node {
         self.cache
             .receive(&mut self.shadow, sender, message, now())?;
 
+        // A `Fetching` thread is stopped in a futex call whose arguments were not cached.
         for tid in Vec::from_iter(self.threads.unblocked(State::Fetching, &self.cache)) {
             self.on_call(tid)?;
         }

@@ -1,4 +1,7 @@
 //! Measures how a node's threads spend their time, and reports that to the home.
+//!
+//! The *home* is the host of the original process, and a *node* runs some of its threads. A page is
+//! *pushed* if another node sends it at a barrier, before a thread faults on it.
 
 use plurix_coherence::{Cache, Micros};
 
@@ -75,14 +78,16 @@ impl Node {
         self.reporter.reported_at + period
     }
 
-    /// Sends this node's statistics to the coordinating host: how its threads have spent their
-    /// time, the CPU time of each since the last report, and the state of its memory.
+    /// Sends this node's statistics to the home: how its threads have spent their time, the CPU
+    /// time of each since the last report, and the state of its memory. If page accesses are being
+    /// recorded, also appends the computing time to that recording.
     pub(super) fn report(&mut self) {
         let times = self.threads.take_cpu_times();
 
         // Spinning is not useful work, so its sampled share is deducted from the CPU time.
         let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
-        let computing = self.sampler.without_spin_loops(nanoseconds / 1000);
+        let microseconds = nanoseconds / 1000;
+        let computing = self.sampler.without_spin_loops(microseconds);
         self.usage.computing += computing;
         self.usage.pushed_pages += self.cache.take_pushed_pages();
         if let Some(recorder) = &self.shadow.recorder {
@@ -99,6 +104,8 @@ impl Node {
             modified_pages: self.reporter.modified_pages(&self.cache),
         };
         self.send(ToHome::Report(Box::new(report)));
+
+        // These two values determine when the next report is due.
         self.reporter.reported_at = now();
         self.reporter.available = self.capacity.available;
     }

@@ -32,8 +32,7 @@ pub(super) struct Serial {
 impl Serial {
     /// Counts `bytes` that OpenMP's primary thread has fetched from `node` in the serial section
     /// that `phase` identifies. Returns a report each time those transfers reach
-    /// `SerialCost::BYTES`, from which the coordinator decides whether to move the thread to
-    /// `node`.
+    /// `SerialCost::BYTES`, from which the home decides whether to move the thread to `node`.
     ///
     /// `usage` has this node's current time statistics.
     fn add(&mut self, phase: Phase, node: NodeId, bytes: u64, usage: &Usage) -> Option<SerialCost> {
@@ -50,7 +49,8 @@ impl Serial {
         *cost = 0;
 
         // The threads are stalled if, since they were last started, they have waited for pages and
-        // system calls longer than they have run.
+        // system calls longer than they have run. The home then knows that an earlier move of the
+        // primary thread has not helped.
         let start = &self.usage_at_start;
         let waiting = usage.faulting + usage.calling - start.faulting - start.calling;
         let running = usage.running - start.running;
@@ -87,11 +87,12 @@ impl Node {
 
     /// Counts a transfer of `bytes` that OpenMP's primary thread would have avoided by running on
     /// `node`, if that thread is running serial code here. Large totals are reported to the
-    /// coordinator, which may then move the thread.
+    /// home, which may then move the thread.
     fn count_serial_transfer(&mut self, node: NodeId, bytes: u64) {
-        // Nothing is reported while page accesses are being recorded. A recording attributes them
-        // to nodes, so the thread must not move.
-        if node == self.id || !self.runs_serial_code() || self.shadow.recorder.is_some() {
+        // A recording of page accesses attributes them to nodes, so the thread must not move then.
+        let is_recording = self.shadow.recorder.is_some();
+        let is_already_there = node == self.id;
+        if is_already_there || !self.runs_serial_code() || is_recording {
             return;
         }
 

@@ -78,7 +78,8 @@ impl Shadow {
     /// them yet. Its memory is one sparse in-memory file, so that this process can install, read
     /// and evict its pages. Its monotonic clocks are shifted by `clock_shifts` nanoseconds.
     pub(in crate::distributed) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
-        if !sys::namespaces::is_isolated() {
+        let has_own_namespaces = sys::namespaces::is_isolated();
+        if !has_own_namespaces {
             let text = "running threads on several stations requires user namespaces";
             return Err(Error::Incompatible(text.to_owned()));
         }
@@ -96,13 +97,14 @@ impl Shadow {
             setrlimit(resource, limit).context(ACTION)?;
         }
 
+        // Start a traced process that stays stopped, and has the file as `MEMORY_DESCRIPTOR`.
         let descriptors = vec![(
             MEMORY_DESCRIPTOR,
             memory.try_clone().context(ACTION)?.into(),
         )];
         let main = events.start_idle(PID, descriptors, clock_shifts)?;
         Self::prepare(events, main, memory).inspect_err(|_| {
-            // Reap the process, or its end would be mistaken for that of the program.
+            // Kill and reap the process now, or its end would later be mistaken for the program's.
             let _ = sys::kill(PID, SIGKILL);
             while let Ok(Some((tid, stop))) = events.next() {
                 if tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)) {
@@ -116,11 +118,15 @@ impl Shadow {
     /// program's threads. Replaces its address space with a mapping of the sparse file `memory`, in
     /// which each page's offset equals its address, and sets up a userfaultfd for it.
     fn prepare(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
+        // Make the process unmap its memory, and name itself for `ps`. The vDSO is kept, but moves,
+        // which updates `kernel_vdso`. `put` copies the name to where the process can read it.
         let mut kernel_vdso = Vdso::find(main, &procfs::maps(main.pid)?)?;
         let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
         let name = batch.put(b"plurix-threads\0");
         batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name]);
         events.run(main, &mut batch)?;
+
+        // `None` means that this host provides no userfaultfd with these features.
         let userfault = events.userfault(PID, FEATURES)?.ok_or_else(|| {
             let text = "running threads on several stations requires Linux 5.19 or later, and a \
                         container that allows userfaultfd";
@@ -135,8 +141,8 @@ impl Shadow {
             ))
         };
 
-        // Growing the file beyond this process's limit would raise SIGXFSZ, so check the limit
-        // first.
+        // Grow the file to the size of the address space. Exceeding this process's limit would
+        // raise SIGXFSZ, so check the limit first.
         let this_process = 0;
         let size_limit = sys::prlimit(this_process, RLIMIT_FSIZE, None).context(ACTION)?;
         let resized = if size_limit.soft < ADDRESS_END {
@@ -159,6 +165,8 @@ impl Shadow {
             evicted_copies: None,
             recorder: None,
         };
+
+        // This maps the file in the process, and registers it with the userfaultfd.
         shadow.make_all_inaccessible(events).map_err(with_remedy)?;
         Ok(shadow)
     }
@@ -258,6 +266,7 @@ impl Shadow {
             return Ok(());
         }
 
+        // Map private memory at the address of the program's vDSO.
         let main = Tracee::main(PID);
         let mut batch = Batch::default();
         let start = vdso.range.start;
@@ -270,6 +279,8 @@ impl Shadow {
             &[start, code.len() as u64, access, flags, no_descriptor],
         );
         events.run(main, &mut batch)?;
+
+        // A tracer can write to read-only memory. `redirect` patches each function with a jump.
         main.write(start, code).context(ACTION)?;
         vdso.redirect(main, &self.kernel_vdso)
     }

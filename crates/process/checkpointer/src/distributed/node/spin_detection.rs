@@ -1,9 +1,10 @@
-//! Finds out whether threads are in spin loops, by sampling their registers. A node needs this to
-//! end a time slice, or a delayed invalidation, while it only waits for another node, and to
-//! measure how much its threads compute.
+//! Finds out whether a node's threads are in spin loops. A *sample* is a `ptrace` interrupt, after
+//! which the thread's registers are examined. Samples have two purposes:
 //!
-//! Both keep pages on this node for the sake of its threads, which is useless if those only spin. A
-//! *sample* is a `ptrace` interrupt, after which the thread's registers are examined.
+//! - The node's page `cache` sometimes *delays* other nodes' requests or invalidations, so that the
+//!   local threads can use a page for longer. That is useless if they only spin, which a *search*,
+//!   a series of frequent samples, finds out.
+//! - *Regular* samples measure how much the threads compute, for the node's statistics (`usage`).
 
 use std::collections::BTreeSet;
 
@@ -74,7 +75,8 @@ impl Sampler {
         if let Some(instruction) = spins_at {
             usage.spinning_samples += 1;
 
-            // A stubborn loop neither sleeps eventually, nor can it be patched to yield its core.
+            // A loop is *stubborn* if it never sleeps and cannot be patched to yield, so that it
+            // would waste a core if all threads ran on one host.
             usage.stubborn_samples += u64::from(is_stubborn(shadow, instruction));
         }
 
@@ -99,6 +101,7 @@ impl Sampler {
         cache: &Cache,
         now: Micros,
     ) -> Result<Option<Micros>> {
+        // Samples are needed only while there is a delay, and the threads still seem to compute.
         if !cache.is_delaying() || threads.node_state(cache) != NodeState::Running {
             self.search = None;
             return Ok(None);
@@ -134,14 +137,16 @@ impl Node {
         }
 
         // The samples for the statistics are taken at regular intervals, so that they are unbiased.
+        // `count_sample` recognizes their stops by the set of threads that is stored here.
         if now >= self.sampler.statistics_due {
             self.sampler.sampled_for_statistics = interrupt_runnable(&self.threads, &self.cache)?;
-            let samples = self.sampler.sampled_for_statistics.len().max(1) as Micros;
+            let sampled_threads = self.sampler.sampled_for_statistics.len().max(1) as Micros;
             let period = if self.profiler.is_some() {
                 PROFILE_PERIOD
             } else {
-                // Each interrupted thread is one sample, so more threads need fewer interruptions.
-                samples * self.reporter.period / SAMPLES_PER_REPORT
+                // Aim at `SAMPLES_PER_REPORT` samples in each reporting period. Each thread yields
+                // one sample, so the interval grows with their number.
+                sampled_threads * self.reporter.period / SAMPLES_PER_REPORT
             };
             self.sampler.statistics_due = now + period;
         }

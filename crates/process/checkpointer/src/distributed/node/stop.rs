@@ -1,4 +1,7 @@
 //! Stops a node's threads, so that their registers can return to the home.
+//!
+//! The *home* is the host of the original process, and a *node* runs some of its threads. The nodes
+//! emulate futexes. The *team* is the state through which OpenMP threads synchronize.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +32,11 @@ impl Node {
     fn send_threads_home(&mut self) -> Result<()> {
         // The threads' last CPU time can be reported only while they are here.
         self.report();
+
+        // `waiters` are this node's threads in futex waits. `ended_waits` are waits on any node
+        // that this node has ended. Their wake-ups may be in transit, so the home applies them.
         let (waiters, ended_waits) = self.futexes.stop();
-        let waiters = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
+        let waiter_by_id = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
 
         let mut threads = Vec::new();
         for (tid, mut thread) in std::mem::take(&mut self.threads.by_tid) {
@@ -41,9 +47,8 @@ impl Node {
                 thread.id
             );
             if let State::Synchronizing(_) = thread.state {
-                // The thread waits at an OpenMP barrier, whose fast path has not read its
-                // registers. End that wait with a spurious wake-up, after which the thread waits
-                // again.
+                // The thread waits at an OpenMP barrier, where its registers are not read, to save
+                // time. End that wait with a spurious wake-up, after which the thread waits again.
                 thread.registers = ptrace::registers(tid).context(ACTION)?;
                 thread.registers.finish_syscall(0);
             }
@@ -51,7 +56,7 @@ impl Node {
                 id: thread.id,
                 context: Context::read(tid, thread.registers)?,
                 awaits_result: thread.state == State::Calling,
-                waiter: waiters.get(&thread.id).copied(),
+                waiter: waiter_by_id.get(&thread.id).copied(),
                 timeout: thread.deadline.map(|it| it.saturating_sub(now())),
             });
 
@@ -59,6 +64,7 @@ impl Node {
             self.threads.spare.insert(tid);
         }
 
+        // The cached pages stay, but no thread waits for a page any more.
         self.cache.forget_threads();
         self.is_stopping = false;
         let team = self.take_team();

@@ -168,21 +168,24 @@ impl Threads {
         self.unblocked(State::Running, cache)
     }
 
-    /// Adds `elapsed` to `usage` once for each thread, under what that thread is doing.
+    /// Adds the `elapsed` time to the node's statistics (`usage`), once for each thread. The time
+    /// goes to the counter for what that thread is doing, such as waiting for a page of `cache`.
     pub(super) fn add_time(&self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
         for (tid, thread) in &self.by_tid {
-            let total = match thread.state {
+            let counter = match thread.state {
+                // A wait for a page takes precedence over the state.
                 _ if cache.is_waiting(*tid) => &mut usage.faulting,
                 State::Running => &mut usage.running,
                 State::Synchronizing(_) => &mut usage.synchronizing,
-                // A `FUTEX_WAKE` for one waiter is probably an unlock.
+                // The other threads are stopped, usually in a system call. A `FUTEX_WAKE` for one
+                // waiter is probably an unlock.
                 _ if thread.wake_count() == Some(1) => &mut usage.locking,
                 _ if thread.registers.syscall_number() == libc::SYS_futex => {
                     &mut usage.synchronizing
                 }
                 _ => &mut usage.calling,
             };
-            *total += elapsed;
+            *counter += elapsed;
 
             // Waits for pages that the node fetches for the first time are also counted separately.
             if cache.has_cold_miss(*tid) {

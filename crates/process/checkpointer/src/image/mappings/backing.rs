@@ -1,4 +1,15 @@
 //! Decides where a restore gets the contents of each mapping from.
+//!
+//! The result is a `Backing`:
+//!
+//! - `Anonymous` and `Stack`: memory without a file.
+//! - `File`: a file that the restore opens by its name and maps again.
+//! - `Code`: a file whose contents the checkpoint stores, and that is restored as a memfd.
+//! - `Unnamed`: a deleted file or a memfd that the job also has open.
+//! - `Segment`: System V shared memory.
+//! - `Copy`: the checkpoint stores all pages that the mapping shows, without their file.
+//!
+//! An `ObjectId` identifies what is mapped by its device and inode, and optionally by its name.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -68,7 +79,8 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
     let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
     let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
     Backing::Segment {
-        // The inode number is only the segment's id, so the name is needed to make it unique.
+        // The kernel shows the segment's id as the inode number, which other shared memory may have
+        // too. The name, `/SYSV` and the key, distinguishes them.
         object: ObjectId::with_name(vma),
         id: vma.inode as i32,
         flags: if is_read_only { libc::SHM_RDONLY } else { 0 },
@@ -79,14 +91,15 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
 ///
 /// Code and read-only system files are stored in the checkpoint, because another host may lack
 /// them. Other files are mapped again by name. If the file cannot be opened, the mapped pages are
-/// copied. `code` lists the files that have an executable mapping, and `unnamed` the job's open
-/// deleted files and memfds.
+/// copied. A device is refused. `code` lists the files that have an executable mapping, and
+/// `unnamed` the job's open deleted files and memfds.
 fn file_backing(
     process: &mut Target<'_>,
     vma: &Vma,
     code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
+    // This holds even for a read-only mapping, if `mprotect` could make it write to the file.
     let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
     let id = ObjectId::with_name(vma);
     // `process.code` has the code files that the checkpointer already holds open. Their names no
@@ -95,7 +108,8 @@ fn file_backing(
         return Ok(Backing::Code(id));
     }
 
-    // If the mapped name has been deleted, the file may still have another hard link.
+    // If the mapped name has been deleted, the file may still have another hard link. `root` is the
+    // job's directory: `locate` makes a path inside it relative, and `resolve` does the reverse.
     let root = process.files.root();
     let hard_link = process
         .files
@@ -108,12 +122,15 @@ fn file_backing(
 
     let is_code = code.contains(&ObjectId::without_name(vma));
     if !is_writable && (is_code || is_system_file(vma)) {
+        // This keeps the file open in `process.code`, from where the checkpoint reads it. It fails
+        // if the name no longer leads to the mapped inode, or if too many files are open.
         if process.code.try_open(&id) {
             return Ok(Backing::Code(id));
         }
         return Ok(Backing::Copy);
     }
 
+    // Any other file is mapped again by its name.
     let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {

@@ -2,6 +2,8 @@
 //!
 //! Code and system data are stored in the checkpoint and restored from memory, so that the files
 //! need not exist any more. Other files are mapped again, because they may be very large.
+//!
+//! A `Batch` collects system calls, which `process.run` injects into the stopped process.
 
 mod backing;
 
@@ -260,9 +262,10 @@ fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
         return unsupported(text);
     }
 
-    // A restore needs the vDSO at its recorded address. After an earlier restore, it may be a
-    // patched copy without the name `[vdso]`, so any mapping at that address is accepted.
+    // A restore needs the vDSO that the program calls to be at its recorded address.
     let vdso = &process.state.executable.vdso.range;
+    // An earlier restore may have put a patched copy there, which lacks the name `[vdso]`. The copy
+    // either jumps to the kernel's vDSO, which is at `kernel_code`, or shifts the clocks.
     let may_be_copy = *vdso != process.state.kernel_code || shifts_clocks();
     let is_vdso =
         |vma: &Vma| vma.range.contains(&vdso.start) && (may_be_copy || vma.is_named("[vdso]"));
@@ -306,7 +309,8 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
         if !lacks_descriptor {
             continue;
         }
-        // A private mapping of shared memory may show modified pages instead of the shared ones.
+        // This memory is stored as shared because another mapping shares it. This private mapping
+        // may show its own modified pages, so the shared ones cannot be read through it.
         if !mapping.is_shared {
             return unsupported("maps a closed file without a name both shared and privately");
         }
@@ -337,17 +341,20 @@ impl Mapping {
                 file,
                 is_writable: true,
             } => {
-                let mut file = file.open(process.files.root(), O_RDWR)?;
-                let inode = file.metadata().context("inspect a file")?.ino();
+                let mut opened = file.open(process.files.root(), O_RDWR)?;
+                // Tell the undo log that the file can change without a system call.
+                let inode = opened.metadata().context("inspect a file")?.ino();
                 process.files.on_mapped_for_writing(inode);
+
                 // Checkpoints can track writes through mappings only while the file has a single
-                // open file description, so reuse that of an earlier mapping.
-                let mapped = &mut process.events.mapped;
-                if let Some((_, existing)) = mapped.find(&file) {
-                    file = existing;
+                // open file description. The tracer retains those of large mappings, so reuse the
+                // description of an earlier mapping, and offer this one to later mappings.
+                let retained = &mut process.events.mapped;
+                if let Some((_, existing)) = retained.find(&opened) {
+                    opened = existing;
                 }
-                mapped.on_mapped(process.pid, &file, self.length());
-                Ok(Some(file))
+                retained.on_mapped(process.pid, &opened, self.length());
+                Ok(Some(opened))
             }
             Backing::Unnamed {
                 index,

@@ -1,4 +1,7 @@
 //! Deleted directories, symbolic links and FIFOs.
+//!
+//! When the program deletes an entry, the undo log may only rename it to a hidden *backup name*, so
+//! that a rollback can bring it back. `/proc` then shows that name for the open inode.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -65,10 +68,10 @@ impl Deleted {
     /// Re-creates this deleted file, directory, link or FIFO, by creating an entry and deleting it
     /// again. Returns an `O_PATH` descriptor of the new inode.
     pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
-        // Prefer the inode's last name, if that was a backup name of the undo log, which nothing
-        // else uses. On NFS, however, a deleted directory is stale, which `metadata` detects.
+        // Prefer the inode's last name, if that was a backup name, because nothing else uses it.
         if let Some(backup) = &self.backup
             && let Ok(file) = self.open_at(&root.resolve(backup))
+            // On NFS, the descriptor of a deleted directory is stale, and `metadata` fails.
             && file.metadata().is_ok()
         {
             return Ok(file);

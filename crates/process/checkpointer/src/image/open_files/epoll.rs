@@ -32,6 +32,7 @@ impl Kind for Epoll {
         let search = Search {
             process,
             instance: file.process_fd(),
+            // The search fills these two caches when it first needs them.
             descriptors: OnceCell::new(),
             instances: OnceCell::new(),
         };
@@ -46,12 +47,13 @@ impl Kind for Epoll {
                 position: *count,
             };
             *count += 1;
-            let Some((watched, epoll)) = search.find(entry) else {
+            // Find a process that has descriptors of both the watched file and the instance.
+            let Some((watched, instance_number)) = search.find(entry) else {
                 return unsupported("watches a closed file with epoll");
             };
             interests.push(Interest {
                 pid: watched.pid,
-                epoll: epoll as u64,
+                epoll: instance_number as u64,
                 added_as,
                 current: watched.number as u64,
                 event,

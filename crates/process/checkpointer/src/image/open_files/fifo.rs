@@ -1,4 +1,7 @@
 //! Named pipes, which may have been deleted.
+//!
+//! The *companion* is this process, which traces the program. The free function `reopen` opens a
+//! file again through `/proc/self/fd`, which gives a new open file description.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -40,8 +43,9 @@ impl Kind for Fifo {
         Ok(file.metadata.file_type().is_fifo() && file.flags() & libc::O_PATH == 0)
     }
 
-    /// Saves the location and the unread data of the named pipe `file`. Refuses the checkpoint if a
-    /// restore could not open the FIFO, or if a process outside the job has its other end.
+    /// Saves the location and the unread data of the named pipe `file`, and whether its last writer
+    /// has left. Refuses the checkpoint if a restore could not open the FIFO, or if a process
+    /// outside the job has its other end.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let end = file.duplicate().context(CAPTURE)?;
         // A restore opens both ends, so it needs read and write permission.
@@ -58,10 +62,11 @@ impl Kind for Fifo {
         let root = process.files.root();
         let mode = file.metadata.mode();
         let node = if !is_unlinked(&file.path) {
-            let file = NamedFile::new(root.locate(&file.path));
-            Node::Named { file, mode }
+            let named = NamedFile::new(root.locate(&file.path));
+            Node::Named { file: named, mode }
         } else if process.files.has_name(&file.metadata) {
-            // The FIFO still has a hard link at an unknown path, which a restore could not find.
+            // The opened name is deleted, but the FIFO has another hard link, whose path is
+            // unknown. A restore could not find it.
             return file.refuse();
         } else {
             Node::Deleted(Deleted::new(root, &file.path, mode))
@@ -96,22 +101,26 @@ impl Kind for Fifo {
         // has the FIFO open. The read ends with `EAGAIN` once the FIFO is empty.
         let _ = both_ends.read_to_end(&mut Vec::new());
         self.pipe.fill(&both_ends)?;
-        Ok(reopen(&both_ends, OFlags::NONBLOCK)
-            .context(RESTORE)?
-            .into())
+
+        // Flags without an access mode mean `O_RDONLY`. This end keeps the data in the FIFO when
+        // `both_ends` is closed.
+        let read_end = reopen(&both_ends, OFlags::NONBLOCK);
+        Ok(read_end.context(RESTORE)?.into())
     }
 
     /// Opens another end of the FIFO `file` with `flags`, without waiting for the opposite end.
     /// Also reproduces the hang-up that readers saw if the last writer had left.
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
         // A non-blocking open of the write end fails without a reader, so hold one meanwhile.
+        // (`O_RDONLY` is 0, and each `reopen` below is the free function, not this method.)
         let _reader = reopen(file, OFlags::NONBLOCK)?;
         let end = reopen(file, flags | OFlags::NONBLOCK)?;
         // Opening a write end and closing it immediately makes `poll` report a hang-up to readers.
         if self.has_hung_up {
             reopen(file, OFlags::WRONLY)?;
         }
-        // Remove `O_NONBLOCK` unless the program had it. An `O_PATH` descriptor has no such flags.
+        // Remove `O_NONBLOCK` unless the program had it. `F_SETFL` rejects an `O_PATH` descriptor,
+        // which gets here if the same FIFO was first captured through an ordinary descriptor.
         if !flags.contains(OFlags::PATH) {
             fcntl_setfl(&end, flags)?;
         }
@@ -126,15 +135,16 @@ fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Re
     if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) {
         return Ok(false);
     }
-    // Choose the permission bit that a descriptor of the opposite end would have. A reader gets no
-    // hang-up before the first writer either, so it probes for one. A descriptor for reading and
-    // writing is its own peer.
+
+    // Search the job for the opposite end. The permission bits of a link in `/proc/PID/fd` show the
+    // access mode of the descriptor, so choose the bit that such an end has.
     let peer_access = match file.flags() & libc::O_ACCMODE {
+        // A reader also gets no `HUP` before the first writer has come, so probe for a writer.
         libc::O_RDONLY if may_have_writer(end)? => libc::S_IWUSR,
         libc::O_WRONLY => libc::S_IRUSR,
+        // This is a reader without a writer, or an `O_RDWR` descriptor, which is its own peer.
         _ => return Ok(false),
     };
-    // The permission bits of a link in `/proc/PID/fd` show the access mode of the descriptor.
     let is_peer = |other: OpenFile| {
         FileId::of(&other.metadata) == FileId::of(&file.metadata)
             && fs::symlink_metadata(other.link()).is_ok_and(|link| link.mode() & peer_access != 0)

@@ -1,5 +1,6 @@
 //! Connects the job's sockets to its other open files, which may be in flight: sent with
-//! `SCM_RIGHTS` and not yet received. Only the companion has a descriptor for such a file.
+//! `SCM_RIGHTS` and not yet received. The program may have no descriptor for such a file, so the
+//! *companion*, which is this process and traces the program, uses one of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -37,6 +38,7 @@ impl Collector {
         peeked: OwnedFd,
         process: &mut Target<'_>,
     ) -> Result<usize> {
+        // Describe our own descriptor like one of the program, so that `add` can capture it.
         let ProcessFd { pid, number } = own_fd(&peeked);
         let link = procfs::path_of(&peeked);
         let file = OpenFile {
@@ -47,6 +49,7 @@ impl Collector {
             info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
         };
 
+        // `add` appends a description, unless an earlier descriptor or message shares it.
         let known_count = self.files.descriptions.len();
         let index = self.add(&file, process)?;
         let was_captured_before = index < known_count;
@@ -83,15 +86,17 @@ impl Opener<'_> {
     /// Puts the saved messages back into the queues of the Unix sockets, including the files that
     /// they carry with `SCM_RIGHTS`. The descriptors of all processes must have been restored.
     pub(crate) fn fill_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
+        // Restore each open file description that a message carries, by its index in the image.
         let mut files = BTreeMap::new();
         for index in BTreeSet::from_iter(self.files.sockets.in_flight()) {
-            // `open` must know in advance which descriptor will hold the file, because it may fetch
-            // the file from there again. So reserve a number, and then move the file to it.
+            // `open` must be told which descriptor will hold the file, because later calls may
+            // duplicate it from there. So reserve a number with `/dev/null`, and then replace that.
             let mut reserved = File::open("/dev/null").context(RESTORE)?.into();
             let file = self.open(index, process, own_fd(&reserved))?;
             dup3(file, &mut reserved, DupFlags::CLOEXEC).context(RESTORE)?;
             files.insert(index, reserved);
         }
+        // Send the saved messages, with these files attached.
         self.sockets.fill(&files, process)
     }
 }

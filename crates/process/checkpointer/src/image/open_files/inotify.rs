@@ -3,6 +3,8 @@
 //! The kernel shows only the inode number of a watched file, and opening a file by its handle needs
 //! privileges. The tracer therefore [records the paths](crate::files::FileCalls::on_add_watch).
 //! Queued events can be neither copied nor put back, so a checkpoint waits until they are read.
+//!
+//! When the program deletes a file, the undo log may keep it under a hidden name as a *backup*.
 
 use std::fs::{self, File, Metadata};
 use std::os::fd::OwnedFd;
@@ -77,8 +79,9 @@ impl Inotify {
     pub(super) fn watch(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
         let root = process.files.root();
         for Watch { id, mask, file } in &self.0 {
-            let file = match file {
+            let reopened = match file {
                 Watched::Named(named) => named.open(root, libc::O_PATH).ok(),
+                // Duplicate the descriptor of the restored process, whose id may have changed.
                 &Watched::Open(pid, number) => ProcessFd {
                     pid: restored_id(pid),
                     number,
@@ -89,8 +92,8 @@ impl Inotify {
             };
             // If the file is gone, watch a new, already deleted file instead. Closing that at the
             // end of the iteration makes the kernel report the deletion to the program.
-            let file = match file {
-                Some(file) => file,
+            let target = match reopened {
+                Some(target) => target,
                 None => {
                     let substitute = Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600);
                     substitute.open(root).context(ACTION)?
@@ -98,10 +101,11 @@ impl Inotify {
             };
             // The kernel rejects an empty mask, so add `IN_UNMOUNT`, which it reports in any case.
             let mask = WatchFlags::from_bits_retain(mask | libc::IN_UNMOUNT);
+            // This ioctl makes the kernel give the next watch its former id.
             set_next_watch(instance, *id).context(ACTION)?;
-            inotify::add_watch(instance, procfs::path_of(&file), mask).context(ACTION)?;
+            inotify::add_watch(instance, procfs::path_of(&target), mask).context(ACTION)?;
             // The next checkpoint needs the path, because the kernel shows only the inode.
-            process.file_calls.note_watched(&file);
+            process.file_calls.note_watched(&target);
         }
         Ok(())
     }
@@ -138,13 +142,14 @@ impl Watched {
         // overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry anyway.
         let paths = process.file_calls.watched.get(&inode)?;
         let sole_entry = paths.first_key_value().filter(|_| paths.len() == 1);
-        let (&device, path) = paths.get_key_value(&device).or(sole_entry)?;
+        let (&stat_device, path) = paths.get_key_value(&device).or(sole_entry)?;
 
-        let is_watched = |metadata: &Metadata| metadata.dev() == device && metadata.ino() == inode;
+        let is_watched = |it: &Metadata| it.dev() == stat_device && it.ino() == inode;
         let describe_if_watched = |path: &Path| {
             if !fs::symlink_metadata(path).is_ok_and(|it| is_watched(&it)) {
                 None
             } else if is_unlinked(path) {
+                // The path exists, but is only a hidden name of a deleted file, such as a backup.
                 Some(Self::Deleted)
             } else {
                 Some(Self::Named(NamedFile::new(
@@ -159,6 +164,7 @@ impl Watched {
         if let Some(file) = OpenFile::of_job(process).find(|it| is_watched(&it.metadata)) {
             return Some(Self::Open(file.pid, file.number));
         }
+        // The file may have been renamed within its directory.
         if let Some(Ok(siblings)) = path.parent().map(fs::read_dir)
             && let Some(found) = siblings
                 .flatten()
@@ -170,7 +176,7 @@ impl Watched {
         // the undo log.
         process
             .files
-            .has_backup(device, inode)
+            .has_backup(stat_device, inode)
             .then_some(Self::Deleted)
     }
 }

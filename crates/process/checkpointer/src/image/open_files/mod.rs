@@ -5,9 +5,9 @@
 //!   number, close-on-exec       flags, offset              a path, the contents of a pipe, …
 //! ```
 //!
-//! The companion opens the files of a restored process, and passes them to it. A file of an unknown
-//! kind prevents a checkpoint. To add a kind, implement [`Kind`] in a new module, list it in
-//! `kinds!`, and put a program in `tests/resources`.
+//! The *companion*, which is this process and traces the program, opens the files of a restored
+//! process, and passes them to it. A file of an unknown kind prevents a checkpoint. To add a kind,
+//! implement [`Kind`] in a new module, list it in `kinds!`, and put a program in `tests/resources`.
 
 mod deleted;
 mod epoll;
@@ -272,7 +272,8 @@ pub(super) struct Collector {
 
 impl Collector {
     /// Returns the index in the image of the open file description of the descriptor `file`.
-    /// Captures the description, unless an earlier descriptor of any process shares it.
+    /// Captures the description and its object, unless an earlier descriptor of any process shares
+    /// it. Also notes whether the program uses direct I/O.
     pub(super) fn add(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
         // Comparing two descriptions takes a system call, so compare only with the known ones that
         // have the same file and offset. Each is listed with a descriptor that refers to it.
@@ -284,6 +285,8 @@ impl Collector {
                 return Ok(index);
             }
         }
+
+        // The description is new, and is appended to the image's list below.
         let index = self.files.descriptions.len();
         candidates.push((index, file.process_fd()));
 
@@ -376,7 +379,8 @@ impl<'a> Opener<'a> {
         }
     }
 
-    /// Restores the saved open file description `index`, and returns a descriptor for it.
+    /// Restores the saved open file description `index`, with its object, offset and status flags,
+    /// and returns a descriptor for it.
     ///
     /// The caller must install that descriptor as `destination` before the next call. The opener
     /// keeps no copy, and takes it back from there if another descriptor shares the description or
@@ -398,14 +402,16 @@ impl<'a> Opener<'a> {
 
         // Record `destination` as the latest descriptor of the object. Take the object from the
         // previous such descriptor, or create it if there is none.
-        let object_file = match self.objects.insert(description.object, destination) {
+        let previous_descriptor = self.objects.insert(description.object, destination);
+        let object_file = match previous_descriptor {
             Some(earlier) => earlier.duplicate().context(RESTORE)?,
             None => self.create_object(description, process)?,
         };
         // That is some description of the right object. Get the one that replaces the saved one.
         let mut file = self.choose_description(index, object_file, flags, process)?;
 
-        // The job's standard streams are opened outside it, and have their own rules.
+        // A standard stream comes from outside the job, and a file may have become a pipe.
+        // `prepare` therefore sets the offset only for a regular file, and then the flags.
         if let Object::Stream(stream) = object {
             stream.prepare(&file, flags).context(RESTORE)?;
             return Ok(file);
@@ -415,6 +421,7 @@ impl<'a> Opener<'a> {
             file.seek(SeekFrom::Start(description.offset))
                 .context(RESTORE)?;
         }
+        // Only some kinds of objects are created with these two flags, so set them here.
         if flags.intersects(OFlags::NONBLOCK | OFlags::APPEND) {
             fcntl_setfl(&file, flags).context(RESTORE)?;
         }

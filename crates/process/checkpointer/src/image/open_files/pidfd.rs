@@ -1,4 +1,6 @@
 //! Descriptors that refer to a process or a thread.
+//!
+//! The *job* is the tree of processes that is checkpointed. A restore may give them other ids.
 
 use std::fs::File;
 use std::io;
@@ -44,6 +46,7 @@ impl Kind for Pidfd {
     /// Saves which process the pidfd `file` refers to, or that process's exit status if it has been
     /// reaped. Refuses a pidfd for a process outside the job, which a restore cannot re-create.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        // `file.info` is the descriptor's `fdinfo` text, and 10 is the radix.
         match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
             Some(id) if proc::is_foreign(id) => {
                 unsupported("has a pidfd for a process outside the job open")
@@ -51,15 +54,15 @@ impl Kind for Pidfd {
             Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
             // The field is -1, which does not parse, if the process has been reaped.
             None => {
-                let file = file.duplicate().context(CAPTURE)?;
+                let pidfd = file.duplicate().context(CAPTURE)?;
                 // A `struct pidfd_info` starts with a mask of the requested fields, and ends with
                 // the status. Older kernels lack the request, so the status defaults to 0.
                 let mut info = [0; 16];
                 info[0] = PIDFD_INFO_EXIT;
-                let [.., status] = PIDFD_GET_INFO.call(&file, info).unwrap_or_default();
+                let [.., status] = PIDFD_GET_INFO.call(&pidfd, info).unwrap_or_default();
                 // On pidfs, each process has its own inode, by which programs can compare pidfds.
                 let has_inode =
-                    rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC);
+                    rustix::fs::fstatfs(pidfd).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC);
                 Ok(Self::Reaped { status, has_inode })
             }
         }
@@ -74,6 +77,7 @@ impl Kind for Pidfd {
         };
         match *self {
             Self::Existing(id, flags) => open(restored_id(id), flags),
+            // The child is reaped as soon as its pidfd is open.
             Self::Reaped { status, .. } => with_dying_child(status, |id| open(id, 0)),
         }
         .context(RESTORE)

@@ -63,12 +63,14 @@ impl Pipe {
 
 /// Returns the capacity and the contents of a pipe, without consuming them.
 fn peek(mut pipe: File) -> io::Result<Pipe> {
-    // An `O_PATH` descriptor or a write end cannot read, so it is reopened as a read end. A new
-    // reader could wake a process, so a write end is reopened only if there is data.
+    // Two kinds of descriptors cannot read, and are reopened through `/proc` as a read end: one
+    // that the program has opened with `O_PATH`, which cannot even query the pipe, and a write end.
+    // A new reader could wake a process, so a write end is reopened only if there is data.
     let flags = fcntl_getfl(&pipe)?;
     if flags.contains(OFlags::PATH)
         || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)
     {
+        // The access mode is `O_RDONLY`, whose value is 0.
         pipe = reopen(&pipe, OFlags::NONBLOCK)?;
     }
 

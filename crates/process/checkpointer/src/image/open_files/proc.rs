@@ -1,4 +1,7 @@
 //! The files of a process in `/proc`, and the job's namespaces. A restore opens their paths again.
+//!
+//! The *job* is the tree of processes that is checkpointed. The *companion* is the process that
+//! runs this code and supervises the job.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -34,15 +37,18 @@ pub(super) fn is_foreign(id: Pid) -> bool {
     if id == 0 {
         return true;
     }
+    // The restored job has a companion too, which takes the place of this one.
     if id == companion {
         return false;
     }
     // An id that no longer exists counts as a reaped process of the job.
-    let Some((pid, _)) = procfs::process_and_parent(id) else {
+    let Some((process, _parent)) = procfs::process_and_parent(id) else {
         return false;
     };
-    // In the job's own PID namespace, no process from outside is visible.
-    pid == companion || (!is_isolated() && !procfs::processes().contains(&pid))
+    let is_other_companion_thread = process == companion;
+    // If the job has its own PID namespace (`is_isolated`), no outside process is visible.
+    // Otherwise, look for the process among those of the job, which `processes` lists.
+    is_other_companion_thread || (!is_isolated() && !procfs::processes().contains(&process))
 }
 
 /// If `file` is a namespace of the process, returns its link.
@@ -76,7 +82,8 @@ impl Proc {
     pub(crate) fn describe(path: PathBuf, metadata: &fs::Metadata, flags: i32) -> Option<Self> {
         // The numeric components of the path are process and thread ids.
         let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
-        // An entry of `fdinfo` exists only with its descriptor, which may be restored later.
+        // A symbolic link, opened with `O_PATH | O_NOFOLLOW`, is not supported. Nor is an entry of
+        // `fdinfo`: it exists only with its descriptor, which may be restored after this file.
         if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
             None
         } else if path.exists() {

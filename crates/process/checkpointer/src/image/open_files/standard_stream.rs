@@ -1,5 +1,8 @@
 //! The standard streams: those that the [`Host`](crate::Host) serves, and the regular files whose
 //! open file descriptions the job shares with its caller.
+//!
+//! The *job* is the tree of processes that is checkpointed. An `OpenFile` describes one of its
+//! descriptors, and has the `fdinfo` text in `info`.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -33,17 +36,21 @@ fn find(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
 /// Returns whether `file` is the job's standard output (`index` 1) or standard error (`index` 2),
 /// redirected to a regular file. The same file, opened separately by the program, does not count.
 fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
+    // `output_file` counts from 0, and returns `None` unless the stream goes to a regular file.
     let Some(output) = process.files.root().output_file(index - 1) else {
         return false;
     };
-    if !plurix_undo::Stat::identify(output).is_ok_and(|it| it.id == FileId::of(&file.metadata)) {
+    let is_same_inode =
+        plurix_undo::Stat::identify(output).is_ok_and(|it| it.id == FileId::of(&file.metadata));
+    if !is_same_inode {
         return false;
     }
 
     // `info` is empty during a preliminary check of a running process, whose descriptor cannot
     // always be duplicated. The same inode suffices there, because the capture checks again.
     let is_running = file.info.is_empty();
-    // `share_signal` detects a common open file description by its `F_SETSIG` value.
+    // `share_signal` tests for a common open file description: it briefly changes the `F_SETSIG`
+    // value through one descriptor, and checks whether the other one sees the change.
     let shares_description = || share_signal([output.as_fd(), file.duplicate()?.as_fd()]);
     is_running || shares_description().unwrap_or(false)
 }

@@ -42,6 +42,7 @@ impl Kind for Timerfd {
     /// Saves the clock, the remaining time, the interval and the unread expirations (`ticks`) of
     /// the timerfd `file`. The timer keeps running meanwhile.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        // `file.info` is the descriptor's `fdinfo` text. `field` takes a name and a radix.
         let id = procfs::field(&file.info, "clockid", 10);
         let Some(clock) = CLOCKS
             .iter()
@@ -58,13 +59,15 @@ impl Kind for Timerfd {
         let info = procfs::read_text(std::process::id() as _, &name)?;
         let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
         let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
+
         if remaining.is_zero() && ticks > 0 {
             // The timer has expired. The kernel restarts a periodic timer only when its expirations
             // are read, so save a full period. For a one-shot timer, that is zero.
             remaining = interval;
         } else if info.contains("it_value: (0, 0)") {
-            // The timer may have expired between the two queries. It will then expire again after
-            // the saved remaining time, so that expiration must not be counted twice.
+            // `fdinfo` shows no remaining time, so either the timer is disarmed and `ticks` is 0,
+            // or it has expired since `timerfd_gettime`. The restored timer repeats that expiration
+            // after `remaining`, so it must not be counted in `ticks` too.
             ticks = ticks.saturating_sub(1);
         }
         let flags = procfs::field(&info, "settime flags", 8).unwrap_or(0) as u32;
@@ -84,6 +87,8 @@ impl Kind for Timerfd {
         let (clock, timerfd_clock) = CLOCKS[self.clock];
         let flags = TimerfdTimerFlags::from_bits_retain(self.flags);
         let has_deadline = flags.contains(TimerfdTimerFlags::ABSTIME) && !self.remaining.is_zero();
+        // `value` is a time on `clock` for an absolute timer, and a duration for a relative one.
+        // Zero leaves either disarmed.
         let (missed, value) = if has_deadline {
             self.next_deadline(clock)
         } else {
@@ -96,6 +101,8 @@ impl Kind for Timerfd {
         };
         let timer = timerfd_create(timerfd_clock, TimerfdFlags::CLOEXEC).context(RESTORE)?;
         timerfd_settime(&timer, flags, &setting).context(RESTORE)?;
+
+        // Restore the count of unread expirations last, because `timerfd_settime` resets it.
         let ticks = self.ticks + missed;
         if ticks > 0 {
             TFD_IOC_SET_TICKS.call(&timer, ticks).context(RESTORE)?;

@@ -64,11 +64,14 @@ impl Kind for Unnamed {
     /// the checkpoint for a file that still has another hard link, because a restored copy would be
     /// separate from that link.
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
+        // Only regular files and directories are ordinary, except those of `/proc/PID` and kernel
+        // objects that merely look like files.
         if !file.is_ordinary() {
             return Ok(false);
         }
         // NFS renames a deleted file while it is open, so its remaining link does not count.
         let is_renamed_by_nfs = file.path.to_string_lossy().contains("/.nfs");
+        // `has_name` checks the link count, without the links that Plurix keeps as backups.
         if !is_renamed_by_nfs && process.files.has_name(&file.metadata) {
             let path = file.path.display();
             return unsupported(format!(
@@ -107,6 +110,7 @@ impl Unnamed {
                 name: OsStr::from_bytes(name).into(),
                 seals: fcntl_get_seals(file)?.bits(),
             },
+            // `locate` makes the path relative to the job's working directory, if it is inside.
             None => Origin::Directory(root.locate(path.parent().unwrap_or(path))),
         };
         let metadata = file.metadata()?;

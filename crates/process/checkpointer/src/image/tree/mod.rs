@@ -2,6 +2,11 @@
 //!
 //! A capture makes a [`plan`] of the calls that construct the tree, and a restore executes it.
 //! [`Events::create`] gives each new process its former id.
+//!
+//! The *companion* is the process that runs this code, traces the job and adopts its orphans. A
+//! `Batch` is a list of system calls that it makes a stopped process run. A *helper* is a temporary
+//! process that stands in for a parent or leader that has exited. A job is *paused* by `ptrace` for
+//! a checkpoint, whereas a *suspended* process is in a job control stop.
 
 mod plan;
 
@@ -77,11 +82,10 @@ impl State {
     /// by job control. For a stopped one, also finds whether its parent has yet to wait for the
     /// stop.
     fn of_traced(tree: &mut ProcessTree, stat: &Stat) -> Result<Self> {
+        let is_stopped = tree.tasks.get(stat.pid).is_suspended;
         // A process that was stopped from outside the job is saved as running, because no process
         // of the job would continue it after a restore.
-        if !tree.tasks.get(stat.pid).is_suspended
-            || tree.processes.get(stat.pid).is_stopped_externally
-        {
+        if !is_stopped || tree.processes.get(stat.pid).is_stopped_externally {
             return Ok(Self::Running);
         }
         // With `WNOWAIT`, the parent only peeks, so the program can still get the report.
@@ -105,10 +109,12 @@ impl Hierarchy {
     /// Describes the process tree of a paused job, including its zombies, and plans the calls with
     /// which a restore reconstructs its parents, process groups and sessions.
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
+        // The job has started in this thread's namespaces. A restore cannot create any others.
         let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         let companion = procfs::stat(std::process::id() as Pid)?;
         let mut relations = BTreeMap::new();
         let mut processes = BTreeMap::new();
+        // These are the companion's descendants.
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
             // The companion, which runs the job and adopts its orphans, is recorded as `INIT`.
@@ -135,7 +141,8 @@ impl Hierarchy {
                 }
                 State::of_untraced(&stat)?
             };
-            // The planner gets the `Member`, and the image retains the `SavedProcess`.
+
+            // The `Member` is input for the plan, and the `SavedProcess` goes into the checkpoint.
             let member = Member {
                 parent,
                 group: stat.pgrp,
@@ -144,6 +151,7 @@ impl Hierarchy {
             let process = SavedProcess {
                 parent,
                 exit_signal: stat.exit_signal.unwrap_or(SIGCHLD),
+                // For a process that was restored earlier, this is its original start time.
                 start_time: tree.start_times.get(pid, stat.starttime),
                 state,
             };
@@ -172,8 +180,9 @@ impl Hierarchy {
     }
 
     /// Rebuilds the process tree by executing the saved plan, starting from the single, empty
-    /// process in `tree`. The new processes are stopped, and have their former parents, groups,
-    /// sessions and controlling `terminals`. `ids` gives the ids by which the job knows them.
+    /// process in `tree`. The new processes wait in a `ptrace` stop, and have their former parents,
+    /// groups, sessions and controlling `terminals`. Zombies and job control stops are re-created
+    /// too. `ids` gives the ids by which the job knows the processes.
     pub(super) fn restore(
         &self,
         tree: &mut ProcessTree,
@@ -188,6 +197,7 @@ impl Hierarchy {
         }
 
         // A session leader must get its terminal before it forks, so that its children inherit it.
+        // The root leads a session from the start. `acquire` finds the terminal by the saved id.
         terminals.acquire(&mut tree.events, self.root)?;
         for &(saved_pid, action) in &self.actions {
             self.perform(&mut tree.events, restored_id(saved_pid), action, ids)?;
@@ -196,8 +206,10 @@ impl Hierarchy {
             }
         }
 
+        // Now that all groups exist, each terminal can get its foreground group.
         terminals.restore_job_control(&mut tree.events)?;
         self.restore_zombies_and_stops(tree)?;
+        // The program must not see signals that these steps have caused, such as SIGCHLD.
         for pid in tree.processes.ids() {
             discard_signals(&mut tree.events, pid)?;
         }
@@ -205,29 +217,31 @@ impl Hierarchy {
     }
 
     /// Brings the newly forked processes into their saved states, and registers the live ones with
-    /// the tracer. Former zombies exit with their saved status, and processes that job control had
-    /// stopped are stopped again.
+    /// the companion's `tree`. Each gets its saved start time, former zombies exit with their saved
+    /// status, and processes that job control had stopped are stopped again.
     fn restore_zombies_and_stops(&self, tree: &mut ProcessTree) -> Result<()> {
-        let by_new_pid = self
+        let entries = self
             .nodes
             .iter()
             .map(|(pid, process)| (restored_id(*pid), process));
-        let by_new_pid = BTreeMap::from_iter(by_new_pid);
+        let by_new_pid = BTreeMap::from_iter(entries);
         for (&pid, process) in &by_new_pid {
             tree.start_times.restore(pid, process.start_time)?;
             if let State::Zombie { status, name } = &process.state {
                 make_zombie(&mut tree.events, pid, *status, name)?;
             } else {
-                // Register the process as a copy of the first one, and then set its real parent.
+                // Create the process's record as if the root had forked it, and then correct the
+                // parent in that record.
                 tree.processes.on_forked(restored_id(self.root), pid);
                 tree.processes.get(pid).parent = process.restored_parent();
             }
         }
-        // Forget the first process if the original had exited, so that it only served to fork the
-        // others. The records of threads are created again on demand.
+
+        // Drop the root's record if the checkpoint lacks it: the root was then only a helper.
         tree.processes
             .by_id
             .retain(|pid, _| by_new_pid.contains_key(pid));
+        // Drop all records of threads. `tasks.get` creates those of live threads again on demand.
         tree.tasks.by_id.clear();
 
         // Stop processes only after all exits. An exit can orphan a process group, and the kernel
@@ -277,6 +291,7 @@ impl Hierarchy {
                 make_zombie(events, pid, 0, "")?;
                 return wait_as_parent(events, restored_id(saved_parent), pid, WEXITED).map(drop);
             }
+            // Each remaining action is one system call, which runs after the `match`.
             Action::StartSession => batch.call(ACTION, SYS_setsid, &[]),
             Action::JoinGroup(saved_group) => {
                 batch.call(ACTION, SYS_setpgid, &[0, restored_id(saved_group) as u64])
@@ -303,7 +318,7 @@ fn wait_as_parent(
     child: Pid,
     flags: c_int,
 ) -> Result<Option<c_int>> {
-    // This process, the tracer, is the parent of orphans, and cannot inject calls into itself.
+    // The companion is the parent of orphans, and cannot inject calls into itself.
     if parent as u32 == std::process::id() {
         return Ok(None);
     }
@@ -311,12 +326,12 @@ fn wait_as_parent(
     let mut batch = Batch::default();
     let flags = (flags | WNOHANG | __WALL) as u64;
     let arguments = [P_PID.into(), child as u64, 0, flags];
-    // The call stores its output through argument 2.
-    let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
+    // `query` replaces argument 2, the placeholder 0, with the address of the output.
+    let output = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
     events.run(Tracee::main(parent), &mut batch)?;
 
-    let info: SignalInfo = batch.get(info);
-    // `rest` starts with `si_uid` and `si_status`. `sender` is 0 if nothing was reported.
+    let info: SignalInfo = batch.get(output);
+    // `rest` starts with `si_uid` and `si_status`. `sender` is `si_pid`, or 0 without a report.
     let [_user, status, ..] = info.rest;
     Ok((info.sender == child).then_some(status as c_int))
 }
@@ -333,7 +348,7 @@ fn make_zombie(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Resu
     batch.try_call(SYS_setrlimit, &[RLIMIT_CORE.into(), limit]);
     events.run(Tracee::main(pid), &mut batch)?;
 
-    // Point the process at an `exit_group` call in the tracer's injected code.
+    // Point the process at an `exit_group` call in the code that the companion has injected.
     let mut registers = ptrace::registers(pid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_exit_group);
     registers.set_argument(0, WEXITSTATUS(status) as u64);
@@ -358,8 +373,11 @@ fn stop_by_job_control(events: &mut Events, pid: Pid, signal: Option<c_int>) -> 
         _ => SIGSTOP,
     };
 
+    // Block all other signals, so that the process does not receive a pending one while it runs.
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
+    // Resumes the process with the signal `delivered`. Any event but the `expected` one is taken to
+    // mean that the process was killed.
     let mut resume_until = |delivered: c_int, expected: Stop| -> Result<()> {
         ptrace::resume(pid, delivered).context(ACTION)?;
         if events.wait_for(pid)? != expected {

@@ -1,7 +1,11 @@
 //! Plans the system calls that give a set of processes their parents, groups and sessions.
 //!
-//! A process can neither choose its parent nor join a session. It must be forked by a member of its
-//! session. Temporary *helpers* therefore stand in for the leaders and parents that have exited.
+//! A process can neither choose its parent nor join a session. It must be forked by a process in
+//! its session. Temporary *helpers* therefore stand in for leaders and parents that have exited.
+//!
+//! The *members* are the saved processes, and the *root* is the job's first process. A process's
+//! *creator* forks it in a restore, and need not be its final parent. `INIT` stands for the
+//! *companion*, the process that runs the job and adopts its orphans.
 //!
 //! **Invariant**: the kernel permits each action of a plan, and exactly the members remain.
 
@@ -77,12 +81,14 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
             planner.choose_creator(pid, member.parent)?;
         }
     }
-    // If the leader of a group has exited, a member forks a helper with the leader's id, which
-    // founds the group. `set_creator` ignores a leader that already has a creator.
+    // If the leader of a group has exited, the group's first member forks a helper with the
+    // leader's id, which founds the group. For a leader that has a creator, this does nothing.
     for (&pid, member) in members {
-        planner.set_creator(member.group, pid);
+        let group_leader = member.group;
+        planner.set_creator(group_leader, pid);
     }
 
+    // Emit the actions: first all forks and sessions, then the groups, and last the helpers' exits.
     let order = planner.fork_all()?;
     planner.join_groups()?;
     // Helpers exit in the reverse order of their creation, so that each is still a descendant of
@@ -105,7 +111,7 @@ impl Planner<'_> {
     }
 
     /// Returns the session that process `pid` must be in when a restore forks it, or `None` if any
-    /// will do. A session is identified by the id of its leader.
+    /// will do or `pid` is not a member. A session is identified by the id of its leader.
     ///
     /// A process cannot join a session, so that is normally its saved session. A leader starts its
     /// own with `setsid`, so its first session matters only if it has left a child behind in it.
@@ -118,6 +124,7 @@ impl Planner<'_> {
         }
 
         // `pid` has called `setsid`. A child that it forked earlier is still in its first session.
+        // So look for a session that a child needs, and can only have inherited through `pid`.
         self.members
             .iter()
             .filter(|(_, member)| member.parent == pid)
@@ -146,19 +153,21 @@ impl Planner<'_> {
     /// Decides which process forks `pid` in a restore, so that `pid` inherits the right session and
     /// ends up as a child of `parent`. Returns `None` if no id is left for a helper process.
     fn choose_creator(&mut self, pid: Pid, parent: Pid) -> Option<()> {
+        // `None` means that any session will do.
         let session = self.session_at_fork(pid);
         if let Some(saved_parent) = self.members.get(&parent) {
-            // The parent can fork `pid` directly, unless `pid` needs another session.
+            // If the parent's final session suits `pid`, the parent forks it after any `setsid`.
             if session.is_none_or(|session| session == saved_parent.session) {
                 self.set_creator(pid, parent).is_before_setsid = false;
                 return Some(());
             }
-            // The parent was in that session before its own `setsid`, so it forks `pid` first.
+            // If `pid` needs the session that the parent starts in, the fork precedes `setsid`.
             if session == self.session_at_fork(parent) {
                 self.set_creator(pid, parent).is_before_setsid = true;
                 return Some(());
             }
         }
+        // The parent is `INIT`, or is never in the session that `pid` needs.
         self.fork_through_helper(pid, parent, session)
     }
 
@@ -166,15 +175,17 @@ impl Planner<'_> {
     /// (`None` if any will do) forks a temporary helper, which forks `pid` and exits, so that
     /// `parent` can adopt the orphan. Returns `None` if no id is left for the helper.
     fn fork_through_helper(&mut self, pid: Pid, parent: Pid, session: Option<Pid>) -> Option<()> {
-        // A session has the id of its leader.
+        // A session has the id of its leader. If any session will do, take the root's.
         let leader = session.unwrap_or(self.root);
         // `INIT` adopts orphans by default. Any other parent must become a subreaper.
         let adopter = (parent != INIT).then_some(parent);
-        // If the leader has exited, another helper with its id starts the session.
+        // If the leader has exited, another helper with its id starts the session. The adopter
+        // forks that one, because a subreaper adopts only its own descendants.
         if !self.members.contains_key(&leader) {
             self.set_creator(leader, adopter.unwrap_or(self.root));
         }
         let helper = self.unused_id()?;
+        // `leader` forks `helper`, and `helper` forks `pid`.
         self.set_creator(helper, leader).adopter = adopter;
         self.set_creator(pid, helper);
         Some(())
@@ -206,13 +217,17 @@ impl Planner<'_> {
             let fork = |child: &Pid| (pid, Action::Fork(*child));
 
             self.actions.extend(before_setsid.iter().map(fork));
-            // The root has its own session from the start.
-            if pid != self.root && self.members.values().any(|member| member.session == pid) {
+            // A session has the id of its leader. The root has its own session from the start.
+            let starts_session =
+                pid != self.root && self.members.values().any(|member| member.session == pid);
+            if starts_session {
                 self.actions.push((pid, Action::StartSession));
             }
             self.actions.extend(after_setsid.iter().map(fork));
             queue.extend(before_setsid.into_iter().chain(after_setsid));
-            if order.len() == self.origins.len() {
+
+            let has_reached_all = order.len() == self.origins.len();
+            if has_reached_all {
                 return Some(order);
             }
         }
@@ -228,28 +243,28 @@ impl Planner<'_> {
         let mut to_move = self.members.clone();
         to_move.retain(|_, member| member.group != member.session);
 
-        // Each founder first creates its group. It may itself belong in another group, so it gets a
-        // final move like the others.
-        let mut groups_without_member =
-            BTreeSet::from_iter(to_move.values().map(|member| member.group));
-        for &founder in &groups_without_member {
+        // Each founder first creates its group, which no process has joined yet.
+        let mut unjoined_groups = BTreeSet::from_iter(to_move.values().map(|member| member.group));
+        for &founder in &unjoined_groups {
             self.actions.push((founder, Action::JoinGroup(founder)));
+            // The founder has just left its session leader's group, so it needs a move even if it
+            // belongs there. A helper is not a member, and stays until it exits.
             if let Some(member) = self.members.get(&founder) {
                 to_move.insert(founder, *member);
             }
         }
 
+        // Move the processes into their saved groups, one at a time. An empty group ceases to
+        // exist, so its founder may leave only after another process has joined.
         while !to_move.is_empty() {
-            // An empty group ceases to exist, so its founder may leave only after a member has
-            // joined.
             let can_move = |(pid, member): &(&Pid, &Member)| {
                 let stays_in_own_group = member.group == **pid;
-                let would_empty_own_group = groups_without_member.contains(*pid);
+                let would_empty_own_group = unjoined_groups.contains(*pid);
                 stays_in_own_group || !would_empty_own_group
             };
             let (&pid, &Member { group, .. }) = to_move.iter().find(can_move)?;
             to_move.remove(&pid);
-            groups_without_member.remove(&group);
+            unjoined_groups.remove(&group);
             self.actions.push((pid, Action::JoinGroup(group)));
         }
         Some(())

@@ -4,6 +4,10 @@
 //! memory. The handler posts its call there, and makes it when the server has recorded it. If the
 //! mailbox is closed or in use, the call stops as usual.
 //!
+//! The *handler* is code that the tracer injects into the program. To *record* a call is to save
+//! what it will change in the *undo log* (`Recorder`), so that a rollback can revert it. If the
+//! undo log needs the result too, it has the thread make the call in mid-recording (`EXECUTE`).
+//!
 //! ```text
 //!   IDLE ─▶ POSTED ─▶ SERVING ─┬─▶ EXECUTE ─▶ EXECUTED ─┬─▶ RETURN or REFUSE ─▶ IDLE
 //!                              ├────────────────────────┘
@@ -196,13 +200,15 @@ impl Shared {
     }
 
     /// The main loop of the server thread. Opens the mailbox, serves the calls that the program
-    /// posts there until polling no longer pays off, and then sleeps until the tracer unparks it.
+    /// posts there until polling no longer pays off, and then sleeps until `on_stop` unparks it.
     fn run(&self) {
         // A measure of how long other threads have recently kept this one from its core.
         let mut preempted = Duration::ZERO;
         loop {
             self.word(word::LOCK).store(OPEN, SeqCst);
+            // This closes the mailbox before it returns.
             self.serve_until_idle(&mut preempted);
+
             // The cores are oversubscribed, so polling slows the job down. Stay closed for a while,
             // and halve the measure so that the next attempt has a chance.
             if preempted > PREEMPTED_MAX {
@@ -222,8 +228,10 @@ impl Shared {
         let state = self.word(word::STATE);
         let mut last_call_at = Instant::now();
         let mut last_yield_end = last_call_at;
+        // The directories that the latest calling thread has used, which speed up its path lookups.
         let mut cache = None;
         loop {
+            // Spin for some tens of microseconds, or until a call is posted.
             let is_posted = self.poll(state::POSTED);
             if self.is_abandoned() {
                 // The calling thread has stopped or died in mid-call, so unlock in its place.
@@ -231,7 +239,8 @@ impl Shared {
                 lock.store(OPEN, SeqCst);
             } else if is_posted {
                 state.store(state::SERVING, SeqCst);
-                self.reply(self.serve(&mut cache));
+                let reply = self.serve(&mut cache);
+                self.reply(reply);
                 last_call_at = Instant::now();
             }
 
@@ -301,25 +310,27 @@ impl Shared {
             tid: tid as Pid,
         };
         let call = Syscall::new(number as i64, arguments);
+
         if cache.as_ref().is_none_or(|cache| cache.tracee != tracee) {
             // This fails for a thread in another PID namespace, because the ids that it has posted
             // are not valid here. Its call is refused below.
             *cache = DirectoryCache::new(tracee).ok();
         }
-        let cache = match cache {
-            Some(cache) if !self.is_disabled.load(SeqCst) => cache,
+        let directories = match cache {
+            Some(directories) if !self.is_disabled.load(SeqCst) => directories,
             _ => return state::REFUSE,
         };
 
         // A panic must not end this thread, because the caller would wait for a reply forever.
-        let recorded = match catch_unwind(AssertUnwindSafe(|| self.record(cache, &call))) {
+        let recorded = match catch_unwind(AssertUnwindSafe(|| self.record(directories, &call))) {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_panic) => Err("an assertion of the undo log has failed".to_owned()),
         };
         match recorded {
             Ok(outcome) => self.prepare_reply(outcome),
             Err(failure) => {
-                // The tracer finds the failure there when the thread repeats its call with a stop.
+                // This thread cannot report an error. Make the undo log fail all further changes,
+                // so that the tracer gets the error when the call is repeated with a stop.
                 self.recorder.fail(failure);
                 state::REFUSE
             }
@@ -330,11 +341,13 @@ impl Shared {
     /// mailbox. If the outcome is a result for the call, stores that in the mailbox.
     fn prepare_reply(&self, outcome: Outcome) -> u64 {
         match outcome {
-            // The thread has made its call during the recording, so it must not do so again.
+            // The thread has made its call during the recording, so it must not do so again. It has
+            // stored the result in the mailbox itself.
             Outcome::Proceed if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
                 state::RETURN
             }
             Outcome::Proceed => state::PROCEED,
+            // The tracer takes over when the thread repeats its call with a ptrace stop.
             Outcome::Retry => state::REFUSE,
             Outcome::Return(result) => {
                 self.word(word::RESULT).store(result as u64, SeqCst);
@@ -348,23 +361,28 @@ impl Shared {
     /// ptrace stop.
     fn record(&self, cache: &mut DirectoryCache, call: &Syscall) -> Result<Outcome> {
         let request = match Request::decode(cache.tracee, call) {
-            // To back up a directory with its inode, the companion must make the call in the
-            // thread's place, which the mailbox does not permit.
+            // Leave two cases to the tracer: a call that is no known change (`None`), and `rmdir`.
+            // For `rmdir`, the undo log keeps the directory's inode by acting in the thread's
+            // place, which `record_request` forbids.
             None | Some(Request::RemoveDirectory(_)) => return Ok(Outcome::Retry),
             Some(request) => request,
         };
 
-        // Most files that are opened with `O_CREAT` here are new. Assuming so saves a lookup.
+        // Most files that are opened with `O_CREAT` here are new, so first record such a call as a
+        // creation, which saves a lookup. `as_creation` is `None` for all other calls.
         if let Some(creation) = request.as_creation()
             && let Some(outcome) = self.record_request(cache, &creation)?
         {
             // If the name exists, the undo log answers `Retry` without letting the call run.
-            let has_call_run = || self.word(word::STATE).load(SeqCst) != state::SERVING;
-            let was_assumption_wrong = outcome == Outcome::Retry && !has_call_run();
-            if !was_assumption_wrong {
+            // Letting it run would have moved the mailbox past `SERVING`.
+            let is_still_serving = || self.word(word::STATE).load(SeqCst) == state::SERVING;
+            let name_may_exist = outcome == Outcome::Retry && is_still_serving();
+            if !name_may_exist {
                 return Ok(outcome);
             }
         }
+
+        // Record the call as it is. If it changes nothing (`None`), the thread simply makes it.
         let outcome = self.record_request(cache, &request)?;
         Ok(outcome.unwrap_or(Outcome::Proceed))
     }
@@ -380,14 +398,18 @@ impl Shared {
         let Some(operation) = request.resolve(tracee, Some(cache))? else {
             return Ok(None);
         };
+
+        // Describe the calling thread to the undo log.
         let mut thread = Thread {
             tid: tracee.tid,
             // A change to a directory writes to no descriptor.
             descriptor: -1,
+            // Whether the job has only this thread matters only for writes.
             is_alone: false,
             // With the same rights as the thread, the undo log could make the call itself. Prevent
             // that: a thread that stops meanwhile repeats its call, which would then run twice.
             same_rights: Arc::new(OnceLock::from(false)),
+            // The undo log calls this if it needs the call's result.
             execute: &mut || self.execute(),
         };
         Ok(Some(self.recorder.perform(&mut thread, &operation)?))

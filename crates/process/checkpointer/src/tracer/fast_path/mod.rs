@@ -10,6 +10,10 @@
 //! A *grant* is an entry of that table, which permits changing one file without a stop. `HANDLER`
 //! and `GRANTS` are the addresses of the handler and of the table in each process.
 //!
+//! Each grant, the output buffer and the mailbox have a *lock*: a shared word in which the handler
+//! stores a value that identifies its thread (the *owner*). A `handler::Frame` describes the call
+//! of a thread in the handler: its number, its call site, the owner value, and the lock's address.
+//!
 //! **Invariant**: no stopped thread is inside the handler or holds one of its locks. Such a thread
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore
 //! never see the handler.
@@ -48,19 +52,22 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
     match stop {
         // The handler never creates threads or processes, so this thread is outside it.
         Stop::Spawned => stop,
-        // Locks are released for a whole process, when `tid` is the process's id. That suffices,
-        // because a thread dies in the handler only if its process ends or calls `execve`.
+        // Release the locks of all threads of process `tid`. If `tid` is not a main thread, no lock
+        // matches. That suffices, because a thread dies in the handler only if its process ends or
+        // calls `execve`, and both are reported under the process's id.
         Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => {
             if let Some(shared) = shared {
                 shared.grants.release_all(tid);
                 // The low bits of a lock's value are the id of the owning process.
                 let is_of_process = |lock| lock % (1 << slot::PID_BITS) == tid as u64;
                 shared.output.release(is_of_process);
+                // `None`: the mailbox's server gets no result for the call of a dead thread.
                 shared.mailbox.abandon(is_of_process, None);
             }
             stop
         }
-        // An error means that the thread is being killed. Its next event releases the locks.
+        // The thread is alive and stopped, so move it to its call site. An error means that it is
+        // being killed, and its next event then releases the locks.
         _ => leave_handler(shared, Tracee::main(tid), stop).unwrap_or(stop),
     }
 }
@@ -99,6 +106,8 @@ fn return_to_call_site(
     offset: u64,
     stop: Stop,
 ) -> io::Result<()> {
+    // Determine whether the call has a result, or must be repeated (`None`). `unwind` resets the
+    // registers to their values at the handler's entry, so read the result register first.
     let position = Position::at(offset, stop);
     let result_register = registers.result();
     let frame = handler::unwind(tracee, &mut registers)?;
@@ -106,11 +115,15 @@ fn return_to_call_site(
 
     let is_this_thread = |lock_owner: u64| lock_owner == frame.owner;
     if let Some(shared) = shared {
-        // The tracer's mailbox thread may be waiting for this result. To that thread, a call that
-        // will be repeated has failed.
-        let result = result.unwrap_or(-i64::from(EINTR));
-        shared.mailbox.abandon(is_this_thread, Some(result));
+        // If the thread has posted its call in the mailbox, the server may be waiting for the
+        // result. To the server, a call that will be repeated has failed.
+        let result_for_server = result.unwrap_or(-i64::from(EINTR));
+        shared
+            .mailbox
+            .abandon(is_this_thread, Some(result_for_server));
     }
+
+    // Continue after the program's `syscall` instruction with the result, or else before it.
     if let Some(result) = result {
         // If the call was interrupted, the kernel restarts it at the original instruction.
         handler::return_from_call(&mut registers, frame.site, result);
@@ -124,6 +137,7 @@ fn return_to_call_site(
     }
     ptrace::set_registers(tracee.tid, registers)?;
 
+    // Release the lock of a grant or of the output buffer, if this thread holds it.
     if let Some(shared) = shared {
         let lock_offset = frame.lock.wrapping_sub(GRANTS);
         shared.grants.release(lock_offset, frame.owner);
@@ -134,7 +148,10 @@ fn return_to_call_site(
 
 /// Returns the result that the program gets for the system call that the fast path's injected
 /// handler was making when its thread stopped at `position`. Returns `None` if the thread must
-/// repeat the call. `entry_registers` are those with which the thread has entered the handler.
+/// repeat the call.
+///
+/// `entry_registers` are those with which the thread has entered the handler, and
+/// `result_register` is the value of the result register at the stop.
 fn final_result(
     tracee: Tracee,
     entry_registers: &Registers,
@@ -147,7 +164,8 @@ fn final_result(
         // The handler has copied the bytes to the output buffer instead of making the call.
         Position::Buffered => Ok(Some(result_register)),
         Position::AtCallExit | Position::AfterCall => {
-            // The handler keeps these two values below the stack pointer.
+            // The handler keeps these two values `RESULT` bytes below the stack pointer. Right at
+            // the call's exit, it has not saved the result yet.
             let [saved_result, requested_bytes] =
                 tracee.read(entry_registers.stack_pointer() - handler::RESULT)?;
             let result = if position == Position::AfterCall {
@@ -155,7 +173,8 @@ fn final_result(
             } else {
                 result_register
             };
-            // The tracer can remedy some failures, such as a full disk, if the call is repeated.
+            // The tracer can remedy some failures, such as a full disk, if the call is repeated
+            // with a stop. In that case, this also reverts a partial write.
             let must_repeat =
                 withdraw_failure(tracee, entry_registers, frame, result, requested_bytes);
             Ok((!must_repeat).then_some(result))
@@ -180,8 +199,9 @@ impl Position {
     /// Determines how far the injected handler has got with the program's system call, for a thread
     /// that has reported `stop` at `offset` in the handler's code.
     ///
-    /// `DONE` is the offset just after the instruction that makes the call. At `BUFFERED`, the
-    /// handler has copied output to shared memory instead of making the call.
+    /// The handler makes the call near its end: `DONE` is the offset just after that `syscall`
+    /// instruction, and the code beyond it only cleans up. The one earlier offset at which the call
+    /// has taken effect is `BUFFERED`, where its bytes have just been added to the output buffer.
     fn at(offset: u64, stop: Stop) -> Self {
         // A seccomp stop also has the address after the instruction, but precedes the call.
         if offset == handler::DONE && stop != Stop::Seccomp {
@@ -196,11 +216,12 @@ impl Position {
     }
 }
 
-/// Takes back a call that the fast path has made under a *grant* (a permission to change one file
-/// without a stop), if the tracer can remedy its failure: by deleting backups on a full disk, or by
-/// emulating `fchown`.
+/// Returns whether a call that the handler has made under a grant has failed in a way that the
+/// tracer can remedy, so that the thread must repeat it with a stop instead of getting `result`.
 ///
-/// Returns `true` if the thread must repeat the call, this time with a stop.
+/// On a full disk, the tracer can delete backups. It can also emulate an `fchown` that fails only
+/// because of the job's user namespace. If the failure is a write of less than `requested_bytes`,
+/// this first reverts that write, and returns `false` if it cannot.
 fn withdraw_failure(
     tracee: Tracee,
     registers: &Registers,
@@ -208,11 +229,12 @@ fn withdraw_failure(
     result: i64,
     requested_bytes: i64,
 ) -> bool {
-    // The lock that the thread holds is in the grant table only if the call has used a grant.
+    // `frame.lock` is the address of the thread's lock. That of a grant is the grant's address.
     let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
     if !is_granted {
         return false;
     }
+    // A call that has returned an error has changed nothing that needs reverting.
     if result < 0 {
         return matches!(-result as c_int, ENOSPC | EDQUOT) || frame.number == SYS_fchown;
     }
@@ -223,21 +245,23 @@ fn withdraw_failure(
 }
 
 /// Reverts the effects of a short write of `count` bytes on the file's size and offset, so that the
-/// thread can repeat the whole `call`. Returns `None` if that is impossible.
+/// thread can repeat the whole call. Returns `None` if that is impossible.
 ///
-/// `grant` is the address, in the program, of the shared entry that has permitted the write without
-/// a stop. The entry has the size of the file before the write.
+/// `entry_registers` have the number and the arguments of the call. `grant` is the address, in the
+/// program, of the grant that has permitted the write. It has the file's size before the write.
 fn withdraw_short_write(
     mut tracee: Tracee,
-    call: &Registers,
+    entry_registers: &Registers,
     grant: u64,
     count: i64,
 ) -> Option<()> {
     // The caller knows only the thread's id, but fetching a descriptor needs the process's.
     tracee.pid = crate::procfs::status(tracee.tid).ok()?.tgid;
-    let mut file = tracee.descriptor(call.argument(0) as c_int).ok()?;
-    let words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
-    let previous_size = words[slot::SIZE];
+    // This duplicate shares its offset with the program's descriptor.
+    let descriptor = entry_registers.argument(0) as c_int;
+    let mut file = tracee.descriptor(descriptor).ok()?;
+    let grant_words: [u64; slot::WORDS] = tracee.read(grant).ok()?;
+    let previous_size = grant_words[slot::SIZE];
 
     // A repeated append would duplicate the bytes, so cut them off. Any other write simply
     // overwrites them when it is repeated.
@@ -249,7 +273,9 @@ fn withdraw_short_write(
         }
         file.set_len(previous_size).ok()?;
     }
-    let has_moved_offset = call.next_syscall_number() != SYS_pwrite64;
+
+    // The registers are those from before the `syscall` instruction, so the write is still "next".
+    let has_moved_offset = entry_registers.next_syscall_number() != SYS_pwrite64;
     if has_moved_offset {
         file.seek_relative(-count).ok()?;
     }

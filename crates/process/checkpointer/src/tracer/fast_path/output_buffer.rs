@@ -3,6 +3,11 @@
 //! A header of 64-bit words is followed by records: the stream and the length, as
 //! 32-bit words, and the bytes. A write that stops opens the buffer for a short time, so an idle
 //! program needs no polling.
+//!
+//! While the buffer is *open*, code that is injected into the program appends records under the
+//! `LOCK`, without a ptrace stop, and the tracer *drains* them at each `deadline`. While it is
+//! *closed*, each write stops. The `Host` receives the output, and is *congested* if it lags
+//! behind. `Writers` tells it whether several threads may have written, in a varying order.
 
 use std::fs::File;
 use std::io;
@@ -88,11 +93,11 @@ impl OutputBuffer {
         Some(self.deadline?.saturating_duration_since(Instant::now()))
     }
 
-    /// Passes the output that the program has left in the shared buffer to `host`, and empties the
-    /// buffer.
+    /// Passes the buffered output to `host`, decides whether the buffer stays open, and rewinds the
+    /// buffer to its start.
     ///
-    /// The tracer must poll an open buffer, so the buffer stays open past its deadline only while
-    /// much output arrives. It is also closed if the host is congested.
+    /// An open buffer needs periodic drains, so it stays open past its deadline only while much
+    /// output arrives. It is also closed if the host is congested, so that the writers must wait.
     fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
         let is_past_deadline = self.delay() == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
@@ -105,14 +110,16 @@ impl OutputBuffer {
         while self.has_much_output() {
             self.deliver(host, writers)?;
         }
-
-        // Resetting the buffer needs the lock. If a thread holds it, a later drain does the reset.
         let is_congested = host.is_congested();
+
+        // Try to lock out the writers, and deliver the rest. If a thread holds the lock, the buffer
+        // cannot be rewound, and a later drain does that.
         let locked = self.words[LOCK].compare_exchange(0, LOCKED_BY_TRACER, Acquire, Relaxed);
         let has_lock = locked.is_ok();
         // An error is returned only at the end, after the lock has been released.
         let delivered = self.deliver(host, writers);
 
+        // Close the buffer or keep it open, and schedule the next drain accordingly.
         let must_close = is_congested || (is_past_deadline && !had_much_output);
         if must_close {
             // With a limit of zero, no record fits, so each write stops for the tracer again.
@@ -122,6 +129,8 @@ impl OutputBuffer {
         } else if had_much_output {
             self.deadline = Some(Instant::now() + BULK_PERIOD);
         }
+
+        // With the lock held, all records have been delivered, so rewind and unlock.
         if has_lock {
             self.delivered_end = START;
             self.words[END].store(START, Relaxed);
@@ -144,21 +153,24 @@ impl OutputBuffer {
     fn deliver(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
         let end = self.end() as usize;
         while (self.delivered_end as usize) < end {
-            // If the header is truncated, these invalid values remain and fail the check below.
+            let record_start = self.delivered_end as usize;
+            // If the header is incomplete, these invalid values remain and fail the check below.
             let mut header = [u32::MAX; 2];
-            let start = self.delivered_end as usize + size_of_val(&header);
-            if start <= end {
-                self.words
-                    .read(self.delivered_end as usize, header.as_mut_bytes());
+            let bytes_start = record_start + size_of_val(&header);
+            let is_header_complete = bytes_start <= end;
+            if is_header_complete {
+                self.words.read(record_start, header.as_mut_bytes());
             }
             let [stream, length] = header.map(|it| it as usize);
             // The program can write anywhere in the buffer, so the header cannot be trusted.
-            if stream > 1 || start + length > end {
+            if stream > 1 || bytes_start + length > end {
                 return Err(io::Error::other("it has overwritten the buffer"))
                     .context("read the program's output");
             }
-            self.words.read(start, &mut self.scratch[..length]);
-            self.delivered_end = (start + length) as u64;
+
+            // Copy the bytes out of the shared memory, where the program could still change them.
+            self.words.read(bytes_start, &mut self.scratch[..length]);
+            self.delivered_end = (bytes_start + length) as u64;
             host.write_output(stream, &self.scratch[..length], writers)?;
         }
         Ok(())

@@ -7,6 +7,10 @@
 //! A *site* is the address of a `syscall` instruction. The *handler* is the code of the fast path,
 //! injected at the address `HANDLER`, which makes frequent calls without a ptrace stop. A process
 //! is *attached* once it has mapped the memory that the handler shares with the tracer.
+//!
+//! Patching replaces the instruction before a site with a jump to a *trampoline*: a few nearby
+//! instructions that lead to the handler. A `Batch` is a list of system calls that the tracer makes
+//! a stopped process execute. `RESERVED` is the address range of the tracer's injected memory.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -101,10 +105,13 @@ impl Patch {
     /// an instruction at the call site, *attaching* (mapping) the memory that is shared with the
     /// tracer, or both. Returns `None` if nothing can or needs to be changed.
     fn plan(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        // `call.instruction` is the address after the `syscall` instruction.
         let site = call.instruction - SYSCALL_BYTES;
         // This byte in the injected code records whether the process has attached the memory. If it
         // is unreadable, the process lacks that code.
         let state = tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED);
+        // The bytes around the site. They have a `replaceable` instruction only if they are a known
+        // system call wrapper of a C library, and are not patched yet.
         let code = Surroundings::read(tracee, site);
         let patch = Self {
             site,
@@ -172,7 +179,7 @@ fn has_fast_path(call: &Syscall) -> bool {
 
 impl ProcessTree {
     /// Counts the ptrace stop of `tracee` for `call`. If the call site stops often, patches it to
-    /// enter the fast path, which is injected code that makes such calls without a stop.
+    /// enter the handler, and caches the id of the process there.
     ///
     /// Returns `true` if the thread has been set up to repeat its call, so that the caller must
     /// only resume it. After `false`, the caller handles the call as usual.
@@ -181,10 +188,12 @@ impl ProcessTree {
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<bool> {
+        // `home` is the coordinator of a job whose threads can be distributed.
         let may_run_on_other_hosts = self.home.is_some();
         if !has_fast_path(call) || may_run_on_other_hosts {
             return Ok(false);
         }
+
         let has_vfork_child = self.processes.has_vfork_child();
         let process = self.processes.get(tracee.pid);
         let site = call.instruction - SYSCALL_BYTES;
@@ -193,8 +202,8 @@ impl ProcessTree {
             return Ok(false);
         }
 
-        // Cache the process id for the fast path, which saves it a system call. Skip that while the
-        // child of a `vfork` may share this memory, because it would read the wrong id.
+        // The handler needs the process id to lock shared memory, and the cache saves it a system
+        // call. Skip this while a `vfork` child may share the cache, and would read the wrong id.
         if handler::needs_shared_memory(call.number) && !has_vfork_child {
             set_cached_pid(tracee, tracee.pid);
         }
@@ -206,7 +215,8 @@ impl ProcessTree {
         let Some(patch) = Patch::plan(tracee, call) else {
             return Ok(false);
         };
-        if !self.stop_siblings(tracee)? {
+        let are_other_threads_stopped = self.stop_siblings(tracee)?;
+        if !are_other_threads_stopped {
             return Ok(false);
         }
         self.patch_and_repeat(tracee, call, patch)?;
@@ -222,7 +232,8 @@ impl ProcessTree {
     }
 
     /// Applies `patch`, which redirects a call site to the fast path's injected handler, and sets
-    /// up the thread to start `call` again when it is resumed.
+    /// up the thread to start `call` again when it is resumed. If a system call for the patch
+    /// fails, the thread repeats its call without the patch.
     fn patch_and_repeat(&mut self, tracee: Tracee, call: &Syscall, patch: Patch) -> Result<()> {
         // Patching runs other system calls in this thread, so its own call must start over.
         tracee.repeat_syscall(call.number)?;
@@ -232,8 +243,9 @@ impl ProcessTree {
             result => result?,
         }
 
-        // Enter the handler directly, which saves another stop. That gains nothing for a
-        // thread that stops at every call anyway.
+        // The repeated call starts at the `syscall` instruction, after the new jump, and would stop
+        // again. Enter the handler directly instead, unless the tracer needs to see the thread's
+        // next call anyway, for example to correct its result.
         if !self.tasks.get(tracee.tid).needs_syscall_stops() {
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             handler::enter(&mut registers, patch.site);
@@ -247,15 +259,19 @@ impl ProcessTree {
     ///
     /// Returns `false` if they do not stop in time, or if a checkpoint has begun to pause the job.
     fn stop_siblings(&mut self, tracee: Tracee) -> Result<bool> {
-        if self.tasks.iter().any(|task| task.is_paused) {
+        let is_pausing_for_checkpoint = self.tasks.iter().any(|task| task.is_paused);
+        if is_pausing_for_checkpoint {
             return Ok(false);
         }
+
         let mut running = self.tasks.threads(tracee.pid);
-        // A parked thread waits for an I/O thread, and only the tracer lets it continue.
+        // A *parked* thread is stopped already, while the tracer does disk I/O for its system call.
         running.retain(|&tid| tid != tracee.tid && !self.io_threads.is_parked(tid));
         for &tid in &running {
             self.tasks.interrupt(&mut self.processes, tid)?;
         }
+
+        // Wait until each of them has reported a stop or its exit.
         let start = Instant::now();
         while !self.events.has_events_of(&running)? {
             if start.elapsed() > STOP_TIMEOUT {
@@ -272,12 +288,15 @@ impl ProcessTree {
     fn ensure_fast_path(&mut self) -> Result<&FastPath> {
         match &mut self.events.fast_path {
             Some(fast_path) => Ok(fast_path),
-            empty => {
+            // The field is `None`, and `unset_field` refers to it.
+            unset_field => {
+                // The recorder is the undo log, which owns the table and records changes.
                 let recorder = &self.files.recorder;
                 let stdout_and_stderr = &self.streams[1..];
                 let output = OutputBuffer::new(stdout_and_stderr).context(ACTION)?;
+                // The mailbox occupies a part of the output buffer's file.
                 let mailbox = Mailbox::new(&output.file, Arc::clone(recorder)).context(ACTION)?;
-                Ok(empty.insert(FastPath {
+                Ok(unset_field.insert(FastPath {
                     grants: Arc::clone(recorder.grant_table()),
                     output,
                     mailbox,
@@ -295,6 +314,7 @@ impl ProcessTree {
         let mut batch = Batch::default();
         let mut trampoline = None;
         if patch.instruction.is_some() {
+            // `None` if the site cannot be patched after all. It then keeps stopping.
             trampoline = allocate_trampoline(tracee, &maps, patch.site, &mut batch);
         }
         if patch.must_attach {
@@ -305,10 +325,12 @@ impl ProcessTree {
         // Then write to the read-only code, which is possible through `/proc/PID/mem`.
         let memory = tracee.open_memory().context(ACTION)?;
         if patch.must_attach {
+            // This byte tells the handler that it may now use the shared memory.
             let state = HANDLER + handler::STATE;
             memory.write_all_at(&[ATTACHED], state).context(ACTION)?;
         }
         if let (Some(instruction), Some(address)) = (patch.instruction, trampoline) {
+            // Write the trampoline at `address`, and replace the instruction with a jump to it.
             call_site::redirect(&memory, patch.site, instruction, address).context(ACTION)?;
         }
         Ok(())

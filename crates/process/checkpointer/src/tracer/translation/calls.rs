@@ -67,9 +67,12 @@ impl Translated {
     /// Converts the ids and times that a call has returned, in its `result` and in the program's
     /// memory, from the kernel's to those that the restored job knows (`visible`).
     pub(in crate::tracer) fn convert_results(&self, result: i64) -> Result<()> {
-        // A failure is harmless: the program has unmapped the memory meanwhile.
+        // Convert the time and the ids in memory. A failure is harmless: it means that the program
+        // has unmapped that memory meanwhile.
         let _ = clock_offsets::correct_time(self, result)
             .and_then(|()| ids::correct_outputs(self, result));
+
+        // Convert the return value, if it is an id.
         let visible_result = ids::visible_result(&self.original, result);
         if visible_result != result {
             // The call has returned already, so this only replaces its result.
@@ -92,15 +95,19 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Translation> {
-        if !(translates_ids() || shifts_clocks()) || !call.is_64_bit() {
+        let needs_translation = translates_ids() || shifts_clocks();
+        // 32-bit calls have other numbers, which the conversions do not know.
+        if !needs_translation || !call.is_64_bit() {
             return Ok(Translation::Execute(call));
         }
-        // Calls that only ask for the caller's id, such as `getpid`, need no kernel.
+        // Answer the calls that only ask for the caller's id, such as `getpid` or a `readlink` of
+        // `/proc/self`.
         if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call))
         {
             return Ok(Translation::Return(result));
         }
 
+        // `real` starts as a copy of the call, is converted, and is then written to the registers.
         let mut translated = Translated {
             tracee,
             original: call,

@@ -60,6 +60,7 @@ impl Deadline {
     /// Finds out on which clock the absolute deadline of `call` is, and where it is stored. Returns
     /// `None` if the call has no such deadline, or names an unknown timer.
     fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        // `argument` is the index of the argument that points to the structure.
         let in_timespec = |clock, argument| Self {
             clock,
             argument,
@@ -74,7 +75,8 @@ impl Deadline {
         let [clock_or_timer, flags, ..] = call.arguments.map(|it| it as c_int);
         let is_absolute = flags & TIMER_ABSTIME != 0;
         Some(match call.number {
-            // This operation takes an absolute time, on the monotonic clock unless a flag is set.
+            // Here `flags` is the futex operation. This one has an absolute timeout. With
+            // `FUTEX_CLOCK_REALTIME`, it does not match, because that clock is never shifted.
             SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
                 in_timespec(CLOCK_MONOTONIC, 3)
             }

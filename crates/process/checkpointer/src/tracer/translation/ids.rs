@@ -86,6 +86,7 @@ pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
             call.point_argument_to(2, &FileOwner { kind, id: real(id) })
         }
         (SYS_timer_create, _) if arguments[1] != 0 => {
+            // The `sigevent` may name the thread that receives the timer's signal.
             let mut event: SignalEvent = tracee.read(arguments[1])?;
             event.thread = real(event.thread);
             call.point_argument_to(1, &event)
@@ -183,7 +184,8 @@ fn make_stored_id_visible(tracee: Tracee, address: u64, id: Pid) -> io::Result<(
 /// in memory to the id that the restored job knows (`visible`). This must happen before the thread
 /// runs and reads that id.
 pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
-    if visible(tracee.tid) == tracee.tid {
+    let is_id_translated = visible(tracee.tid) != tracee.tid;
+    if !is_id_translated {
         return Ok(());
     }
     let registers = ptrace::registers(tracee.tid).context("inspect a new thread")?;
@@ -193,8 +195,8 @@ pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
         return Ok(());
     }
     let [flags, _, parent_tid_address, child_tid_address, ..] = registers.arguments();
-    // `clone` stores the id at each address only with these flags. The parent's address also needs
-    // `CLONE_VM`, because otherwise the id is not in this thread's memory.
+    // `clone` stores the id at an address only if its `SETTID` flag is set. The word at the
+    // parent's address is in the parent's memory, which this thread shares only with `CLONE_VM`.
     let locations = [
         (CLONE_PARENT_SETTID | CLONE_VM, parent_tid_address),
         (CLONE_CHILD_SETTID, child_tid_address),

@@ -53,8 +53,9 @@ impl Permutation {
         let invert = |map: &BTreeMap<_, _>| map.iter().map(|(from, to)| (*to, *from)).collect();
         let to_real: BTreeMap<_, _> = invert(&to_visible);
 
-        // Suppose that the real id 7 is visible as 5. The kernel may give 5 to a new process, which
-        // cannot be shown as 5 too. Show it as 7, which no other process is shown as.
+        // Suppose that the real id 7 is visible as 5. The kernel may give 5 to a new process, but
+        // that visible id is *taken*. Show the process as 7, which is *unused* as a visible id.
+        // Both maps have the same size, so there is one unused id for each taken one.
         let taken_ids = to_real.keys().filter(|id| !to_visible.contains_key(id));
         let unused_ids = to_visible.keys().filter(|id| !to_real.contains_key(id));
         let substitutes = Vec::from_iter(taken_ids.copied().zip(unused_ids.copied()));

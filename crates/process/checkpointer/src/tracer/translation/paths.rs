@@ -43,11 +43,12 @@ pub(crate) fn map_proc_path(
 /// that the restored job knows (`visible`) instead of the kernel's. Returns the call's result, or
 /// `None` if the kernel should execute the call.
 pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
-    let call = arch::to_portable(call);
-    if call.number != SYS_readlinkat {
+    // `to_portable` rewrites `readlink` as `readlinkat`.
+    let portable = arch::to_portable(call);
+    if portable.number != SYS_readlinkat {
         return None;
     }
-    let [_, link, buffer, capacity, ..] = call.arguments;
+    let [_, link, buffer, capacity, ..] = portable.arguments;
     let pid = visible(tracee.pid);
     let target = match tracee.read_path(link).ok()?.to_str()? {
         "/proc/self" => pid.to_string(),
@@ -61,17 +62,18 @@ pub(super) fn emulate(tracee: Tracee, call: &Syscall) -> Option<i64> {
 }
 
 /// Converts the process ids in the `/proc` path of a `call` that is about to start, from those that
-/// the restored job knows to the kernel's. `executable` is the program that the calling process
-/// runs.
+/// the restored job knows to the kernel's. Also redirects an `open` or `execve` of the process's
+/// own `exe` link to `executable`, the program that it runs, if that link is wrong.
 pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io::Result<()> {
     let Translated {
         tracee, original, ..
     } = *call;
     let policy = syscall_table::policy(original.number);
-    if !policy.ids.contains(&Id::InPath) {
+    let may_have_id_in_path = policy.ids.contains(&Id::InPath);
+    if !may_have_id_in_path {
         return Ok(());
     }
-    // The indexes of the arguments that hold the path and its directory.
+    // Such a call has one path. These are the indexes of its argument and of its directory's.
     let positions = policy.paths[0];
     // The kernel reports an unreadable path itself.
     let Ok(path) = tracee.read_path(original.arguments[positions.path]) else {
@@ -79,8 +81,8 @@ pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io
     };
     let mut converted = real_path(tracee, positions.directory_in(&original.arguments), &path);
 
-    // If the restore could not set this process's `exe` link, the link leads to another program.
-    // Open or execute the right one through its path instead.
+    // If the restore could not set this process's `exe` link, the link leads to the program of the
+    // job's first process. `to_portable` rewrites `open` as `openat`.
     let opens_file = matches!(arch::to_portable(&original).number, SYS_execve | SYS_openat);
     if executable.has_wrong_link
         && opens_file
@@ -88,6 +90,8 @@ pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io
     {
         converted = executable.path.clone().into();
     }
+
+    // Pass a converted copy, so that the program's own memory stays unchanged.
     if converted != path {
         let terminated = [converted.as_os_str().as_bytes(), &[0]].concat();
         call.point_argument_to(positions.path, &terminated[..])?;
@@ -109,6 +113,7 @@ fn real_path(tracee: Tracee, directory: c_int, path: &Path) -> PathBuf {
     } else {
         std::fs::read_link(format!("/proc/{}/fd/{directory}", tracee.tid))
     };
+    // With an empty or unknown start, `map_proc_path` converts only an absolute path.
     map_proc_path(&start.unwrap_or_default(), path, real)
 }
 

@@ -1,7 +1,8 @@
 //! New objects and hard links.
 //!
 //! The *occupant* of a directory entry is the object that it refers to. A *grant* lets the program
-//! write a file on the *fast path*, without a request to the recorder.
+//! write a file on the *fast path*, without a request to the recorder. To *reserve* an object
+//! excludes other requests that change it. The *epoch* is the time since the last checkpoint.
 
 use std::fs::File;
 
@@ -26,7 +27,8 @@ impl Recorder {
         requested: &Entry,
         creation: Creation,
     ) -> Result<Outcome> {
-        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+        let parent_id = requested.stat.id;
+        let _parent_reservation = self.reservations.reserve(parent_id);
 
         // Without `O_EXCL`, `open` accepts a file that has appeared meanwhile, and may truncate it.
         // Such a call is retried below, so that it is handled as the `open` of an existing file.
@@ -34,7 +36,8 @@ impl Recorder {
 
         let entry = self.examine_entry(caller, requested)?;
         let Some(entry) = entry.filter(|it| !self.shared_paths.contains(&it.location)) else {
-            // The path is never rolled back, so the creation needs no record.
+            // The entry cannot be examined, or is never rolled back (as with `--shared`), so the
+            // creation needs no record.
             return Ok(match Stat::at(&requested.directory, &requested.name) {
                 Ok(Some(_)) if accepts_existing => Outcome::Retry,
                 _ => Outcome::Proceed,
@@ -66,6 +69,7 @@ impl Recorder {
         self.announce_new_occupant(entry)?;
         self.wait_before_entry_changes(&[entry])?;
 
+        // `result` is `None` if the thread has died. `was_changed` then inspects the entry.
         let result = caller.execute();
         if let Some(created) = entry.look_up()
             && entry.was_changed(result)
@@ -76,6 +80,7 @@ impl Recorder {
         } else {
             // Nothing was created, so record that the entry is still unused.
             self.record_occupant(entry, None);
+            // The call is retried if it has failed for lack of space that backups occupy.
             self.proceed_unless_disk_full(result)
         }
     }
@@ -90,7 +95,8 @@ impl Recorder {
     ) -> Result<()> {
         let _reservation = self.reservations.reserve(created.id);
         // The inode may be reused from a deleted file, whose grant must not apply to this one.
-        let revoked_slot = self.revoke_grant(created.id);
+        let revocation = self.revoke_grant(created.id);
+
         let version = match creation {
             // `open` creates an empty file, so any bytes in it are those of another process.
             Creation::Open(_) => created.version.with_size(0),
@@ -104,7 +110,8 @@ impl Recorder {
             .inventory_changes
             .on_changed(&self.scratch_space, &entry.location, Role::Created);
 
-        // If the inode is reused, the filter for the deleted file's repeated appends must go too.
+        // After a rollback, appends that a file already has are dropped. If that applied to a
+        // deleted file with this inode, it must not apply to the new one.
         state.shared_logs.forget(created.id);
         drop(state);
         self.record_occupant(entry, Some(created.id));
@@ -112,7 +119,7 @@ impl Recorder {
         let file_system = self.file_system(entry.parent, &entry.parent_stat);
         // If the revocation has failed, the file gets no grant, and its first write is a request.
         if let Creation::Open(open_flags) = creation
-            && let Ok(revoked_slot) = revoked_slot
+            && let Ok(revoked_slot) = revocation
         {
             self.try_grant_new_file(revoked_slot, created, open_flags, file_system)?;
         }
@@ -134,7 +141,8 @@ impl Recorder {
             return Ok(());
         }
 
-        // Leave such a file to its first write request, which sets up the check for rejections.
+        // A file server may reject writes only when they are flushed, for lack of space. A grant
+        // then needs a descriptor that reports this, which the first write request will open.
         if self.may_reject_writes_later(device, file_system) {
             return Ok(());
         }
@@ -156,19 +164,23 @@ impl Recorder {
     ) -> Result<Outcome> {
         let stat = Stat::of(file).context(INSPECT)?;
         let Some(node) = self.find_or_add_node(caller, file, &stat)? else {
-            // The file is not known under any name, as with `O_TMPFILE`.
+            // The file is not known under any name, as with `O_TMPFILE`, so treat it as created.
             return self.link_unnamed(caller, stat.id, requested);
         };
-        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+        let parent_id = requested.stat.id;
+        let _parent_reservation = self.reservations.reserve(parent_id);
         let entry = self.examine_entry(caller, requested)?;
         let Some(entry) = entry.filter(|it| it.occupant.is_none()) else {
-            // No record is needed: the directory is never rolled back, or the call will fail.
+            // No record is needed. Either `examine_entry` has returned `None`, because the entry is
+            // never rolled back or cannot be examined, or the call will fail with `EEXIST`.
             return Ok(Outcome::Proceed);
         };
 
-        // `link` will advance the file's status change time, and so erase any trace that another
-        // writer has left there.
+        // `link` will advance the file's status change time, so first check that time for traces of
+        // another writer.
         self.check_status_time(&stat);
+
+        // Record the directory's original state, and that the entry is about to be created.
         self.record_state_before_change(&entry)?;
         self.announce_new_occupant(&entry)?;
 
@@ -179,6 +191,7 @@ impl Recorder {
         }
         self.wait_before_entry_changes(&[&entry])?;
 
+        // Read the file's existing name now, because the new link will become its current one.
         let source = self.state().changes.location(node);
         let result = caller.execute();
         if entry.was_changed(result) {
@@ -209,8 +222,8 @@ impl Recorder {
     /// Notes for the next checkpoint that file `id`, whose name is `source`, now also has the hard
     /// link `link`.
     ///
-    /// Names in scratch space (temporary or host-local directories) need extra care, because a
-    /// restore may have to re-create them.
+    /// If either name is in scratch space (temporary or host-local directories), a restore may have
+    /// to re-create it. This then also notes `source`, and which name is outside scratch space.
     fn on_linked(&self, id: FileId, source: Option<&Location>, link: &Location) {
         let names = source.into_iter().chain([link]);
         let (scratch_names, permanent_names): (Vec<_>, Vec<_>) =

@@ -1,7 +1,9 @@
 //! Deletions, and the backups of the old objects that they remove.
 //!
 //! The *victim* is the object that loses a name. It is *old* if it predates the epoch (the time
-//! since the last checkpoint), so that a rollback must bring it back.
+//! since the last checkpoint), so that a rollback must bring it back. The *occupant* of a
+//! directory entry is the object that it refers to. To *reserve* an object excludes other requests
+//! that change it. On the *fast path*, a *grant* lets the program write a file without a request.
 
 use std::ffi::OsStr;
 use std::os::fd::AsFd as _;
@@ -129,7 +131,10 @@ impl Recorder {
         requested: &Entry,
         has_right_kind: fn(&Stat) -> bool,
     ) -> Result<Outcome> {
-        let _parent_reservation = self.reservations.reserve(requested.stat.id);
+        let parent_id = requested.stat.id;
+        let _parent_reservation = self.reservations.reserve(parent_id);
+
+        // `examine_entry` returns `None` if the entry is never rolled back, or cannot be examined.
         if let Some(entry) = self.examine_entry(caller, requested)?
             && let Some(victim) = entry.occupant.filter(has_right_kind)
             && !self.shared_paths.contains(&entry.location)
@@ -153,6 +158,7 @@ impl Recorder {
         let _victim_reservation =
             (victim.id != entry.parent_stat.id).then(|| self.reservations.reserve(victim.id));
 
+        // Record the directory's original state and the victim. Name a backup if one is needed.
         let occupant = self.record_state_before_change(entry)?;
         let backup = self.prepare_deletion(entry, victim)?;
         let deletion = Deletion {
@@ -161,7 +167,8 @@ impl Recorder {
             backup: backup.as_ref(),
         };
 
-        // Record the intended change, and wait until the log permits it.
+        // Record the intended change, and wait until the log permits it. For an old victim, the
+        // record must be durable first, unless the name of its backup has the same information.
         self.announce_entry_change(entry);
         if deletion.needs_sync() {
             self.journal.require_sync();
@@ -172,6 +179,7 @@ impl Recorder {
         let result = if self.try_delete_directly(caller, entry, victim, deletion)? {
             Some(0)
         } else {
+            // Let the thread make its call. After an error, withdraw the announced change.
             let record_as_unchanged = || self.record_occupant(entry, Some(victim.id));
             self.execute_with_backup(caller, entry, backup)
                 .inspect_err(|_| record_as_unchanged())?
@@ -221,6 +229,7 @@ impl Recorder {
         entry: &ReservedEntry<'a>,
         victim: &Stat,
     ) -> Result<Option<BackupName<'a>>> {
+        // This is `Some` if the victim had a grant.
         let revoked_slot = self.revoke_grant(victim.id)?;
         let state = self.state();
         let changes = &state.changes;
@@ -228,10 +237,13 @@ impl Recorder {
             return Ok(None);
         };
 
-        // A rollback deletes a newly created file anyway, and a forfeited epoch has no rollback.
+        // A rollback deletes a newly created file anyway. An epoch that is forfeited, for lack of
+        // disk space, has no rollback.
         if node.is_new() || changes.is_forfeited {
             return Ok(None);
         }
+
+        // Collect the victim's other known hard links while the state is locked.
         let names = node
             .names
             .iter()
@@ -248,7 +260,8 @@ impl Recorder {
 
         // A file needs no backup if another of its names keeps it alive for a rollback. This
         // matters to programs that publish a file with `link` and `unlink`, because a backup would
-        // raise the link count that they see.
+        // raise the link count that they see. Names in scratch space can be lost with the host, and
+        // `--shared` paths are never rolled back, so neither counts.
         let preserves_file = |other: &Location| {
             !self.scratch_space.is_scratch(other)
                 && !self.shared_paths.contains(other)

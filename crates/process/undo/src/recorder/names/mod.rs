@@ -4,6 +4,11 @@
 //! of its own if the directory is new or listed, if the job has changed the name before, or if the
 //! name of a [backup](crate::backup::BackupName) records it. Moving or linking an old object always
 //! needs a sync.
+//!
+//! The undo log is *lazy* (has a lazy lease) while changes may precede the sync of their records.
+//! To *announce* a change is to record it before it happens. The *change set* has a *node* for each
+//! object that the job has touched in this *epoch*, the time since the last checkpoint. To
+//! *reserve* a directory excludes other requests that change it.
 
 mod create;
 mod delete;
@@ -90,7 +95,8 @@ impl Recorder {
     /// Returns the current metadata of the directory that contains the entry `requested`. The
     /// caller must have reserved that directory, so that no other thread of the job changes it.
     fn current_parent_stat(&self, requested: &Entry) -> io::Result<Stat> {
-        // This was read before the reservation, so another thread may have made it stale.
+        // `requested.stat` describes the directory, not the entry. It was read before the
+        // reservation, so another thread may have made it stale.
         let cached = requested.stat;
 
         // The change set has the size and times after the job's latest change. If they are still
@@ -127,6 +133,7 @@ impl Recorder {
             return Ok(None);
         };
         let Some(parent_node) = self.find_or_add_node(caller, parent, &parent_stat)? else {
+            // The directory is deleted, belongs to the kernel, or is visible only in a container.
             return Ok(None);
         };
 
@@ -180,10 +187,11 @@ impl Recorder {
             return Ok(Occupant::Absent);
         };
 
-        // The call will advance the occupant's status change time, and so erase any trace that
-        // another writer has left there.
+        // The call will advance the occupant's status change time, so first check that time for
+        // traces of another writer.
         self.check_status_time(&occupant);
 
+        // Record the occupant under this name, unless the change set already has its node there.
         let state = &mut *self.state();
         let recorded = state.changes.entry_state(entry.parent_node, entry.name);
         let is_occupant_recorded =
@@ -211,7 +219,8 @@ impl Recorder {
     ///
     /// A rollback must know what the entry referred to before (invariant 1). The change therefore
     /// waits for a sync, unless the log already has that information: from a complete listing of
-    /// the parent directory, or from an earlier change to the entry.
+    /// the parent directory, or from an earlier change to the entry. This also logs such a listing
+    /// once that pays off.
     fn announce_new_occupant(&self, entry: &ReservedEntry<'_>) -> Result<()> {
         let state = self.state();
         let parent = &state.changes[entry.parent_node];
@@ -227,7 +236,8 @@ impl Recorder {
             !parent.sharing.is_contended && syncs_so_far >= listing_cost_in_syncs;
         drop(state);
 
-        // A listing helps only in lazy mode, where changes may precede the sync of their records.
+        // A listing helps only while the log is lazy, and only later changes: this one still needs
+        // the sync below, which makes the listing durable too.
         if !is_already_logged && is_worth_listing && self.journal.is_lazy() {
             self.record_listing(entry)?;
         }
@@ -285,8 +295,7 @@ impl Recorder {
         }
     }
 
-    /// Waits until the log is durable enough for the announced changes to `entries` to
-    /// start.
+    /// Waits until the log is durable enough for the announced changes to `entries` to start.
     ///
     /// # Errors
     /// [`Error::Busy`] if another process has changed one of the entries during a sync.

@@ -1,7 +1,8 @@
 //! Renames and exchanges.
 //!
 //! The *occupant* of a directory entry is the object that it refers to. A *victim* is an occupant
-//! that a rename replaces. The *epoch* is the time since the last checkpoint.
+//! that a rename replaces. The *epoch* is the time since the last checkpoint. To *reserve* an
+//! object excludes other requests that change it.
 
 use std::fs;
 use std::sync::Arc;
@@ -57,14 +58,17 @@ impl Recorder {
     pub(in crate::recorder) fn rename(
         &self,
         caller: &mut dyn Caller,
-        from: &Entry,
-        to: &Entry,
+        requested_from: &Entry,
+        requested_to: &Entry,
         flags: c_uint,
     ) -> Result<Outcome> {
-        let _parent_reservations = self.reservations.reserve_both([from.stat.id, to.stat.id]);
+        let parent_ids = [requested_from.stat.id, requested_to.stat.id];
+        let _parent_reservations = self.reservations.reserve_both(parent_ids);
+
+        // `examine_entry` returns `None` if the entry is never rolled back, or cannot be examined.
         let (Some(from), Some(to)) = (
-            self.examine_entry(caller, from)?,
-            self.examine_entry(caller, to)?,
+            self.examine_entry(caller, requested_from)?,
+            self.examine_entry(caller, requested_to)?,
         ) else {
             return Ok(Outcome::Proceed);
         };
@@ -82,7 +86,7 @@ impl Recorder {
             return Ok(Outcome::failure(EBUSY));
         }
 
-        // Shared paths are never rolled back.
+        // The paths that the user has declared with `--shared` are never rolled back.
         if self.shared_paths.contains(&from.location) && self.shared_paths.contains(&to.location) {
             return Ok(Outcome::Proceed);
         }
@@ -129,6 +133,7 @@ impl Recorder {
         let changes_other_paths = effect.changes_other_paths(moved);
         let _rename_lock = changes_other_paths.then(|| self.rename_lock.write());
 
+        // Create the victim's backup, if it needs one, and let the thread make its call.
         let executed = self.execute_with_backup(caller, to, victim_backup);
         let is_renamed = matches!(executed, Ok(result) if to.was_changed(result));
         if !is_renamed {
@@ -138,8 +143,8 @@ impl Recorder {
         }
         self.confirm_rename(from, to, moved, effect);
 
-        // The host must know if the job's working directory has moved. That takes a source outside
-        // that directory, and only such locations are absolute.
+        // If the rename may have moved the job's working directory, store its current path with the
+        // job. That takes a `from` outside that directory, and only such locations are absolute.
         let may_move_working_directory = changes_other_paths && from.location.path().has_root();
         if may_move_working_directory && let Some(working_directory) = self.root.path() {
             self.host.set_directory(&working_directory)?;
@@ -156,8 +161,9 @@ impl Recorder {
         moved: &Stat,
         effect: Effect,
     ) -> Result<Option<BackupName<'a>>> {
-        let source = self.record_state_before_change(from)?;
-        let target = self.record_state_before_change(to)?;
+        // Record the original state of both directories, and the occupants of both entries.
+        let from_occupant = self.record_state_before_change(from)?;
+        let to_occupant = self.record_state_before_change(to)?;
         let victim_backup = match effect {
             Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
             Effect::Move | Effect::Exchange(_) => None,
@@ -170,17 +176,20 @@ impl Recorder {
             self.back_up_tree(&from.location)?;
         }
 
+        // Record that `to` is about to get a new occupant, and `from` is about to lose its own.
         self.announce_new_occupant(to)?;
         self.announce_entry_change(from);
 
         // A rollback must put back each object that predates the epoch, so the records of where it
-        // was must be durable first. For the target, the name of its backup can record that too.
+        // was must be durable first. For a victim, the name of its backup can record that too.
+        // The move of a directory and an exchange always need the sync, since they can change the
+        // paths of other objects.
         let is_recorded_by_backup = victim_backup
             .as_ref()
             .is_some_and(BackupName::records_deletion);
-        let source_needs_record = source == Occupant::PredatesEpoch;
-        let target_needs_record = target == Occupant::PredatesEpoch && !is_recorded_by_backup;
-        if source_needs_record || target_needs_record || effect.changes_other_paths(moved) {
+        let from_needs_record = from_occupant == Occupant::PredatesEpoch;
+        let to_needs_record = to_occupant == Occupant::PredatesEpoch && !is_recorded_by_backup;
+        if from_needs_record || to_needs_record || effect.changes_other_paths(moved) {
             self.journal.require_sync();
         }
         Ok(victim_backup)
@@ -240,11 +249,14 @@ impl Recorder {
             }
 
             let mut state = self.state();
-            // A forfeited epoch is never rolled back, so it needs no backups at all.
+            // An epoch that is forfeited, for lack of disk space, is never rolled back.
             let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
             if is_new || state.changes.is_forfeited {
                 continue;
             }
+
+            // Record where the object is now. A rollback finds its backup by the identity, which is
+            // part of the backup's name.
             self.record(
                 &mut state,
                 Record::Found(stat.id, stat.kind(), Some(location)),
@@ -253,6 +265,7 @@ impl Recorder {
 
             let backup_name = BackupName::without_origin(stat.id).encode();
             let copy_into = |directory: &Arc<BackupDirectory>| {
+                // Count the disk space that a checkpoint will free.
                 directory.account_for(&stat);
                 // Prefer a copy, because programs such as `gzip` reject a file with several hard
                 // links. A file that has several already must keep sharing its inode with them.
@@ -266,6 +279,8 @@ impl Recorder {
             // `?` passes on a failure of the undo log. The result of the copy itself is ignored: it
             // matters only if the object is really lost, which the rollback then reports.
             let _copy_result = self.store_backup(top, stat.id.device, copy_into)?;
+
+            // A large tree has many records, so sync them before they overflow the log's buffer.
             self.journal.make_room_in_ring()?;
         }
         Ok(())

@@ -1,4 +1,13 @@
 //! The stages of a rollback that return directory entries to their state at the checkpoint.
+//!
+//! The *job* is the checkpointed program. An *object* (`NodeId`) is a file or directory in its undo
+//! log, and an *entry* (`Place`) is a name in a directory. An object's *visible names* are those
+//! that the job can see. Its *backups* are its names in hidden *backup directories*, which hold
+//! what the job has deleted.
+//!
+//! The *scan* has what the log records about each object (`changes`), and where the object is now
+//! (`found`). The *plan* lists the exceptions to undoing everything. [`Error::Busy`] means that
+//! another process has interfered, and restarts the rollback with a new scan.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +29,8 @@ impl Rollback<'_> {
     /// Calls `change` with the path of the directory entry. If the program has made the parent
     /// directory read-only, repeats the call with write permission added temporarily.
     ///
-    /// Fails with `ResourceBusy` if another process has moved the parent directory meanwhile.
+    /// Fails with `ResourceBusy`, which the callers convert to [`Error::Busy`], if another process
+    /// has moved the parent directory since the scan.
     fn change_entry(
         &self,
         entry: &Place,
@@ -29,6 +39,7 @@ impl Rollback<'_> {
         let Ok((directory, _)) = self.open(entry.directory) else {
             return Err(ErrorKind::ResourceBusy.into());
         };
+        // The descriptor's path in `/proc` stays valid even if the directory is moved now.
         let parent = procfs::path_of(&directory);
         let path = parent.join(&entry.name);
         match change(&path) {
@@ -40,9 +51,10 @@ impl Rollback<'_> {
     }
 
     /// Removes each directory entry that refers to another object than at the checkpoint, so that
-    /// the old objects can get their names back. Skips the entries that the plan keeps.
+    /// the old objects can get their names back. Skips the entries that the plan keeps, and renames
+    /// those that it sets aside.
     pub(super) fn remove_wrong_entries(&mut self) -> Result<()> {
-        // In reverse order, a directory is emptied before it is removed.
+        // The scan lists a directory before its entries, so the reverse order empties it first.
         for (entry, occupant) in std::mem::take(&mut self.scan.entries).into_iter().rev() {
             let location = self.scan.entry_location(&entry).ok_or(Error::Busy)?;
             if self.plan.entries_to_set_aside.contains(&entry) {
@@ -52,7 +64,7 @@ impl Rollback<'_> {
                     .set_aside(&location, |new_path| rename(&path, new_path))?;
                 continue;
             }
-            // All other objects of other processes stay.
+            // Any other occupant than a logged object (`Node`) is another process's, and stays.
             let Occupant::Node(id) = occupant else {
                 continue;
             };
@@ -65,10 +77,12 @@ impl Rollback<'_> {
     }
 
     /// Removes the directory entry at `location`, which refers to the object `id` but did not at
-    /// the checkpoint. If the object is still needed and has no other link, it is moved to a backup
+    /// the checkpoint. If the object existed then and has no other link, it is moved to a backup
     /// directory instead of being deleted, and later gets its old name back from there.
     fn remove_wrong_entry(&mut self, id: NodeId, entry: &Place, location: &Location) -> Result<()> {
+        // Wait until the undo log permits this host to change the job's files.
         self.context.journal.wait_before_change()?;
+
         let found = &self.scan.found[&id];
         let link_count = found.visible_names.len() + found.backups.len();
         let has_other_link = !found.stat.is_directory() && link_count > 1;
@@ -89,7 +103,8 @@ impl Rollback<'_> {
     }
 
     /// Deletes the directory entry at `location`, which refers to the object `id`. A directory
-    /// that is not empty stays, and is added to the plan's `kept_directories`.
+    /// that is not empty stays, and is added to the plan's `kept_directories`, so that the restored
+    /// program's repeated `mkdir` will succeed.
     fn delete_entry(&mut self, id: NodeId, entry: &Place, location: &Location) -> Result<()> {
         let stat = self.scan.found[&id].stat;
         let is_created_after_checkpoint = self.scan.changes[id].is_new();
@@ -97,7 +112,8 @@ impl Rollback<'_> {
             // Close the rollback's own descriptor of the file, if it holds one for a lock. NFS does
             // not delete an open file, but renames it to `.nfsXXXX`.
             self.plan.database_locks.remove(&id);
-            // Such a file has no backup, so make sure that no other process's data is lost.
+            // Such a file has no backup, so make sure that no other process's data is lost. If the
+            // plan keeps the file's contents, other writers are already known and accepted.
             if stat.is_file() && !self.plan.keeping_contents.contains(&id) {
                 self.check_safe_to_delete(id, location)?;
             }
@@ -129,6 +145,8 @@ impl Rollback<'_> {
             // Both checks need a descriptor.
             return Ok(());
         };
+        // This comes first because it also takes a kernel lease, if possible, which keeps new
+        // writers out during the comparison with the scanned size and modification time.
         let other_users = Users::of(&file);
         self.check_unchanged_since_scan(id, &file)?;
         // With `--on-conflict roll-back`, the user has accepted other writers.
@@ -149,10 +167,13 @@ impl Rollback<'_> {
     ) -> Result<Location> {
         let Context { root, journal, .. } = *self.context;
         let file_id = self.scan.changes[id].id.unwrap_or_default();
+        // The name encodes only the object's identity, by which a later scan recognizes it.
         let name = BackupName::without_origin(file_id).encode();
         let device = self.scan.found[&entry.directory].stat.id.device;
 
-        // `store` chooses or creates the backup directory, and returns the closure's own result.
+        // `staging` has the rollback's own backup directories. `store` calls the closure with one
+        // after another, creating them as needed, until it does not fail with `EXDEV`. The outer
+        // error is a failure of the undo log, and `move_result` is the result of the move.
         let move_result = self
             .staging
             .store(root, journal, location, device, |directory| {
@@ -172,8 +193,8 @@ impl Rollback<'_> {
     /// Gives the objects that existed at the checkpoint their names from that time. Walks the tree
     /// from the top down, so that each directory is back in place before its entries are restored.
     pub(super) fn restore_entries(&mut self) -> Result<()> {
-        // The walk starts at the job's directory and at `/`. It follows the old names, and so would
-        // miss the directories that keep their present names. Start at those too.
+        // The walk starts at the job's working directory and at `/`. It follows the old names, and
+        // so would miss the directories that keep their present names. Start at those too.
         let has_visible_name = |id: &NodeId| {
             self.scan
                 .found
@@ -231,10 +252,13 @@ impl Rollback<'_> {
     /// names.
     fn recreate_entry(&mut self, id: NodeId, entry: Place) -> Result<()> {
         let root = self.context.root;
+        // Wait until the undo log permits this host to change the job's files.
         self.context.journal.wait_before_change()?;
+
         let result = if let Some(backup) = self.scan.found[&id].backups.last() {
             self.change_entry(&entry, |path| rename_or_copy(&root.resolve(backup), path))
         } else {
+            // `open` verifies that the object still has this name.
             let (_, other_name) = self.open(id)?;
             self.change_entry(&entry, |path| {
                 fs::hard_link(root.resolve(&other_name), path)
@@ -250,6 +274,7 @@ impl Rollback<'_> {
         let new_stat = location.and_then(|location| root.stat(&location).ok().flatten());
         if let Some(found) = self.scan.found.get_mut(&id) {
             found.stat = new_stat.unwrap_or(found.stat);
+            // This removes the backup that was moved. After a hard link, the list is empty anyway.
             found.backups.pop();
             found.visible_names.push(entry);
         }

@@ -2,7 +2,17 @@
 //!
 //! Contents are restored first. All entries that differ from the checkpoint are then vacated, by
 //! deleting new objects and moving old ones among the backups. Finally, the old objects return to
-//! their names. A scan can continue from any state in between (invariant 5).
+//! their names. After an interruption, a new attempt can continue from any state in between.
+//!
+//! The *job* is the checkpointed program. An *object* is a file or directory in its undo log
+//! (`journal`). It is *new* if the job has created it after the checkpoint, and *old* otherwise.
+//! Its *node* is what the log records about it. The node's `claim` is the state from the checkpoint
+//! that was saved before the job's first change. A *version* is a size and timestamps. *Backups*
+//! are deleted objects and overwritten bytes in hidden *backup directories*.
+//!
+//! The *scan* has the nodes (`changes`), and the present state of their objects (`found`). The
+//! *plan* lists the exceptions to undoing everything. The log's *lease* is a recorded period in
+//! which this host may change the job's files. `wait_before_change` renews it if necessary.
 
 mod entries;
 
@@ -43,7 +53,7 @@ struct Rollback<'a> {
     /// Follows the objects as the rollback moves them.
     scan: Scan,
     plan: Plan,
-    /// Holds old objects that are on their way back.
+    /// Temporary backup directories, which hold old objects until their names are free.
     staging: Backups,
     copies: ConflictCopies<'a>,
 }
@@ -86,7 +96,7 @@ pub(super) fn apply(context: &Context<'_>, scan: Scan, plan: Plan) -> Result<App
         staging_directories: staging
             .all()
             .iter()
-            .map(|staging| staging.location.clone())
+            .map(|directory| directory.location.clone())
             .collect(),
     })
 }
@@ -134,6 +144,7 @@ impl Rollback<'_> {
         } else {
             OFlags::NOFOLLOW
         };
+        // This is the free function `access::open`, a wrapper of `open(2)`.
         if let Ok(file) = open(&self.context.root.resolve(&location), OFlags::PATH | flags)
             && Stat::identify(&file).is_ok_and(|stat| stat.id.inode == expected.id.inode)
         {
@@ -146,7 +157,8 @@ impl Rollback<'_> {
     /// directory where the user can find it.
     fn salvage_discarded_data(&mut self) -> Result<()> {
         let root = self.context.root;
-        // These files exist only in a backup directory, and would be deleted with it.
+        // These files cannot return to their old names (`keeping_name`), and exist only in a backup
+        // directory, with which they would be deleted.
         let mut nameless_files = self.plan.keeping_name.clone();
         nameless_files.retain(|id| self.scan.is_file_without_visible_name(*id));
         // The rollback deletes or overwrites bytes of an unknown author in these files.
@@ -156,11 +168,14 @@ impl Rollback<'_> {
         for &id in doubtful_files.union(&nameless_files) {
             let (file, location) = self.open(id)?;
             let ranges = if nameless_files.contains(&id) {
-                Ok(RangeSet::from(0..u64::MAX))
+                let whole_file = RangeSet::from(0..u64::MAX);
+                Ok(whole_file)
             } else {
+                // Copy only the bytes that the job is not known to have written.
                 let size = self.scan.found[&id].stat.version.size;
                 unattributed_bytes(root, &self.scan.changes[id], &file, size)
             };
+            // The copy is named after the file's path at the checkpoint, if it had one.
             let name = self.scan.changes.old_location(id).unwrap_or(location);
             let result = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
             result.context(format_args!("preserve {}", root.describe(&name)))?;
@@ -193,9 +208,9 @@ impl Rollback<'_> {
     /// attempt therefore does not mistake these changes for those of another process.
     fn log_objects_to_restore(&self) -> Result<BTreeSet<NodeId>> {
         let journal = self.context.journal;
-        // Log that this process starts to change files. `None` permits no change before its record
-        // is durable.
-        journal.renew_lease(None);
+        // Take the log's lease. It is not lazy: no change may precede the sync of its record.
+        let lazy_since = None;
+        journal.renew_lease(lazy_since);
 
         let mut objects = BTreeSet::new();
         for (&id, found) in &self.scan.found {
@@ -219,14 +234,16 @@ impl Rollback<'_> {
     /// if the plan keeps them, or if that would lose the changes of another process.
     fn may_restore_contents(&self, id: NodeId) -> bool {
         let is_changed_by_other = self.scan.author(id) == Author::Other;
-        // The other process's data survives in a copy, or is appended again afterwards.
+        // The other process's data survives in a copy (`--on-conflict roll-back`), or consists of
+        // Plurix's own messages on the job's output, which are appended again afterwards.
         let is_data_preserved = self.plan.forced_rollbacks.contains(&id)
             || self.plan.messages_to_append.contains_key(&id);
         if self.plan.keeping_contents.contains(&id) {
             return false;
         }
         if is_changed_by_other && !is_data_preserved {
-            // The plan must have kept every regular file of this kind.
+            // Only other objects, such as a directory with another process's entries, get here. For
+            // a regular file, the plan must have kept the contents or preserved the data.
             let is_file = self.scan.found[&id].stat.is_file();
             assert!(!is_file, "invariant 3: the plan discards foreign data");
             return false;
@@ -235,7 +252,7 @@ impl Rollback<'_> {
     }
 
     /// Logs the `present` size and times of the file `id`, and that the rollback starts to return
-    /// it to `old_size` bytes.
+    /// it to `old_size` bytes. A later attempt thus knows which states this one can have left.
     fn log_start_of_undo(&self, id: FileId, present: Version, old_size: u64) -> Result<()> {
         // Only tests enable this deliberate bug.
         if Mutant::UnrecordedRollback.is_active() {
@@ -249,6 +266,7 @@ impl Rollback<'_> {
         let journal = self.context.journal;
         journal.append(&Record::Object(id, Event::Changed(present)));
         journal.append(&Record::Object(id, Event::Changing(undo)));
+        // Records wait in a bounded ring buffer, and the caller logs these for every object.
         journal.make_room_in_ring()?;
         Ok(())
     }
@@ -270,8 +288,11 @@ impl Rollback<'_> {
         let node = &self.scan.changes[id];
         let stat = self.scan.found[&id].stat;
         let Some(old_state) = &node.claim else {
+            // The object is new or unchanged.
             return Ok(());
         };
+        // The record of a write (`access`) may have been lost with the job's host. Another size, or
+        // old bytes that were saved before being overwritten, also indicate a write.
         let is_written = node.access != Access::None
             || stat.version.size != old_state.version.size
             || !old_state.contents.is_empty();
@@ -282,7 +303,9 @@ impl Rollback<'_> {
     }
 
     /// Gives the regular file `id` the size and modification time of `old`, and its `old_bytes`
-    /// from the checkpoint. Fails with [`Error::Busy`] if another process has just written it.
+    /// from the checkpoint, and logs the result. If the file is the job's standard output or error
+    /// and had messages of Plurix after that size, appends them again instead of setting the time.
+    /// Fails with [`Error::Busy`] if another process has just written the file.
     fn rewrite_file(&self, id: NodeId, old: Version, old_bytes: &BeforeImage) -> Result<()> {
         let Context { root, journal, .. } = *self.context;
         let present_id = self.scan.found[&id].stat.id;
@@ -292,7 +315,7 @@ impl Rollback<'_> {
 
         file.set_len(old.size).map_err(fail)?;
         // If the file is the job's standard output or error, the stream's offset must not stay past
-        // the end, and Plurix's own messages, which the truncation has cut off, are appended again.
+        // the new end.
         root.rewind_outputs(present_id, old.size).map_err(fail)?;
         self.write_old_bytes(&file, &location, old_bytes)?;
         match self.plan.messages_to_append.get(&id) {
@@ -303,6 +326,7 @@ impl Rollback<'_> {
         // Log the resulting size and times, by which a later attempt detects other writers. The
         // mutant is a deliberate bug that only tests enable.
         if !Mutant::UnrecordedRollback.is_active() {
+            // This can differ from `present_id` on another host, or if the file is a copy.
             let logged_id = self.scan.changes[id].id.unwrap_or_default();
             let version = Stat::of(&file).map_err(fail)?.version;
             journal.append(&Record::Object(logged_id, Event::Changed(version)));
@@ -314,6 +338,8 @@ impl Rollback<'_> {
     /// is still safe to overwrite. `location` names the file in errors.
     fn reopen_for_undo(&self, id: NodeId, handle: &File, location: &Location) -> Result<File> {
         let reopen = |access| open_as_owner(&procfs::path_of(handle), access);
+        // `write_old_bytes` reads the file to compare it with the saved bytes. If there are none,
+        // the file is only truncated, for which write access suffices.
         let file = reopen(OFlags::RDWR)
             .or_else(|_| reopen(OFlags::WRONLY))
             .map_err(|error| self.failure(location, error))?;
@@ -333,6 +359,7 @@ impl Rollback<'_> {
         let fail = |error| self.failure(location, error);
         let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let mut reader = Reader::new(root);
+        // An extent is a byte range of the file, with the place where its old bytes are saved.
         for extent in old.extents() {
             // Restore a hole by punching it. If the file system cannot, the loop below writes
             // zeros.
@@ -345,6 +372,7 @@ impl Rollback<'_> {
                 let changed_ranges = old.differences(root, file, &part).map_err(fail)?;
                 // Check before each part that this host may still change the job's files.
                 journal.wait_before_change()?;
+                // Copy the saved bytes of each range in which the file now differs from them.
                 for old_extent in changed_ranges.iter().flat_map(|range| old.within(range)) {
                     let bytes = reader.read(&old_extent).map_err(fail)?;
                     file.write_all_at(bytes, old_extent.range.start)
@@ -369,6 +397,8 @@ impl Rollback<'_> {
         let mut unsynced = Unsynced::default();
         let mut failed_files = Vec::new();
         let mut first_error = None;
+        // A directory usually precedes its entries, and its old mode may deny access to them, so
+        // use the reverse order.
         for (id, found) in self.scan.found.iter().rev() {
             let node = &self.scan.changes[*id];
             // An object without a saved state from the checkpoint is new or unchanged.
@@ -384,8 +414,9 @@ impl Rollback<'_> {
             }
             journal.wait_before_change()?;
 
+            // Restore the attributes if the job has set them, or if a write has cleared the
+            // set-user-ID or set-group-ID bit.
             let has_old_contents = restored_contents.contains(id);
-            // A write clears the set-user-ID and set-group-ID bits without a call to `chmod`.
             let has_lost_set_id_bits =
                 has_old_contents && old_state.attributes.has_lost_privileges(&found.stat);
             if (node.has_new_attributes || has_lost_set_id_bits)
@@ -394,13 +425,17 @@ impl Rollback<'_> {
                 failed_files.push(root.describe(&self.scan.name_for_user(*id, &location)));
                 first_error.get_or_insert(error);
             }
-            // A rewritten file has got its time together with its contents.
+
+            // Restore the modification time, unless `rewrite_file` has handled it, as it does for
+            // each regular file that the job has written.
             let is_rewritten = |stat: Stat| stat.is_file() && node.access != Access::None;
             if has_old_contents && Stat::of(&file).is_ok_and(|stat| !is_rewritten(stat)) {
                 set_times(&file, None, Some(old_state.version.modified));
             }
             unsynced.add(&root.resolve(&location));
         }
+
+        // Show a single warning for all failures.
         if let (Some(files), Some(error)) = (name_first(&failed_files), first_error) {
             host.warn(format!(
                 "cannot restore the owner or the attributes of {files}: {error}"

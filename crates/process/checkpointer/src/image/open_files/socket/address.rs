@@ -53,10 +53,11 @@ impl Address {
             // An abstract name starts with a NUL byte, and a path ends with one.
             (AF_UNIX, [0, name @ ..]) => Self::Abstract(name.to_vec()),
             (AF_UNIX, [path @ .., 0]) => Self::Path(OsString::from_vec(path.to_vec())),
-            // The port directly follows the family, at the start of `rest`. The IP address comes
-            // next, at byte 4, or in IPv6 after a flow label, at byte 8.
+            // `parse_inet` takes slices that start at the IP address and at the port. The port
+            // starts `rest`. The IP address is at byte 4, or in IPv6, after a flow label, at 8.
             (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[4..], rest)),
             (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[8..], rest)),
+            // `word` reads a 32-bit word by its index.
             (AF_NETLINK, _) => Self::Netlink {
                 port: word(bytes, 1),
                 groups: word(bytes, 2),

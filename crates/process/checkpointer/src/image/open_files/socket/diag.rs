@@ -1,4 +1,7 @@
 //! Queries to `sock_diag(7)`, which shows peers and sockets that have no descriptor.
+//!
+//! Messages are read with `word(bytes, index)`, which returns the 32-bit word at `index`, or 0
+//! beyond the end.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -52,20 +55,20 @@ pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
     const ANY_STATE: u32 = !0;
     const NO_COOKIE: u32 = !0;
 
-    // The request is a `unix_diag_req`, with a bit for each wanted attribute.
-    let shown = 1 << VFS | 1 << PEER | 1 << ICONS | 1 << RQLEN;
+    // The request is a `unix_diag_req`, in which the mask has a bit for each wanted attribute.
+    let attribute_mask = 1 << VFS | 1 << PEER | 1 << ICONS | 1 << RQLEN;
     let request = [
         AF_UNIX as u32,
         ANY_STATE,
         inode,
-        shown,
+        attribute_mask,
         NO_COOKIE,
         NO_COOKIE,
     ];
-    let replies = query(0, &request);
+    let replies = query(0, &request).or_else(|error| unavailable("unix_diag", &error))?;
 
     // The only reply is a `unix_diag_msg`, whose third byte is the state. Attributes follow it.
-    let reply = &replies.or_else(|error| unavailable("unix_diag", &error))?[0];
+    let reply = &replies[0];
     let values = attributes(&reply[MESSAGE_BYTES..]);
     let clients = values.get(&ICONS).into_iter().flat_map(|it| it.chunks(4));
     Ok(UnixStatus {
@@ -136,6 +139,7 @@ pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
         let replies = replies.or_else(|error| unavailable("tcp_diag or udp_diag", &error))?;
         sockets.extend(replies.iter().map(|reply| InetStatus::parse(family, reply)));
     }
+    // The replies may include other ports: for example, the port 0 selects every socket.
     sockets.retain(|socket| socket.name.port() == port);
     Ok(sockets)
 }

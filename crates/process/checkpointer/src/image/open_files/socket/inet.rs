@@ -1,5 +1,8 @@
 //! Binding TCP and UDP sockets. The job shares the host's ports, which may still be in use after a
 //! failure, and another host has other IP addresses.
+//!
+//! The *job* is the tree of processes that is checkpointed. An *endpoint* is the saved state of one
+//! socket, its *name* is its local address, and its *class* is its family, type and protocol.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -38,10 +41,12 @@ impl Class {
             SocketAddr::V4(_) => self.family,
         };
         let socket = Self { family, ..self }.open()?;
+
         let is_tcp = self.kind == SOCK_STREAM;
         options::set(&socket, (SOL_SOCKET, SO_REUSEADDR), is_tcp.into())?;
         // Let an IPv6 socket accept IPv4-mapped addresses. An IPv4 socket rejects the option.
         let _ = options::set(&socket, (SOL_IPV6, IPV6_V6ONLY), 0);
+        // For an IPv6 socket, `self.address` converts an IPv4 address to its IPv4-mapped form.
         net::bind(&socket, &self.address(address))?;
         Ok(socket)
     }
@@ -50,7 +55,8 @@ impl Class {
 impl Restorer<'_> {
     /// Re-creates the TCP or UDP socket `endpoint` at exactly its former address, as a listener
     /// needs, because clients find it by that address. If the port is still in use, for example by
-    /// the failed original of the job, this retries for a limited time.
+    /// the failed original of the job, this retries for a limited time. If this host lacks the IP
+    /// address, the socket is bound nevertheless, and the user gets a warning.
     pub(super) fn bind_exactly(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = self.saved.open_inet(endpoint)?;
         let name = endpoint.name.inet();
@@ -71,8 +77,8 @@ impl Restorer<'_> {
         let overrides = Override::new(&socket, &enabled);
         let start = Instant::now();
         while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
-            // Try to free the port from closed connections. They can block it for minutes, and an
-            // exiting process only briefly.
+            // `end_time_wait` tries to free the port from closed connections, and reports whether
+            // it had any. They can block it for minutes, and an exiting process only briefly.
             let has_closed_connections = end_time_wait(endpoint.class, name.port());
             let timeout = if has_closed_connections {
                 LINGER_TIMEOUT
@@ -82,7 +88,7 @@ impl Restorer<'_> {
             if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
                 return Err(error.into());
             }
-            // The delay grows with the time waited.
+            // The delay grows with the time waited, up to a few seconds.
             std::thread::sleep((start.elapsed() / 4).min(EXIT_TIMEOUT));
         }
         drop(overrides);
@@ -92,7 +98,8 @@ impl Restorer<'_> {
 
 impl Sockets {
     /// Creates the unbound TCP or UDP socket for `endpoint`, with the options that it needs to
-    /// share its port with the same sockets as before. A later step sets the saved values.
+    /// share its port with the same sockets as before. These may be enabled even if this socket did
+    /// not have them, so a later step sets their saved values, after all sockets are bound.
     pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = endpoint.class.open()?;
         endpoint.options.restore_before_bind(&socket)?;
@@ -101,7 +108,7 @@ impl Sockets {
             // A TCP listener shares its port with its restored connections.
             let is_always_needed = endpoint.transport == Transport::Tcp && option == SO_REUSEADDR;
             // Sockets share a port only if all of them have the option, so set it if any saved
-            // socket on this port had it.
+            // socket on this port had it. `changed` has the options that differ from the default.
             let had_option_on_port = |(_, other): (_, &Endpoint)| {
                 other.name.inet().port() == endpoint.name.inet().port()
                     && other.options.changed.contains_key(&id)
@@ -116,15 +123,19 @@ impl Sockets {
 }
 
 /// Tries to free `port`, by ending the TIME-WAIT state of its connections to other ports of this
-/// host. Returns whether waiting for the port can help: closed connections had it, and no listener.
+/// host. Returns whether closed connections were using the port, in which case waiting can help.
+/// If a listener has the port, waiting cannot help, so this does nothing and returns `false`.
 ///
-/// Each such connection gets a new SYN from its former peer's address. It answers with an old ACK,
-/// which provokes a reset that ends the TIME-WAIT state (RFC 1337).
+/// Each connection in TIME-WAIT gets a new SYN from its former peer's address. It answers with an
+/// old ACK, which provokes a reset that ends the TIME-WAIT state (RFC 1337).
 pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
+    // These are all sockets of this host with the local `port`, including closed ones.
     let sockets = diag::inet(class.protocol, port).unwrap_or_default();
     if sockets.iter().any(|status| status.state == state::LISTEN) {
         return false;
     }
+
+    // A nonblocking `connect` sends the SYN without waiting for an answer.
     let send_syn = |status: &InetStatus| -> io::Result<()> {
         let socket = class.open_at(status.peer_name)?;
         rustix::io::ioctl_fionbio(&socket, true)?;

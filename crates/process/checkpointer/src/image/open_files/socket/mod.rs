@@ -170,14 +170,15 @@ enum State {
 
 impl Endpoint {
     /// Reads the state that all kinds of sockets have in common, such as addresses and options. The
-    /// queued data, the file and the peer are filled in by later steps of the capture.
+    /// queued data, the file and the peer are filled in by later steps of the capture. Refuses the
+    /// checkpoint if the socket has out-of-band data, which cannot be saved.
     fn new(socket: &OwnedFd) -> Result<Self> {
         let class = Class::of(socket).context(CAPTURE)?;
         if is_ready(socket, PollFlags::PRI) {
             return unsupported("has unread out-of-band data in a socket");
         }
-        // The state, with its backlog, and the shutdown bits are only first approximations. The
-        // code for Unix, TCP and UDP sockets refines them later.
+        // The state, with its backlog, and the shutdown bits are only first approximations, which
+        // `capture_unix`, `capture_tcp` and `capture_udp` refine later.
         let state = match options::get(socket, (SOL_SOCKET, SO_ACCEPTCONN)) {
             Ok(1) => State::Listening { backlog: 0 },
             _ => State::Unconnected,
@@ -263,17 +264,21 @@ pub(super) struct Sockets {
 impl Sockets {
     /// Captures all sockets that `collector` has found among the job's descriptors. First reads
     /// each socket on its own, and then determines how they are connected. Files that queued
-    /// messages carry are added to `collector`.
+    /// messages carry (*in-flight* files) are added to `collector`. Refuses the checkpoint if a
+    /// restore would exceed the limit on open files.
     pub(super) fn capture(collector: &mut Collector, process: &mut Target<'_>) -> Result<Self> {
         let mut sockets = Self::default();
         // The companion holds a descriptor for each socket until the end of the capture.
         let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
-        // A queued message can carry further sockets, which extend the list during the loop.
+
+        // Read each socket on its own. A queued message can carry further sockets, which
+        // `queue::capture` adds to `collector.sockets` during the loop.
         while let Some((inode, descriptor)) = collector.sockets.pop() {
             // A restore holds up to three descriptors for each socket: the socket, a temporary
-            // peer, and the socket's file. Files in queued messages are counted like sockets.
-            if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
+            // peer, and the socket's file. In-flight files are counted like sockets.
+            let descriptors_needed = 3 * (handles.len() + collector.in_flight.len()) as u64;
+            if descriptors_needed > limit {
                 let text = "has too many sockets for the limit on open files (ulimit -Hn)";
                 return unsupported(text);
             }
@@ -290,6 +295,7 @@ impl Sockets {
             handles.insert(inode, socket);
         }
 
+        // Now that all sockets are known, find their peers and the state specific to each protocol.
         sockets.capture_unix(&handles, process)?;
         sockets.capture_udp(&handles)?;
         for (inode, endpoint) in sockets.with_transport(Transport::Netlink) {
@@ -350,6 +356,7 @@ impl Sockets {
 
 /// Returns the warning that a restore prints for a socket whose peer is outside the job.
 fn outside_warning(endpoint: &Endpoint) -> String {
+    // A datagram socket has no connection to reset, and a restore tries to connect it again.
     let fate = match endpoint.class.kind {
         SOCK_DGRAM => "interrupted",
         _ => "reset",
@@ -405,7 +412,8 @@ impl<'a> Restorer<'a> {
 
     /// Completes the restored sockets. Queues the saved messages of Unix sockets; `files` has the
     /// files that they carry, by the index of their open file description. Then applies the options
-    /// and shutdowns, which could have prevented sending.
+    /// and shutdowns of all sockets, which could have prevented sending. Finally, closes the
+    /// handles, and hands the warnings about lost state to the job's `SocketNotes`.
     pub(super) fn fill(
         &mut self,
         files: &BTreeMap<usize, OwnedFd>,
@@ -424,14 +432,12 @@ impl<'a> Restorer<'a> {
             endpoint.restore_shutdown(socket);
         }
 
-        // Close the companion's descriptors, and pass on the warnings about lost state.
+        // The job has its own descriptors by now. Dropping a route deletes the temporary directory
+        // through which the restore has reached a Unix socket.
         self.handles.clear();
         self.routes.clear();
-        process
-            .file_calls
-            .sockets
-            .warnings
-            .append(&mut self.warnings);
+        let notes: &mut SocketNotes = &mut process.file_calls.sockets;
+        notes.warnings.append(&mut self.warnings);
         Ok(())
     }
 }

@@ -20,7 +20,9 @@ pub(super) fn check_restorable(endpoint: &Endpoint, socket: &OwnedFd) -> Result<
     // This is a bitmap of the groups. The address for `bind` holds only its first four bytes.
     let groups = option(socket, (SOL_NETLINK, NETLINK_LIST_MEMBERSHIPS), 256).context(CAPTURE)?;
     let has_high_group = groups.iter().skip(4).any(|byte| *byte != 0);
-    if endpoint.peer_name != KERNEL || has_high_group {
+    // An unconnected netlink socket reports the kernel as its peer.
+    let is_connected = endpoint.peer_name != KERNEL;
+    if is_connected || has_high_group {
         return unsupported("has a netlink socket with a peer or a group above 32");
     }
     // Without groups, unread data is the reply to a request, for which the program would wait
@@ -33,7 +35,8 @@ pub(super) fn check_restorable(endpoint: &Endpoint, socket: &OwnedFd) -> Result<
 
 impl Restorer<'_> {
     /// Re-creates the netlink sockets. Each one that was bound joins its former multicast groups,
-    /// and gets its former port if that is free.
+    /// and gets its former port if that is free. The user gets a warning if the port changes, or if
+    /// notifications to the groups may have been lost.
     pub(super) fn restore_netlink(&mut self) -> io::Result<()> {
         for (inode, endpoint) in self.saved.with_transport(Transport::Netlink) {
             let socket = endpoint.class.open()?;

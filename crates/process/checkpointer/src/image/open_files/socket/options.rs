@@ -75,6 +75,7 @@ impl Options {
         let Ok(filter) = option(socket, (SOL_SOCKET, SO_GET_FILTER), BPF_MAXINSNS as u32) else {
             return unsupported("has a socket with an eBPF filter");
         };
+
         let fresh = class.open().context(CAPTURE)?;
         let locks = get(socket, BUFFER_LOCK).unwrap_or(0);
         let is_set_by_program = |id, value: &Vec<u8>| match id {
@@ -90,6 +91,8 @@ impl Options {
             }
             _ => read(&fresh, id).as_ref() != Some(value),
         };
+
+        // Check all known options. `read` returns `None` for one that this socket does not have.
         let ids = after_bind().chain(BEFORE_BIND);
         let values = ids.filter_map(|id| Some((id, read(socket, id)?)));
         let changed = values
@@ -126,6 +129,7 @@ impl Options {
 
         let mut warnings = Vec::new();
         for id @ (level, name) in after_bind() {
+            // An option that the program has not changed is absent from `changed`.
             let value = match (self.changed.get(&id), id) {
                 (Some(value), _) => &value[..],
                 // The restore may have enabled these to bind the socket, so turn them off again.

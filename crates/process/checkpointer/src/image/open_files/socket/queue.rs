@@ -1,4 +1,7 @@
 //! Copies the receive queue of a Unix or UDP socket with `SO_PEEK_OFF`, which leaves it unchanged.
+//!
+//! The *job* is the tree of processes that is checkpointed. It is *isolated* if it has its own PID
+//! namespace. A *part* is the result of one peek: a datagram, or a piece of a stream.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -27,7 +30,8 @@ pub(super) struct Message {
 }
 
 /// Copies the unread messages of a Unix or UDP `socket`, without consuming them. Files that they
-/// carry with `SCM_RIGHTS` are added to `collector`.
+/// carry with `SCM_RIGHTS` are added to `collector`. Refuses the checkpoint if a message may have
+/// been missed, or has credentials that a restore could not reproduce.
 pub(super) fn capture(
     socket: &OwnedFd,
     inode: Inode,
@@ -41,14 +45,13 @@ pub(super) fn capture(
         && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
     // While peeking, turn off the program's peek offset, and ask for the sender of each message,
     // but not for a pidfd that each peek would create. The guard restores the options.
-    let options = [
+    let while_peeking = [
         (PEEK_OFFSET, -1),
         ((SOL_SOCKET, SO_PASSCRED), 1),
         ((SOL_SOCKET, SO_PASSPIDFD), 0),
     ];
-    let _options = Override::new(socket, &options);
+    let _guard = Override::new(socket, &while_peeking);
     let parts = peek_queue(socket, class)?;
-
     check_empty_datagrams(&parts, inode, process)?;
 
     let mut messages = Vec::new();
@@ -58,6 +61,7 @@ pub(super) fn capture(
             let text = format!("has a queued message with credentials{NAMESPACE_REMEDY}");
             return unsupported(text);
         }
+        // The collector captures each passed file, and returns the index of its description.
         let add = |file| collector.add_in_flight(file, process);
         messages.push(Message {
             data: data.into(),
@@ -71,10 +75,12 @@ pub(super) fn capture(
 
 /// Refuses the checkpoint if the peeked `parts` of socket `inode` may lack an empty datagram.
 ///
-/// A peek with an offset shows an empty datagram only once, unless it is the first in the queue.
-/// A socket in which a capture has seen one is therefore marked, and prevents further checkpoints
-/// until its queue has been empty.
+/// Once an empty datagram has been peeked at, the kernel skips it in all later peeks with an
+/// offset. Only the first datagram in the queue can be peeked at without an offset. So a capture
+/// that sees an empty datagram after the first succeeds, but marks the socket. Later captures are
+/// refused, until one finds the queue empty and removes the mark.
 fn check_empty_datagrams(parts: &[Part], inode: Inode, process: &mut Target<'_>) -> Result<()> {
+    // This set persists from one capture to the next.
     let marked = &mut process.file_calls.sockets.unreadable;
     if parts.is_empty() {
         marked.remove(&inode);
@@ -125,9 +131,11 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
     while offset < end {
         let mut part = peek_at(socket, offset as c_int, end - offset)?;
-        // A peek returns a message with files together with the data before it. If there is such
+        // A peek ends after a message with files, but includes the data before it. If there is such
         // data, keep only that; the next iteration then peeks at the message itself.
         if !part.details.files.is_empty() {
+            // The peek has advanced the offset. Rewind it, because `last_message_start` peeks at
+            // the same bytes again to find where their last message starts.
             options::set(socket, PEEK_OFFSET, offset as c_int)?;
             let bytes_before_message = last_message_start(socket, part.data.len())?;
             if bytes_before_message > 0 {
@@ -146,10 +154,10 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
 /// selects a datagram by the total length of those before it.
 fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
-    let mut end = 0;
+    let mut bytes_peeked = 0;
     loop {
         // The value -1 turns the offset off, which yields the first datagram even if it is empty.
-        let offset = if parts.is_empty() { -1 } else { end };
+        let offset = if parts.is_empty() { -1 } else { bytes_peeked };
         // A probe without a buffer reports the length of the datagram.
         let part = match peek_at(socket, offset, 0) {
             // There are no more datagrams.
@@ -157,19 +165,21 @@ fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
                 return Ok(parts);
             }
             // The end of a connection looks like an empty message, but has no sender's credentials.
+            // Every real message has them, because the caller has enabled `SO_PASSCRED`.
             Ok(probe) if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() => {
                 return Ok(parts);
             }
+            // Peek again, now with a buffer of the right size.
             Ok(probe) if probe.details.length > 0 => {
                 let length = probe.details.length;
-                // Close the descriptors from this peek, because the next one receives them again.
+                // Each peek duplicates the files that the datagram carries, so close these copies.
                 drop(probe);
                 peek_at(socket, offset, length)?
             }
             // The probe has already returned all of an empty datagram, or else it has failed.
-            empty => empty?,
+            empty_or_error => empty_or_error?,
         };
-        end += part.data.len() as c_int;
+        bytes_peeked += part.data.len() as c_int;
         parts.push(part);
     }
 }

@@ -1,5 +1,11 @@
 //! TCP sockets. `TCP_REPAIR` requires privileges, so a connection is restored as a new connection,
 //! between the same addresses if they are available.
+//!
+//! The *job* is the tree of processes that is checkpointed, and the *companion* is the process that
+//! runs this code. An *endpoint* is the saved state of one socket, its *name* is its local address,
+//! and its *class* is its family, type and protocol. Sockets are identified by their inode numbers.
+//! A *handle* is the companion's descriptor of a socket. A *stand-in* is a temporary socket that
+//! replaces a peer that is closed or outside the job.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,7 +54,8 @@ impl Info {
 
 impl Sockets {
     /// Determines the state of each TCP socket of the job, and saves the data that has been sent to
-    /// it but not yet read. `handles` has the companion's descriptor of each socket.
+    /// it but not yet read. Also records a warning for each listener whose accept queue has
+    /// clients from outside the job, because a restore loses them.
     pub(super) fn capture_tcp(&mut self, handles: &Handles) -> Result<()> {
         // Find the connections within the job first, and then classify the remaining sockets.
         let mut states = self.find_tcp_pairs(handles)?;
@@ -66,6 +73,7 @@ impl Sockets {
         }
         self.warnings.extend(warnings);
 
+        // Store the states, and capture the data. Only the TCP sockets are in `states`.
         for (inode, endpoint) in &mut self.endpoints {
             if let Some(state) = states.get(inode) {
                 endpoint.state = *state;
@@ -112,7 +120,7 @@ impl Sockets {
 
     /// Returns the state to save for a TCP connection whose peer is on this host, but not open in
     /// the job. That peer is open in a process outside the job, has been closed, or waits in an
-    /// accept queue.
+    /// accept queue. Refuses the checkpoint if an unaccepted peer in the job may hold data.
     fn classify_local_connection(
         &self,
         endpoint: &Endpoint,
@@ -122,6 +130,7 @@ impl Sockets {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
         // Look for the peer among the host's sockets, and for a listener of the job at its address.
+        // `diag::inet` lists all sockets on a port, even closed and unaccepted ones.
         let peer = diag::inet(IPPROTO_TCP, peer_name.port())?
             .into_iter()
             .find(|other| other.name == peer_name && other.peer_name == name);
@@ -134,7 +143,7 @@ impl Sockets {
             // The peer's FIN has arrived.
             _ if matches!(info.state, CLOSE_WAIT | CLOSING | LAST_ACK) => Ok(State::Closed),
             // The peer is closed, but its FIN waits behind data that does not fit into the receive
-            // queue. Make room, so that all of the data arrives and can be captured.
+            // queue. `pull` enlarges that queue and waits for the FIN, so all data can be captured.
             (Some(peer), _) if peer.shutdown == FULL_SHUTDOWN => {
                 tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
                 Ok(State::Closed)
@@ -153,6 +162,7 @@ impl Sockets {
             }
             // Data in an unaccepted connection cannot be read without accepting it.
             (_, Some(_)) => refuse_unaccepted(&endpoint.peer_name),
+            // No listener of the job has the address, so the server is outside the job.
             (_, None) => Ok(State::Outside),
         }
     }
@@ -164,6 +174,8 @@ impl Sockets {
             self.with_transport(Transport::Tcp)
                 .any(|(_, endpoint)| endpoint.name.inet() == client)
         };
+        // Among the host's sockets on the listener's port, keep the server ends of the unaccepted
+        // connections whose client is not open in the job.
         let mut queue = diag::inet(IPPROTO_TCP, listener.name.inet().port())?;
         queue.retain(|server| {
             is_unaccepted(server)
@@ -192,25 +204,31 @@ fn is_unaccepted(status: &InetStatus) -> bool {
 /// descriptors of the job's sockets.
 fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
     // An upper layer protocol, such as kernel TLS, cannot be restored. That is acceptable only for
-    // a connection that a restore resets anyway.
+    // a connection that a restore resets anyway. The option is removed from the saved ones, so that
+    // a restore does not set it.
     let has_upper_layer = endpoint
         .options
         .changed
         .remove(&(SOL_TCP, TCP_ULP))
         .is_some();
+
     let data = match endpoint.state {
         State::Unconnected | State::Listening { .. } => return Ok(()),
+        // The connection will be reset, and is saved without its data.
         State::Outside | State::Reset if has_upper_layer => return Ok(()),
         _ if has_upper_layer => return unsupported("uses kernel TLS on a socket"),
         State::Connected(_) if endpoint.name == endpoint.peer_name => {
             return unsupported("has a TCP socket that is connected to itself");
         }
+        // Some of the data may still be in the peer's send queue.
         State::Connected(peer) => {
             let sender = &handles[&peer];
             tcp_queue::capture(sender, &Info::of(sender)?, socket)?
         }
+        // All data has arrived, and the program must still be able to read all of it.
         State::Closed => tcp_queue::peek_all(socket)?,
-        // The connection will be reset or has no data, so a partial copy suffices.
+        // An `Outside` or `Reset` connection will be reset, and an `Unaccepted` one has no data. So
+        // it suffices that `peek` may copy only a part of a long queue.
         _ => tcp_queue::peek(socket).context(CAPTURE)?,
     };
     endpoint.queue.push(Message {
@@ -225,13 +243,16 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
 /// TCP `socket`. On entry, that field only shows whether the receiving side is shut down.
 fn capture_shutdown(endpoint: &mut Endpoint, socket: &OwnedFd) -> Result<()> {
     let info = Info::of(socket)?;
-    // The receiving side also looks shut down after the peer's FIN. The restored peer sends that
-    // again after the queued data, and a local shutdown would overtake the data, so omit it. A
-    // connection to a peer outside the job is reset instead.
+    // Do not repeat the receive shutdown in two cases:
+    // - The peer has ended the connection, which looks like a receive shutdown. The restored peer
+    //   ends it again after the queued data, whereas a local shutdown would overtake that data.
+    // - The peer is outside the job, so a restore resets the connection.
     let has_peer_ended = !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2);
     if has_peer_ended || endpoint.state == State::Outside {
         endpoint.shutdown = 0;
     }
+
+    // A FIN of this socket shows that its sending side is shut down.
     if info.has_sent_fin() {
         endpoint.shutdown |= SEND_SHUTDOWN;
     }
@@ -266,6 +287,7 @@ impl Restorer<'_> {
             }
         }
 
+        // All sockets are bound now, so the listeners can start.
         for (inode, endpoint) in &single {
             if let State::Listening { backlog } = endpoint.state {
                 net::listen(&self.handles[inode], backlog as i32)
@@ -273,6 +295,7 @@ impl Restorer<'_> {
             }
         }
 
+        // Refill the listeners' accept queues.
         for &(inode, endpoint) in &single {
             if let State::Unaccepted { .. } = endpoint.state {
                 self.reconnect_unaccepted(inode, endpoint)?;
@@ -294,6 +317,7 @@ impl Restorer<'_> {
                 endpoint.peer_name
             );
             self.warnings.insert(text);
+            // For an unaccepted client, this connects a new socket to a stand-in that resets it.
             self.restore_connection(inode, endpoint).context(RESTORE)?;
         }
         Ok(())
@@ -304,13 +328,14 @@ impl Restorer<'_> {
     /// stand-in sends the data and is closed on return, which ends or resets the connection.
     fn restore_connection(&mut self, inode: Inode, endpoint: &Endpoint) -> io::Result<()> {
         let name = endpoint.name.inet();
-        let peer_name = endpoint.peer_name.inet();
+        let former_peer_name = endpoint.peer_name.inet();
         let any_port = SocketAddr::new(name.ip(), 0);
         // Choose the address of the other end. A peer in the job gets its former one. A stand-in
-        // tries to get the peer's address only if the peer had closed the connection.
+        // tries to get the peer's address only if the peer had closed the connection, because a
+        // peer outside the job may still be using it.
         let (peer_class, peer_name) = match endpoint.state {
-            State::Connected(peer) => (self.saved.endpoints[&peer].class, peer_name),
-            State::Closed if peer_name.port() != 0 => (endpoint.class, peer_name),
+            State::Connected(peer) => (self.saved.endpoints[&peer].class, former_peer_name),
+            State::Closed if former_peer_name.port() != 0 => (endpoint.class, former_peer_name),
             _ => (endpoint.class, any_port),
         };
 
@@ -318,6 +343,7 @@ impl Restorer<'_> {
         let (socket, peer_socket) = connect_pair(endpoint.class, name, peer_class, peer_name)
             .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))?;
 
+        // Each end sends the data that the other end had not yet read.
         let resend_queue = |sender, receiver, saved: &Endpoint| {
             let mut queue = saved.queue.iter();
             queue.try_for_each(|message| tcp_queue::fill(sender, receiver, &message.data))

@@ -50,7 +50,8 @@ fn maximum_size(name: &str) -> usize {
 /// data is still in the connection afterwards.
 ///
 /// Only the receive queue can be peeked at. If the send queue has data too, everything is normally
-/// read and then written again. Where that is impossible, all data must fit into the receive queue.
+/// read and then written again. Where that is impossible, `flush` moves all data into the receive
+/// queue instead, and the checkpoint is refused if the data does not fit.
 pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) -> Result<Vec<u8>> {
     if is_send_queue_empty(sender) {
         return peek_all(receiver);
@@ -58,8 +59,11 @@ pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) 
 
     // The send queue may hold only data whose acknowledgment is delayed.
     acknowledge(receiver);
-    // Avoid rewriting if it has become unnecessary, or is impossible: a sender cannot write after
-    // its FIN, and without `SO_BUF_LOCK` (Linux 5.15), a buffer of a fixed size cannot grow.
+
+    // Only flush and peek if writing the data again is unnecessary or impossible:
+    // - The acknowledgment has emptied the send queue.
+    // - The sender has sent its FIN, and cannot write any more.
+    // - The kernel lacks `SO_BUF_LOCK` (Linux 5.15), without which a fixed buffer cannot grow.
     if is_send_queue_empty(sender)
         || sender_info.has_sent_fin()
         || options::get(receiver, BUFFER_LOCK).is_err()
@@ -75,7 +79,8 @@ pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) 
 fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
     let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;
-    // The kernel may need half of a buffer for its own overhead.
+    // The kernel may need half of a buffer for its own overhead, which the two `*_CAPACITY` values
+    // already exclude. The receive buffer can grow to its maximum during the refill.
     let capacity = *RECEIVE_CAPACITY + usize::min(*SEND_CAPACITY, send_buffer / 2);
     if bytes > capacity {
         // Restrict the buffers, so that the program cannot queue as much again. A checkpoint then
@@ -87,7 +92,7 @@ fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
 
     let refill = |data: Vec<u8>| fill(sender, receiver, &data).map(|()| data);
     // A failure from here on may have lost data. The job must not continue without it, so the error
-    // has the same effect as a kill.
+    // has the exit code of a killed job, unlike a refusal, after which the job continues.
     drain(sender, receiver, bytes)
         .and_then(refill)
         .map_err(|error| Error::Host {
@@ -146,6 +151,7 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
     let _sender = Override::new(sender, &NO_DELAY);
     let _receiver = Override::new(receiver, &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, -1)]);
     let mut data = Vec::with_capacity(bytes);
+    // Each read makes room for more of the send queue, so repeat until both queues are empty.
     poll_until_done(receiver, TRANSFER_TIMEOUT, || {
         while let count @ 1.. = unread(receiver) {
             data.reserve(count);
@@ -157,7 +163,8 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
 }
 
 /// Writes all of `data` from `sender` into a TCP connection whose `receiver` does not read, because
-/// the program is stopped. The buffers are enlarged as far as necessary.
+/// the program is stopped. The buffers are enlarged as far as necessary. If the receive buffer had
+/// to grow, the sender also gets a lasting limit on its unsent data.
 pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
     // A send buffer whose size the program has set is not autotuned, so enlarge it meanwhile.
     let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|locks| locks & SEND_LOCK != 0);
@@ -165,11 +172,13 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
         Override::new(sender, &NO_DELAY),
         is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
     );
+
     // This is the amount of data for which the receive buffer has been enlarged, if any.
     let mut enlarged_to = 0;
     poll_until_done(receiver, TRANSFER_TIMEOUT, || {
         match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-            // The buffers are full, so enlarge that of the receiver by at least one segment.
+            // The buffers are full, so enlarge that of the receiver. Start from half of the data
+            // that it holds, and add a segment on each attempt, so that it grows only as needed.
             Err(Errno::AGAIN) => {
                 enlarged_to = enlarged_to.max(unread(receiver) / 2) + SEGMENT_BYTES;
                 grow(receiver, enlarged_to);
@@ -181,8 +190,8 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
     })?;
     drop(overrides);
 
-    // The program would fill the added room, so that each capture would need more than the last.
-    // Limit its unsent data to prevent that.
+    // The running program would fill the enlarged buffer too, so each refill would need a larger
+    // one than the last. `limit_unsent` prevents that by keeping half of the send buffer free.
     if enlarged_to > 0 {
         limit_unsent(sender)?;
     }

@@ -1,5 +1,9 @@
 //! UDP sockets. Queued datagrams are sent again from their source addresses, which is possible only
 //! for addresses of this host.
+//!
+//! The *job* is the tree of processes that is checkpointed. An *endpoint* is the saved state of one
+//! socket, its *name* is its local address, and its *class* is its family, type and protocol.
+//! `handles` has this process's descriptor of each socket, by inode number.
 
 use std::io;
 use std::net::SocketAddr;
@@ -43,10 +47,13 @@ impl Sockets {
                 self.warnings.insert(text);
             }
 
+            // Only `sock_diag(7)` reports both shutdown bits. It lists the sockets by port.
             let on_port = diag::inet(IPPROTO_UDP, endpoint.name.inet().port())?;
             if let Some(status) = on_port.iter().find(|status| status.inode == *inode) {
                 endpoint.shutdown |= status.shutdown;
             }
+
+            // The peer is in the job if one of the job's sockets receives at the peer's address.
             if let Address::Inet(peer_name) = endpoint.peer_name {
                 endpoint.state = match names.iter().find(|(_, name)| receives_at(name, peer_name)) {
                     Some((peer, _)) => State::Connected(*peer),
@@ -90,6 +97,7 @@ impl Restorer<'_> {
             self.handles.insert(inode, socket);
         }
         for (inode, endpoint) in self.saved.with_transport(Transport::Udp) {
+            // The duplicate does not borrow `self`, which the calls below change.
             let socket = &self.handles[&inode].try_clone().context(RESTORE)?;
             // Enlarge the buffer for this iteration, so that all datagrams fit.
             let _buffer = Override::enlarge(socket, RECEIVE_BUFFER);
@@ -110,8 +118,8 @@ impl Restorer<'_> {
         let peer = match endpoint.state {
             State::Unconnected => return Ok(()),
             State::Outside => endpoint.peer_name.inet(),
-            // A peer in the job has moved to the loopback address if this host lacks its former
-            // address.
+            // The peer is in the job. If this host lacks the peer's former address, `bind_udp` has
+            // bound a connected peer to the loopback address instead.
             _ => local_or_loopback(endpoint.peer_name.inet()),
         };
         // The peer may be a broadcast address, to which `connect` needs this option.
@@ -162,11 +170,13 @@ impl Restorer<'_> {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
 
+        // A socket that receives at `source` is bound to that address, and can send from it.
         let mut sockets = self.saved.with_transport(Transport::Udp);
         let (sender, class) = match sockets.find(|(_, other)| receives_at(&other.name, source)) {
-            Some((inode, sender)) => (&self.handles[&inode], sender.class),
+            Some((inode, saved_sender)) => (&self.handles[&inode], saved_sender.class),
             None => (&endpoint.class.open_at(source)?, endpoint.class),
         };
+        // An IPv6 sender needs an IPv4 destination in its IPv4-mapped form.
         let destination = class.address(destination);
         Ok(net::sendto(
             sender,

@@ -2,6 +2,13 @@
 //!
 //! A connection is restored as a socket pair, whose ends are then bound to their names. Only
 //! sockets that share an abstract name have to be accepted from a listener again.
+//!
+//! The *job* is the tree of processes that is checkpointed, and the *companion* is the process that
+//! runs this code. An *endpoint* is the saved state of one socket, its *name* is its local address,
+//! and its *class* is its family, type (`kind`) and protocol. Sockets are identified by their inode
+//! numbers. A *handle* is the companion's descriptor of a socket. A *stand-in* is a temporary
+//! socket that replaces one that is closed or outside the job. A *route* is an address that reaches
+//! a restored socket even if its file is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
@@ -35,7 +42,7 @@ type Listeners<'a> = BTreeMap<(i32, &'a Address), OwnedFd>;
 impl Sockets {
     /// Completes the saved state of each Unix socket with what `sock_diag(7)` reports: its peer,
     /// its shutdown state and its file. Refuses the checkpoint if a restore could not reproduce
-    /// that state.
+    /// that state. Records a warning for unaccepted clients from outside the job, which are lost.
     pub(super) fn capture_unix(
         &mut self,
         handles: &Handles,
@@ -47,17 +54,21 @@ impl Sockets {
         }
 
         for (inode, endpoint) in &mut self.endpoints {
+            // Only Unix sockets have a status.
             let Some(status) = statuses.get(inode) else {
                 continue;
             };
             endpoint.state = classify(*inode, endpoint, &handles[inode], &statuses)?;
             endpoint.shutdown = status.shutdown;
+
             // An accepted socket reports the file of its listener, and must not create that file
             // too. So connected stream sockets are saved without a file.
             let may_own_file = endpoint.class.kind == SOCK_DGRAM || status.peer.is_none();
-            if may_own_file && let Some(file) = status.file {
-                endpoint.file = SocketFile::find(&endpoint.name, file, process);
+            if may_own_file && let Some(file_inode) = status.file {
+                endpoint.file = SocketFile::find(&endpoint.name, file_inode, process);
             }
+
+            // `clients` is a listener's accept queue.
             let is_outside_job = |client: &Inode| !statuses.contains_key(client);
             if status.clients.iter().any(is_outside_job) {
                 self.warnings.insert(super::unaccepted_warning(endpoint));
@@ -69,6 +80,7 @@ impl Sockets {
             }
         }
 
+        // This check needs the states of the peers, so it follows the loop above.
         for (inode, endpoint) in self.with_transport(Transport::Unix) {
             if !self.is_reproducible(inode, endpoint) {
                 return unsupported("has a Unix datagram socket that has changed its peer");
@@ -84,29 +96,32 @@ impl Sockets {
         if endpoint.class.kind != SOCK_DGRAM {
             return true;
         }
-        // Without a name, a socket can receive only from the other end of a socket pair.
-        let can_resend_queue = endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
+        // Unless the socket is restored as one end of a pair, its messages are sent to its name.
+        let has_name_or_no_messages =
+            endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
+        // A sender that had no name may have been the peer.
         let is_from_peer = |message: &Message| {
             message.sender == endpoint.peer_name || message.sender == Address::Unnamed
         };
         match endpoint.state {
-            State::Unconnected => can_resend_queue,
+            State::Unconnected => has_name_or_no_messages,
             // A connected socket accepts messages only from its peer.
             _ if !endpoint.queue.iter().all(is_from_peer) => false,
             // The peer is not connected back to this socket. To be connected to, the peer must have
             // a name, and must not be connected to a third socket.
             State::Connected(peer) if peer != inode && !self.is_created_as_pair(inode) => {
-                can_resend_queue
+                has_name_or_no_messages
                     && endpoint.peer_name != Address::Unnamed
                     && self.endpoints[&peer].state == State::Unconnected
             }
+            // The socket is connected to itself, or is paired with its peer or a stand-in.
             _ => true,
         }
     }
 }
 
 /// Returns the state to save for the Unix socket `inode`, given the `sock_diag(7)` `statuses` of
-/// all Unix sockets of the job.
+/// all Unix sockets of the job. Refuses the checkpoint if an unaccepted connection may hold data.
 fn classify(
     inode: Inode,
     endpoint: &Endpoint,
@@ -122,7 +137,8 @@ fn classify(
         Some(State::Unaccepted { listener, position })
     };
     Ok(match status.peer {
-        // A closed client in the accept queue may have left data, which cannot be read.
+        // There is no peer, so this is a listener or an unconnected socket. A closed client in a
+        // listener's accept queue may have left data, which cannot be read.
         None if status.clients.contains(&NO_INODE) => {
             return super::refuse_unaccepted(&endpoint.name);
         }
@@ -130,17 +146,20 @@ fn classify(
             backlog: status.backlog,
         },
         None => State::Unconnected,
+        // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
         Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
         Some(NO_INODE) => match statuses.iter().find_map(find_in_accept_queue) {
-            // Data that was sent to an unaccepted connection cannot be read either.
-            Some(state) if unsent(socket).is_ok_and(|bytes| bytes == 0) => state,
+            // A listener of the job has yet to accept the connection. That can be saved only if
+            // this socket has sent nothing, because the data cannot be read.
+            Some(unaccepted) if unsent(socket).is_ok_and(|bytes| bytes == 0) => unaccepted,
             Some(_) => return super::refuse_unaccepted(&endpoint.peer_name),
-            // No listener of the job has the connection: its peer is closed, or waits in the accept
-            // queue of a listener outside the job.
+            // No listener of the job has the connection. A peer that closes shuts this socket down,
+            // and leaves an error if it had unread data. Otherwise, the listener is outside.
             None if is_ready(socket, PollFlags::ERR) => State::Reset,
             None if status.shutdown == FULL_SHUTDOWN => State::Closed,
             None => State::Outside,
         },
+        // The peer is open, in the job or outside it.
         Some(peer) if statuses.contains_key(&peer) => State::Connected(peer),
         Some(_) => State::Outside,
     })
@@ -175,6 +194,7 @@ impl<'a> Restorer<'a> {
             }
         }
 
+        // Create the pairs. Some are accepted from a listener, so its queue must still be empty.
         let listeners = self.abstract_listeners()?;
         self.create_unix_pairs(paired, &listeners, process)?;
 
@@ -213,14 +233,16 @@ impl<'a> Restorer<'a> {
 
     /// Binds the restored Unix socket `inode` to its former name. Records a route to it: an address
     /// that works during the restore, even if the socket's file has been deleted.
+    ///
+    /// Also sets `may_be_shared` for a datagram socket or a bound one, which can reach outside
+    /// processes. The job could then pass them a file that it maps, and checkpoints can no longer
+    /// assume that only the job writes to that file.
     fn bind_unix(
         &mut self,
         inode: Inode,
         endpoint: &Endpoint,
         process: &mut Target<'_>,
     ) -> io::Result<()> {
-        // Through a datagram socket, the job can pass a descriptor to an outside process, which
-        // could then write to a file that the job maps. Checkpoints must allow for that.
         if endpoint.class.kind == SOCK_DGRAM {
             process.events.mapped.may_be_shared = true;
         }
@@ -232,9 +254,9 @@ impl<'a> Restorer<'a> {
         }
         let route = match &endpoint.file {
             Some(file) => file.bind(socket, &endpoint.name, process)?,
+            // The name is abstract, or its file is deleted or belongs to a listener.
             None => bind_without_file(socket, &endpoint.name)?,
         };
-        // A socket with a name can reach outside processes too.
         process.events.mapped.may_be_shared = true;
         self.routes.insert(inode, route);
         Ok(())
@@ -276,7 +298,9 @@ impl<'a> Restorer<'a> {
     /// again. `files` has the files that they carry.
     ///
     /// If the former peer was closed or outside the job, a temporary stand-in sends the messages.
-    /// It is closed on return, so that the program sees the connection end.
+    /// It is then closed, so that the program sees the connection end. If the peer was outside the
+    /// job or had reset the connection, that close is made a reset. A datagram socket is instead
+    /// connected to its outside peer again.
     pub(super) fn fill_unix(
         &mut self,
         inode: Inode,
@@ -289,7 +313,8 @@ impl<'a> Restorer<'a> {
         if let Some(peer) = &stand_in {
             let _ = bind_without_file(peer, &endpoint.peer_name);
         }
-        // The sender needs an address, unless it is connected to the socket.
+
+        // Send the messages. The sender needs an address, unless it is the other end of a pair.
         let destination = match self.routes.get(&inode) {
             Some(route) if !self.saved.is_created_as_pair(inode) => Some(&route.address),
             _ => None,
@@ -298,6 +323,7 @@ impl<'a> Restorer<'a> {
             let sender = match (endpoint.state, &stand_in) {
                 (State::Connected(peer), _) => &self.handles[&peer],
                 (_, Some(stand_in)) => stand_in,
+                // An unconnected datagram socket may have a different sender for each message.
                 _ => &self.unix_sender(endpoint, &message.sender)?,
             };
             send(sender, destination, message, files)?;
@@ -305,6 +331,7 @@ impl<'a> Restorer<'a> {
 
         match endpoint.state {
             State::Outside if endpoint.class.kind == SOCK_DGRAM => {
+                // Close the stand-in first, so that the connection cannot reach it by its name.
                 drop(stand_in);
                 reconnect_outside(socket, &endpoint.peer_name)?;
             }
@@ -359,8 +386,10 @@ fn pair(endpoint: &Endpoint, listeners: &Listeners<'_>) -> io::Result<(OwnedFd, 
     };
     let kind = endpoint.class.kind;
     if let Some(listener) = listeners.get(&(kind, &endpoint.name)) {
+        // `endpoint` was the accepted end.
         connect(listener)
     } else if let Some(listener) = listeners.get(&(kind, &endpoint.peer_name)) {
+        // Its peer was the accepted end.
         let (server, client) = connect(listener)?;
         Ok((client, server))
     } else {
@@ -383,15 +412,17 @@ fn send(
     message: &Message,
     files: &BTreeMap<usize, OwnedFd>,
 ) -> io::Result<()> {
-    let files: Vec<_> = message.files.iter().map(|it| files[it].as_fd()).collect();
+    let carried: Vec<_> = message.files.iter().map(|it| files[it].as_fd()).collect();
     let mut space =
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SCM_MAX_FD), ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&files));
+    control.push(SendAncillaryMessage::ScmRights(&carried));
 
-    // In the job's own PID namespace, the companion may send in the name of any process that still
-    // exists. A message without credentials has the id 0, for which `from_raw` returns `None`.
-    if let Some(pid) = Pid::from_raw(crate::tracer::translation::restored(message.sender_pid))
+    // If the job has its own PID namespace (`is_isolated`), the companion may send in the name of
+    // any process that still exists. A message without credentials has the id 0, for which
+    // `from_raw` returns `None`.
+    let new_sender_pid = crate::tracer::translation::restored(message.sender_pid);
+    if let Some(pid) = Pid::from_raw(new_sender_pid)
         && crate::sys::namespaces::is_isolated()
         && process::test_kill_process(pid).is_ok()
     {

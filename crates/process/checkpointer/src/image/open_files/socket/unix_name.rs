@@ -4,6 +4,10 @@
 //! file, which may have been renamed or deleted. A restore therefore binds the socket inside a
 //! temporary root directory, where every path is available, and then moves the file into place.
 //! Without namespaces, it borrows the real path for a moment instead.
+//!
+//! The *job* is the tree of processes that is checkpointed. It is *isolated* if it has namespaces
+//! of its own. Its *root* is its working directory, and a *location* is a path that is relative to
+//! the root if the file is inside it.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -75,10 +79,10 @@ impl SocketFile {
     /// have been renamed, and the kernel reports only the low 32 bits of its `inode` number.
     /// Returns `None` if the socket has no file, or if the file is deleted or cannot be found.
     pub(super) fn find(name: &Address, inode: u32, process: &mut Target<'_>) -> Option<Self> {
-        let Address::Path(name) = name else {
+        let Address::Path(bound_path) = name else {
             return None;
         };
-        let name = Path::new(name).file_name()?;
+        let file_name = Path::new(bound_path).file_name()?;
         let root = process.files.root();
 
         // Search the directories in which the job has bound sockets, and the job's own directory.
@@ -89,13 +93,15 @@ impl SocketFile {
         let directories = bound_in.iter().chain(&job_directory);
 
         // Try the original name in each directory first. Only then list them, for a renamed file.
-        let original = directories.clone().map(|directory| directory.join(name));
+        let original = directories.clone().map(|it| it.join(file_name));
         let renamed = directories
             .flat_map(fs::read_dir)
             .flat_map(|entries| entries.flatten())
             .filter(|entry| entry.ino() as u32 == inode)
             .map(|entry| entry.path());
         for path in original.chain(renamed) {
+            // A deleted file can still have an entry, as a hidden backup or after NFS has renamed
+            // it. `is_unlinked` recognizes those names.
             if let Ok(metadata) = path.symlink_metadata()
                 && metadata.file_type().is_socket()
                 && metadata.ino() as u32 == inode
@@ -121,6 +127,8 @@ impl SocketFile {
         process: &mut Target<'_>,
     ) -> io::Result<Route> {
         let path = process.files.root().resolve(&self.location);
+        // Probe an existing file through `/proc`, because `path` may be too long for a socket
+        // address. The file is stale if its socket has been closed.
         if open_path(&path).is_ok_and(|it| !is_stale(&procfs::path_of(&it))) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -136,6 +144,7 @@ impl SocketFile {
             fs::rename(directory.0.join(SOCKET_FILE_NAME), &path)?;
         }
         fs::set_permissions(&path, Permissions::from_mode(self.mode))?;
+        // Note the directory, so that the next checkpoint finds the file.
         process.file_calls.sockets.on_bind(&path);
         Ok(route)
     }
@@ -160,6 +169,7 @@ fn bind_in_temporary_directory(
 ) -> io::Result<Route> {
     let path = match name {
         Address::Path(path) => Path::new(path),
+        // An abstract name has no file, so it needs no directory.
         Address::Abstract(name) => {
             let address = SocketAddrUnix::new_abstract_name(name)?;
             net::bind(socket, &address)?;
@@ -171,6 +181,7 @@ fn bind_in_temporary_directory(
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
 
+    // Create the temporary directory.
     let is_isolated = sys::namespaces::is_isolated();
     let directory = match nearest_existing(path) {
         // Without namespaces, the file is created at its real path. It can be renamed from there
@@ -181,9 +192,11 @@ fn bind_in_temporary_directory(
         _ => TemporaryDirectory::in_any(parents)?,
     };
 
+    // Bind the socket to `path`, and move its file to `target`.
     let target = std::path::absolute(directory.0.join(SOCKET_FILE_NAME))?;
     if is_isolated {
-        // With the temporary directory as the root, every path is available.
+        // `in_root` runs the closure in a `chroot` to the directory, where every path is available.
+        // There, `target` is simply `SOCKET_FILE_NAME`.
         sys::socket::in_root(&directory.0, || {
             bind_and_move(socket, path, SOCKET_FILE_NAME.as_ref())
         })?;
@@ -193,7 +206,7 @@ fn bind_in_temporary_directory(
         bind_at_relative_path(socket, path, &target, &directory)?;
     }
 
-    // A path through `/proc` remains valid when the file is moved.
+    // The route is the file's `/proc` descriptor link, which remains valid when the file is moved.
     let file = open_path(&directory.0.join(SOCKET_FILE_NAME))?;
     Ok(Route {
         address: SocketAddrUnix::new(procfs::path_of(&file))?,
@@ -221,6 +234,7 @@ fn bind_at_real_path(
     target: &Path,
     directory: &TemporaryDirectory,
 ) -> io::Result<()> {
+    // `bind_and_move` creates the missing directories below this one.
     let existing = nearest_existing(path);
     let occupant = directory.0.join("occupant");
     let was_taken = fs::rename(path, &occupant).is_ok();
