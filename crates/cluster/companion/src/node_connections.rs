@@ -112,6 +112,7 @@ pub(crate) fn run_node(
     number: u64,
     slot: usize,
 ) -> Result<Infallible> {
+    // Learn the home's identity from the heap, and publish this node's address there.
     let home = await_home(&mut station, number).map_err(host_error)?;
     let endpoint = open_endpoint(&mut station, number, slot, Some(&home)).map_err(host_error)?;
     // A node uploads its own part of each checkpoint, on a separate thread.
@@ -256,10 +257,7 @@ impl Connector {
     fn connect_and_watch(&self, node: &Contact) -> Result<()> {
         let heap = &self.shared.heap;
         let Contact { name, address, .. } = node;
-        let is_alive = || {
-            let is_alive = heap.transaction(|tx, _| Ok(tx.is_alive(node.incarnation)));
-            is_alive.unwrap_or(false)
-        };
+        let is_alive = || self.is_alive(node);
         let mut deadline = Instant::now() + CONNECT_TIMEOUT;
         let connection = loop {
             if !is_alive() {
@@ -270,15 +268,7 @@ impl Connector {
                 Ok(None) => "it does not answer".to_owned(),
                 Err(error) => error.to_string(),
             };
-            let has_timed_out = Instant::now() >= deadline;
-            if has_timed_out && is_alive() {
-                // Warn, pause, and start a new series of attempts with its own deadline.
-                self.report_unreachable(node, &reason)?;
-                std::thread::sleep(RETRY_DELAY);
-                deadline = Instant::now() + CONNECT_TIMEOUT;
-            }
-            // An attempt can fail immediately, so avoid a busy loop.
-            std::thread::sleep(POLL_PERIOD / 10);
+            deadline = self.pause_before_retry(node, &reason, deadline)?;
         };
 
         // The cluster would not notice a break between just these two hosts, so let the connection
@@ -294,6 +284,33 @@ impl Connector {
         self.send_outcome(link.ok());
         shut_down_on_failure(&socket, is_alive);
         Ok(())
+    }
+
+    /// Pauses after an attempt to connect to `node` has failed for `reason`, and returns the
+    /// deadline for the next attempt. If `deadline` has passed although the node lives, warns the
+    /// user, pauses for `RETRY_DELAY`, and starts a new series of attempts with its own deadline.
+    fn pause_before_retry(
+        &self,
+        node: &Contact,
+        reason: &str,
+        mut deadline: Instant,
+    ) -> Result<Instant> {
+        let has_timed_out = Instant::now() >= deadline;
+        if has_timed_out && self.is_alive(node) {
+            self.report_unreachable(node, reason)?;
+            std::thread::sleep(RETRY_DELAY);
+            deadline = Instant::now() + CONNECT_TIMEOUT;
+        }
+        // An attempt can fail immediately, so avoid a busy loop.
+        std::thread::sleep(POLL_PERIOD / 10);
+        Ok(deadline)
+    }
+
+    /// Returns whether `node` is still a member of the cluster, or `false` if that is unknown.
+    fn is_alive(&self, node: &Contact) -> bool {
+        let heap = &self.shared.heap;
+        let is_alive = heap.transaction(|tx, _| Ok(tx.is_alive(node.incarnation)));
+        is_alive.unwrap_or(false)
     }
 
     /// Warns the user that `node` cannot be reached for this `reason`. Also passes the failure on,

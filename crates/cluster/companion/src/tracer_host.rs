@@ -123,16 +123,7 @@ impl Host for JobHost {
             shared.stream_waker.wake();
         }
 
-        // At `BACKLOG_BYTES`, `is_congested` delays the program's next write. But one system call
-        // can write gigabytes, which arrive here in parts. Keep them from accumulating in memory:
-        // at twice that limit, publish on this thread.
-        let was_congested = queued_before >= BACKLOG_BYTES;
-        if was_congested {
-            while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
-                shared.publish_output()?;
-            }
-        }
-        Ok(())
+        limit_queue(shared, queued_before)
     }
 
     fn script(&mut self, path: &Path) -> Result<Option<std::fs::File>> {
@@ -143,4 +134,20 @@ impl Host for JobHost {
     fn library(&mut self, path: &Path) -> Result<Library> {
         self.bundle.library(&mut self.shared.heap.station(), path)
     }
+}
+
+/// Keeps one huge write of the program from accumulating in memory. `queued_before` is the length
+/// of the output queue before the latest part of that write.
+///
+/// From `BACKLOG_BYTES` on, `is_congested` delays the program's next system call, but the current
+/// one can still deliver gigabytes, in parts. If a part arrives in that state, this publishes on
+/// the calling thread until the queue is below twice that limit.
+fn limit_queue(shared: &Shared, queued_before: u64) -> Result<()> {
+    let was_congested = queued_before >= BACKLOG_BYTES;
+    if was_congested {
+        while lock(&shared.output).queued() >= 2 * BACKLOG_BYTES {
+            shared.publish_output()?;
+        }
+    }
+    Ok(())
 }

@@ -256,7 +256,8 @@ pub enum MembershipChange {
 }
 
 /// Asks the leader to add the page server at `server` to the Raft membership or to remove it, and
-/// waits until the leader's status shows the change. Returns that status.
+/// waits until the leader's status shows the change. Returns that status. A standalone page server
+/// has no membership, so there is no change to check or wait for.
 pub fn change_membership(
     cluster: &Cluster,
     server: &Address,
@@ -264,14 +265,11 @@ pub fn change_membership(
 ) -> Result<Status> {
     let started_at = Instant::now();
     let name = server.to_string();
-    let is_member = |status: &Status| status.servers.iter().any(|it| it.address == name);
-    // A standalone page server lists no members, so there is no change to check or wait for.
-    let is_standalone = |status: &Status| status.servers.is_empty();
-    let should_be_member = change == MembershipChange::Add;
     if change == MembershipChange::Remove {
+        // Without this check, the removal of a mistyped address would seem to succeed.
         let status = cluster.status()?;
         ensure!(
-            is_standalone(&status) || is_member(&status),
+            is_standalone(&status) || is_member(&status, &name),
             Refused: "{name} is not a member; use an address that 'plurix cluster members list' shows"
         );
     }
@@ -279,7 +277,8 @@ pub fn change_membership(
     // Send the request, and poll until the change shows, is refused, or times out.
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
-    while !is_standalone(&status) && is_member(&status) != should_be_member {
+    let should_be_member = change == MembershipChange::Add;
+    while !is_standalone(&status) && is_member(&status, &name) != should_be_member {
         let mut entries = status.servers.iter().filter(|it| it.address == name);
         if let Some(reason) = entries.find_map(|it| it.removal_refused.as_ref()) {
             bail!(Refused: "refusing to remove {name}: {reason}");
@@ -302,4 +301,14 @@ pub fn change_membership(
         status = result.unwrap_or(status);
     }
     Ok(status)
+}
+
+/// Returns whether `status` is that of a standalone page server, which lists no Raft members.
+fn is_standalone(status: &Status) -> bool {
+    status.servers.is_empty()
+}
+
+/// Returns whether `status` lists the page server at `address` as a Raft member.
+fn is_member(status: &Status, address: &str) -> bool {
+    status.servers.iter().any(|it| it.address == address)
 }

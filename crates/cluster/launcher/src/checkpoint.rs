@@ -2,7 +2,8 @@
 //!
 //! Requests are numbered, and each station that takes checkpoints reports a *timing* in the
 //! leader's status: the latest request that it has served, and how long its checkpoints take.
-//! Such a station is called *computing*. A *team* is the group of stations that runs one job.
+//! Such a station is called *computing*. A *team* is the group of stations that runs one job. A
+//! station gets a new *incarnation* number each time it joins the cluster.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -88,20 +89,18 @@ pub(crate) fn take(
     earlier: Option<&Status>,
 ) -> Result<(), CheckpointError> {
     let start = Instant::now();
-    let mut options = observer_options(cluster.credentials.clone());
-    options.connect_timeout = START_TIMEOUT;
-    let mut station = Station::join(&cluster.address(), options)?;
+    let mut station = join_as_observer(cluster)?;
     let first_request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
     let mut timeout = start_timeout;
 
-    // A station gets a new incarnation each time it joins. If none of the first ones is left at
-    // the end, the program has been restarted and rolled back.
+    // To detect a restart, remember the incarnations of the first computing stations that are seen.
     let (mut first_incarnations, _) = earlier.map(computing_stations).unwrap_or_default();
-    let mut is_late = false;
+    let mut has_warned = false;
     while start.elapsed() < timeout {
-        if start.elapsed() > start_timeout && !is_late {
-            is_late = true;
+        let is_late = start.elapsed() > start_timeout;
+        if is_late && !has_warned {
+            has_warned = true;
             warn_of_late_checkpoint();
         }
 
@@ -117,11 +116,7 @@ pub(crate) fn take(
         let is_complete = have_all_served(&timings, first_request)
             && (is_late || timings.len() >= started_jobs(&mut station)?);
         if is_complete {
-            let was_restarted = first_incarnations.is_disjoint(&incarnations);
-            if was_restarted {
-                return Err(CheckpointError::Restarted);
-            }
-            return Ok(());
+            return fail_if_restarted(&first_incarnations, &incarnations);
         }
         // A job that has ended needs no checkpoint, because its result is in the heap.
         if timings.is_empty() && !has_work(&mut station)? {
@@ -131,6 +126,7 @@ pub(crate) fn take(
         // The timeout only grows, so an empty status does not undo an extension.
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
         timeout = timeout.max(needed);
+
         // A team that restarts ignores earlier requests, so repeat the request. A repetition has a
         // higher number, so its checkpoint also serves `first_request`.
         if requested_at.elapsed() >= REQUEST_PERIOD {
@@ -140,6 +136,23 @@ pub(crate) fn take(
         sleep(POLL_PERIOD);
     }
     Err(CheckpointError::Timeout(timeout))
+}
+
+/// Joins `cluster` as a member that runs no jobs.
+fn join_as_observer(cluster: &Cluster) -> Result<Station, CheckpointError> {
+    let mut options = observer_options(cluster.credentials.clone());
+    options.connect_timeout = START_TIMEOUT;
+    Ok(Station::join(&cluster.address(), options)?)
+}
+
+/// Fails if none of the `first` incarnations of the computing stations is among the `last` ones,
+/// which means that the program has been restarted and rolled back.
+fn fail_if_restarted(first: &BTreeSet<u64>, last: &BTreeSet<u64>) -> Result<(), CheckpointError> {
+    if first.is_disjoint(last) {
+        Err(CheckpointError::Restarted)
+    } else {
+        Ok(())
+    }
 }
 
 fn warn_of_late_checkpoint() {

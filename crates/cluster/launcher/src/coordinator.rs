@@ -107,17 +107,7 @@ impl Coordinator {
         station.latest()?;
         self.ensure_sole_launcher(&mut station)?;
 
-        // A program that has been set up has a root (a named object) in the heap.
-        let root = self.app.root();
-        let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
-        // Report a resumed run only if an earlier command started it, not when this coordinator
-        // merely rejoins after a lost session.
-        let kind = if is_program_in_heap && !self.has_joined {
-            SessionKind::Resuming
-        } else {
-            SessionKind::Ordinary
-        };
-        self.has_joined = true;
+        let kind = self.classify_session(&mut station)?;
 
         // Create the program's state, or reuse the existing one with this command's options.
         self.app.setup(&mut station)?;
@@ -131,6 +121,7 @@ impl Coordinator {
         // Let the stations of a resumed job start only now, because the message above may go to a
         // file that they will roll back.
         self.release_resumed_stations(&mut station)?;
+        // Report the end of the setup, with the number of the latest commit that this has seen.
         let commit = station.snapshot().0;
         self.send(CoordinatorEvent::SetUp(commit));
 
@@ -140,6 +131,23 @@ impl Coordinator {
         // Verify the result, as of the latest commit, and write the output.
         station.latest()?;
         self.app.finish(&mut station)
+    }
+
+    /// Determines whether the session that has just begun resumes the program of an earlier
+    /// command, and records that this coordinator has joined. Call this before the program's setup.
+    fn classify_session(&mut self, station: &mut Station) -> Result<SessionKind, AppError> {
+        // A program that has been set up has a root (a named object) in the heap.
+        let root = self.app.root();
+        let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
+        // Report a resumed run only if an earlier command started it, not when this coordinator
+        // merely rejoins after a lost session.
+        let kind = if is_program_in_heap && !self.has_joined {
+            SessionKind::Resuming
+        } else {
+            SessionKind::Ordinary
+        };
+        self.has_joined = true;
+        Ok(kind)
     }
 
     /// Lets the stations of a resumed job start. They wait until the [`resume_gate`] is open.

@@ -8,6 +8,9 @@
 //! locks on one host, NFS retains the locks of a crashed host, and a suspended process does not
 //! write. A file is removed only if both indicate that its holder has ended. The holder's page
 //! servers rewrite the file too, because Ctrl-Z does not suspend them.
+//!
+//! A *page server* is a process that stores the job's heap in the directory. The *launcher* is
+//! `plurix run`, and an *agent* runs the job's processes on one host.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -318,23 +321,30 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
     let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
-    let is_own_dir = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
-    // The file `cluster` shows that a page server uses `dir` itself, so the other files are its
-    // data.
-    let is_server_dir = others.iter().any(|it| it == "cluster");
-    let has_user_files = !others.is_empty() && !is_server_dir;
-    let keeps_permissions = has_user_files && dir.symlink_metadata().is_ok_and(is_own_dir);
-    if !keeps_permissions {
+    if !is_users_own_dir(dir, &others) {
         // `secure_dir` creates a missing directory. Of an existing one, it checks the owner and
         // revokes other users' write access.
         return private::secure_dir(dir);
     }
+
+    // The user also uses `dir` for other purposes, so leave its permissions alone.
     for path in servers.iter().map(|name| dir.join(name)) {
         if path.is_dir() {
             private::secure_dir(&path)?;
         }
     }
     Ok(())
+}
+
+/// Whether `dir` is a real directory of this user that has the user's own files in it. `others`
+/// names its entries, except for those of the launcher and the page servers' subdirectories.
+fn is_users_own_dir(dir: &Path, others: &[String]) -> bool {
+    // The file `cluster` shows that a page server uses `dir` itself, so `others` are its data.
+    if others.is_empty() || others.iter().any(|it| it == "cluster") {
+        return false;
+    }
+    dir.symlink_metadata()
+        .is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw())
 }
 
 /// Kills all child processes and exits, because this process has lost its lease on the data

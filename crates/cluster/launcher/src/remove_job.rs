@@ -1,4 +1,7 @@
 //! Deletes a job's data directory, except for the user's own files in it.
+//!
+//! A *page server* stores the job's heap, in that directory or in a subdirectory. It keeps its
+//! write-ahead log (WAL) in `log`, checkpoints in `images`, and pieces of checkpoints in `shards`.
 
 use std::fs;
 use std::io;
@@ -44,14 +47,18 @@ pub fn remove_job(dir: &Path, report: impl Fn(String)) -> Result<()> {
 /// Returns the names of the entries in the data directory `dir` that belong to the job, as opposed
 /// to the user's own files.
 fn job_entries(dir: &Path) -> io::Result<Vec<String>> {
-    // Common names like `log` are the job's only if a page server uses `dir` itself, as its file
-    // `cluster` shows. Otherwise the job has only page server subdirectories, the peer list and the
-    // spool files of its standard streams.
-    let is_heap = dir.join("cluster").exists();
+    // The file `cluster` shows that a page server uses `dir` itself.
+    let is_server_dir = dir.join("cluster").exists();
     let belongs_to_job = |name: &String| {
-        let is_server = || dir.join(name).join(LOCK_FILE).exists();
-        is_plurix_name(name)
-            && (is_heap || is_server() || name == "peers" || name.contains(".spool"))
+        if !is_plurix_name(name) {
+            return false;
+        }
+        if is_server_dir {
+            return true;
+        }
+        // Here, a common name like `log` is the user's. The job has only page server subdirectories
+        // (each with a lock file), the peer list, and the spool files of its standard streams.
+        dir.join(name).join(LOCK_FILE).exists() || name == "peers" || name.contains(".spool")
     };
     let entries = fs::read_dir(dir)?.flatten();
     let names = entries.flat_map(|entry| entry.file_name().into_string());
@@ -65,7 +72,17 @@ fn is_plurix_name(name: &str) -> bool {
     ENTRIES.split_whitespace().any(|entry| entry == name)
         || name.starts_with("input.spool")
         || name.starts_with("output.spool")
-        || server_id.is_some_and(is_id)
+        || server_id.is_some_and(is_server_id)
+}
+
+/// Returns whether `id` is the number of a page server, optionally followed by a hyphen and the
+/// eight hexadecimal digits of a job.
+fn is_server_id(id: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    match id.split_once('-') {
+        None => is_number(id),
+        Some((number, job)) => is_number(number) && job.len() == 8 && is_id(job),
+    }
 }
 
 fn is_id(text: &str) -> bool {
@@ -80,23 +97,47 @@ fn remove_entry(path: &Path) -> io::Result<()> {
         Some("log") => ".log",
         Some("images") => ".image",
         Some("shards") => ".shard",
-        _ => return fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)),
+        _ => return remove_completely(path),
     };
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().into_string().unwrap_or_default();
-        // Plurix's files are named `ID.SUFFIX`, and end in `.new` while they are being written. A
-        // name without the suffix gets an empty `stem`, which is no id.
-        let (stem, rest) = name.split_once(suffix).unwrap_or_default();
-        let has_id = stem.len() >= FILE_ID_LENGTH_MIN && is_id(stem);
-        let is_plurix_file = has_id && (rest.is_empty() || rest.ends_with(".new"));
-        let is_scratch_dir = name == "fetched";
-        if is_plurix_file || is_scratch_dir {
-            // These names take the last arm above, which deletes them completely.
-            remove_entry(&path.join(name))?;
+        // `fetched` is a scratch directory of Plurix.
+        if is_data_file(&name, suffix) || name == "fetched" {
+            remove_completely(&path.join(name))?;
         }
     }
     match fs::remove_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
         removed => removed,
+    }
+}
+
+/// Whether `name` is that of one of Plurix's data files: a long hexadecimal id followed by
+/// `suffix`, or a temporary variant of such a name that ends in `.new`.
+fn is_data_file(name: &str, suffix: &str) -> bool {
+    let Some((stem, rest)) = name.split_once(suffix) else {
+        return false;
+    };
+    let has_id = stem.len() >= FILE_ID_LENGTH_MIN && is_id(stem);
+    has_id && (rest.is_empty() || rest.ends_with(".new"))
+}
+
+/// Deletes the file at `path`, or the directory with all its contents.
+fn remove_completely(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|_| fs::remove_dir_all(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_plurix_name;
+
+    #[test]
+    fn a_users_directory_is_not_mistaken_for_that_of_a_page_server() {
+        for name in ["server-3", "server-1-0123abcd", "store-12-00000000"] {
+            assert!(is_plurix_name(name), "{name}");
+        }
+        for name in ["server-", "server-db", "store-cafe", "store-2027-01-03"] {
+            assert!(!is_plurix_name(name), "{name}");
+        }
     }
 }

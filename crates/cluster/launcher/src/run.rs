@@ -167,23 +167,21 @@ impl Run<'_> {
     /// collects its result, and supervises the run. `local` is set for a run on this machine.
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
     fn drive(&mut self, local: Option<&Local>, mut app: Box<dyn App>) -> Result<app::Report> {
-        // `app` is given the data directory only if all stations can access it, as on one machine.
-        if let Some(local) = local {
+        // `app` is given the data directory only if all stations can access it.
+        let (cluster, status_period) = if let Some(local) = local {
             app.set_shared_directory(local.directory()?);
-        }
-        let (cluster, status_period) = match local {
-            Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
-            None => (startup::start(self)?, REMOTE_PERIOD),
+            (self.start_local(local)?, LOCAL_PERIOD)
+        } else {
+            let cluster = startup::start(self)?;
+            // It is known only now whether all hosts see the same data directory.
+            if let Some(dir) = self.remote.shared_directory() {
+                app.set_shared_directory(dir.to_owned());
+            }
+            (cluster, REMOTE_PERIOD)
         };
-        // On several hosts, it is known only now whether all of them see the same data directory.
-        if local.is_none()
-            && let Some(dir) = self.remote.shared_directory()
-        {
-            app.set_shared_directory(dir.to_owned());
-        }
 
-        // If another launcher can attach to the job, a claim in the heap decides which one
-        // coordinates.
+        // Another launcher can attach to a job on hosts that has a `--dir`. A *claim* in the heap
+        // then decides which launcher coordinates the job. Any other job needs no claim.
         let is_attachable = local.is_none() && self.config.dir.is_some();
         let claim = if self.remote.has_attached {
             Claim::for_attached_job()
@@ -434,16 +432,12 @@ impl Run<'_> {
             let cluster = cluster.clone();
             let inputs = self.remote.inputs.clone();
             // A status from before the stop signal reveals whether the program has been restarted.
-            let earlier = self.program.computing_status.take();
+            let earlier_status = self.program.computing_status.take();
             let timeout = START_TIMEOUT.saturating_sub(waited);
             spawn("plurix-preempt", move || {
                 // `take` stores the request in the heap, and waits until the job has served it.
-                let result = checkpoint::take(
-                    &cluster,
-                    request_final_checkpoint,
-                    timeout,
-                    earlier.as_deref(),
-                );
+                let earlier = earlier_status.as_deref();
+                let result = checkpoint::take(&cluster, request_final_checkpoint, timeout, earlier);
                 if result.is_ok() {
                     // Pass on a status that includes the new checkpoint before the run ends.
                     inputs(Input::status_of(&cluster));
@@ -520,19 +514,21 @@ impl Run<'_> {
     /// Ends the run: stops the coordinator thread, which prints the job's output, and then the
     /// agents with their page servers and stations.
     fn shut_down(&mut self) {
-        // First ask the coordinator to stop, and interrupt it only after a grace period. An
-        // interrupt between printing output and recording its position would make a resumed run
-        // repeat it.
+        // First ask the coordinator to stop, and interrupt it only after a grace period.
         self.program.should_stop.store(true, Ordering::Release);
-        let is_working = self.final_checkpoint.program_stage == Stage::Work;
-        let prints_final_output = self.final_checkpoint.is_saved();
-        // An unmodified executable's files are backed up before it changes them. Without `--dir`,
-        // they will never be rolled back, so the coordinator needs time to delete those backups.
-        let deletes_backups = is_working && self.config.is_unmodified && self.config.dir.is_none();
-        if prints_final_output || deletes_backups {
+        if self.final_checkpoint.is_saved() {
+            // The coordinator prints the output up to the final checkpoint.
             self.await_coordinator(LONG_COORDINATOR_GRACE);
-        } else if is_working {
-            self.await_coordinator(COORDINATOR_GRACE);
+        } else if self.final_checkpoint.program_stage == Stage::Work {
+            let grace = if self.config.is_unmodified && self.config.dir.is_none() {
+                // An unmodified executable's files are backed up before it changes them. Without
+                // `--dir`, they will never be rolled back, so the coordinator deletes the backups.
+                LONG_COORDINATOR_GRACE
+            } else {
+                // Let it record what it has printed, so that a resumed run does not repeat that.
+                COORDINATOR_GRACE
+            };
+            self.await_coordinator(grace);
         }
 
         if let Some(interrupt) = &self.program.interrupt {

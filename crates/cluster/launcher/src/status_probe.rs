@@ -43,8 +43,10 @@ impl Probe {
 
 /// The loop of the status probe's thread. Requests the leader's status periodically, and passes the
 /// time and the result of each request to `report`. Each message on `periods` sets a new period and
-/// triggers a request. Slows down while the leader is slow or unreachable, except at `FAST_PERIOD`,
-/// which measures recovery times. Returns when the sender is dropped.
+/// triggers a request. Returns when the sender is dropped.
+///
+/// Two waits separate the requests. The `pause` cannot be interrupted, and protects a slow or
+/// unreachable leader. The rest of the `interval` follows, unless a new period arrives.
 fn poll(
     cluster: &Cluster,
     periods: &Receiver<Duration>,
@@ -55,7 +57,6 @@ fn poll(
     // Stay idle until the first period arrives.
     let mut period = Duration::MAX;
     let mut changed_at = Instant::now();
-    // The minimum time between two requests, which protects a slow or unreachable leader.
     let mut pause = Duration::ZERO;
     loop {
         // The longer the period has been unchanged, the rarer the requests become.
@@ -79,12 +80,14 @@ fn poll(
             outage_start = Some(requested_at);
         }
 
-        // The pause grows with the length of an outage, or else with the leader's response time.
         pause = if period == FAST_PERIOD {
+            // This period serves to measure recovery times, which a pause would distort.
             Duration::ZERO
         } else if let Some(since) = outage_start {
+            // The pause grows with the length of the outage.
             backoff(since)
         } else {
+            // The pause grows with the leader's response time.
             pacer.pause_after(requested_at.elapsed())
         };
         report(requested_at, status.map(Box::new));

@@ -56,27 +56,34 @@ impl Files {
         // whole path again at each step of the resolution.
         for partly_resolved in resolution_steps(path).map(|(entry, rest)| entry.join(rest)) {
             let leads_through = |old: &&PathBuf| partly_resolved.starts_with(old);
-            let Some(index) = unchecked_former_paths.iter().position(leads_through) else {
-                continue;
-            };
-            // Later steps may match the same former path, which needs to be linked only once.
-            let old = unchecked_former_paths.remove(index);
-            // If the job's directory has been deleted, there is nothing to link to.
-            let Some(root) = self.root.path() else {
-                continue;
-            };
-            // If the job was moved to a subdirectory of its former path, new paths start with the
-            // old one too, and need no link.
-            let uses_new_path = root.starts_with(old) && partly_resolved.starts_with(&root);
-            if !uses_new_path && let Err(error) = link(&*self.recorder.host, old, &root) {
-                return Err(Error::Incompatible(format!(
-                    "cannot link {}, the job's old path, to the new one: {error}; the program uses \
-                     that path, so free it or move the job back",
-                    old.display()
-                )));
+            if let Some(index) = unchecked_former_paths.iter().position(leads_through) {
+                // Later steps may match the same former path, which needs to be linked only once.
+                let old = unchecked_former_paths.remove(index);
+                self.link_if_needed(old, &partly_resolved)?;
             }
         }
         Ok(())
+    }
+
+    /// Makes `old`, a former path of the job's directory, lead to the present one, if the program
+    /// needs that for `used_path`, which starts with `old`.
+    fn link_if_needed(&self, old: &Path, used_path: &Path) -> Result<()> {
+        // If the job's directory has been deleted, there is nothing to link to.
+        let Some(new) = self.root.path() else {
+            return Ok(());
+        };
+        // If the job was moved to a subdirectory of its former path, new paths start with the old
+        // one too, and need no link.
+        if new.starts_with(old) && used_path.starts_with(&new) {
+            return Ok(());
+        }
+        link(&*self.recorder.host, old, &new).map_err(|error| {
+            Error::Incompatible(format!(
+                "cannot link {}, the job's old path, to the new one: {error}; the program uses \
+                 that path, so free it or move the job back",
+                old.display()
+            ))
+        })
     }
 }
 
@@ -87,22 +94,7 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent()
         && !old.exists()
     {
-        // Create the missing parents, but only below directories that can be trusted.
-        let nearest_existing = parent.ancestors().find(|ancestor| ancestor.exists());
-        check_owners(nearest_existing.unwrap_or(parent), root)?;
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o755)
-            .create(parent)?;
-        // `exists` follows links, so a dangling link from before the latest move may be in the way.
-        remove_link(old);
-        // `SUFFIX` marks the link as Plurix's own. An error does not matter if another process has
-        // just created the path, which is verified below.
-        if let Err(error) = symlink(root.join(SUFFIX), old)
-            && !old.exists()
-        {
-            return Err(error);
-        }
+        create_link(parent, old, root)?;
         host.warn(format!(
             "{}, the job's old path, is in use; it is a symbolic link to the new one until the job \
              ends",
@@ -116,6 +108,27 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
         return Err(io::Error::other("its name is taken"));
     }
     Ok(())
+}
+
+/// Creates `old`, a former path of the job's directory, as a symbolic link to the present path
+/// `root`. Also creates its `parent` if necessary. Succeeds if another process creates `old` first,
+/// so the caller must verify where it leads.
+fn create_link(parent: &Path, old: &Path, root: &Path) -> io::Result<()> {
+    // Create the missing parents, but only below directories that can be trusted.
+    let nearest_existing = parent.ancestors().find(|ancestor| ancestor.exists());
+    check_owners(nearest_existing.unwrap_or(parent), root)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o755)
+        .create(parent)?;
+
+    // A dangling link from before the latest move may be in the way.
+    remove_link(old);
+    // `SUFFIX` marks the link as Plurix's own.
+    match symlink(root.join(SUFFIX), old) {
+        Err(_) if old.exists() => Ok(()),
+        result => result,
+    }
 }
 
 /// Fails if another user may have planted a component of `path` to redirect the program: the

@@ -234,10 +234,14 @@ impl Root {
         let [at_start, at_resumption] = inodes;
         let directory = open_directory(path)?;
         let inode = directory.metadata()?.ino();
-        let is_copy = inode == at_resumption && inode != at_start;
+        let is_original = inode == at_start;
+        let is_copy = !is_original && inode == at_resumption;
+        let is_unrelated = !is_original && !is_copy;
         Ok(Self {
-            has_original_inodes: !is_copy,
-            is_unrelated: inode != at_start && inode != at_resumption,
+            // Clearing this makes a restore accept files with new inode numbers as the job's. That
+            // is right only in a copy: the files of an unrelated directory are not the job's.
+            has_original_inodes: is_original || is_unrelated,
+            is_unrelated,
             ..Self::new(directory)
         })
     }

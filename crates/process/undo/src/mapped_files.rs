@@ -161,8 +161,8 @@ impl Files {
         mapped: impl Iterator<Item = &'a Location>,
         epoch: Epoch,
     ) -> Survey {
-        // Discard the previous survey and its inotify events. Directly after a checkpoint, that
-        // survey has ended already, and the events since then must count for this one.
+        // In mid-epoch, discard the previous survey and its inotify events. In a new epoch, the
+        // checkpoint has ended that survey already, and the events since then count for this one.
         if epoch == Epoch::Current {
             self.end_survey(None);
         }
@@ -173,28 +173,7 @@ impl Files {
             let Some((id, handle)) = open_if_large(&self.root, location) else {
                 continue;
             };
-            let is_watched = self.surveys.watch(id, &handle);
-            let mut state = self.recorder.state();
-            // The backup is part of the `claim`, the undo log's record of the file's old state.
-            // Without a claim it is empty, so the survey finds no equal bytes.
-            let backup = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
-                Some(claim) => claim.contents.clone(),
-                None => BeforeImage::new(0),
-            };
-            let mut surveyed = SurveyedFile {
-                handle,
-                backup,
-                unchanged: RangeSet::default(),
-            };
-            // Directly after a checkpoint, the whole file equals its backup. Instead of comparing
-            // it, rely on the caller's page tracking, and on inotify for other processes' writes.
-            if is_watched && epoch == Epoch::New {
-                surveyed.unchanged = surveyed.backed_up_ranges();
-                self.surveys.tracked.insert(id);
-                // The inventory need not assume that the whole file changes, because `end_survey`
-                // reports the modified bytes.
-                state.inventory_changes.on_tracked(id);
-            }
+            let surveyed = self.begin_file_survey(id, handle, epoch);
             names.insert(location.clone(), id);
             files.insert(id, surveyed);
         }
@@ -206,6 +185,35 @@ impl Files {
             files,
             tracked: self.surveys.tracked.clone(),
         }
+    }
+
+    /// Starts the survey of the file `id`, which is open as `handle`: watches it with inotify, and
+    /// looks up its backup. Also tracks the file if the `epoch` is new and the watch has succeeded.
+    fn begin_file_survey(&mut self, id: FileId, handle: File, epoch: Epoch) -> SurveyedFile {
+        let is_watched = self.surveys.watch(id, &handle);
+        let mut state = self.recorder.state();
+        // The backup is part of the `claim`, the undo log's record of the file's old state.
+        // Without a claim it is empty, so the survey finds no equal bytes.
+        let backup = match state.changes.get(id).and_then(|node| node.claim.as_ref()) {
+            Some(claim) => claim.contents.clone(),
+            None => BeforeImage::new(0),
+        };
+        let mut surveyed = SurveyedFile {
+            handle,
+            backup,
+            unchanged: RangeSet::default(),
+        };
+
+        // Directly after a checkpoint, the whole file equals its backup. Instead of comparing
+        // it, rely on the caller's page tracking, and on inotify for other processes' writes.
+        if is_watched && epoch == Epoch::New {
+            surveyed.unchanged = surveyed.backed_up_ranges();
+            self.surveys.tracked.insert(id);
+            // The inventory need not assume that the whole file changes, because `end_survey`
+            // reports the modified bytes.
+            state.inventory_changes.on_tracked(id);
+        }
+        surveyed
     }
 
     /// Invalidates the results of `survey` for the files that another process may have written.

@@ -28,11 +28,13 @@ pub fn data_pages(file: &std::fs::File, range: Range<u64>) -> RangeSet {
             // A file system that cannot report holes has data everywhere.
             Err(_) => position,
         };
-        position = match seek(file, SeekFrom::Hole(data_start)) {
+        let data_end = match seek(file, SeekFrom::Hole(data_start)) {
             Ok(hole) if hole > data_start => hole.min(range.end),
+            // If no later hole is reported, treat the rest as data.
             _ => range.end,
         };
-        pages.insert(whole_pages(data_start..position));
+        pages.insert(whole_pages(data_start..data_end));
+        position = data_end;
     }
     pages
 }

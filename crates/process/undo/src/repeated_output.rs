@@ -110,20 +110,7 @@ impl Replay {
     ) -> Result<(), Diverged> {
         // As long as the program repeats the earlier output exactly, compare bytes.
         if !self.expected.is_empty() {
-            let expected = &self.expected[self.matched..];
-            let count = expected.len().min(bytes.len());
-            if expected[..count] == bytes[..count] {
-                self.matched += count;
-                bytes = &bytes[count..];
-                if self.matched == self.expected.len() {
-                    self.expected = Vec::new();
-                    self.matched = 0;
-                }
-            } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
-                self.switch_to_lines(order);
-            } else {
-                return Err(Diverged);
-            }
+            bytes = self.skip_exact_repetition(bytes, order)?;
         }
         // After a difference in text, compare line by line, until no earlier line is left to match.
         while let Some(lines) = &mut self.lines
@@ -140,6 +127,32 @@ impl Replay {
         // The program has caught up with the earlier output, so the rest is new.
         output.extend_from_slice(bytes);
         Ok(())
+    }
+
+    /// Compares `bytes` with the next bytes of the earlier output, `expected`. If they are equal,
+    /// returns only the bytes beyond the end of that output. If text differs, switches to comparing
+    /// lines, and returns all `bytes`. Fails if binary data differs.
+    fn skip_exact_repetition<'a>(
+        &mut self,
+        bytes: &'a [u8],
+        order: LineOrder,
+    ) -> Result<&'a [u8], Diverged> {
+        let unmatched = &self.expected[self.matched..];
+        let count = unmatched.len().min(bytes.len());
+        if unmatched[..count] == bytes[..count] {
+            self.matched += count;
+            let has_caught_up = self.matched == self.expected.len();
+            if has_caught_up {
+                self.expected = Vec::new();
+                self.matched = 0;
+            }
+            Ok(&bytes[count..])
+        } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
+            self.switch_to_lines(order);
+            Ok(bytes)
+        } else {
+            Err(Diverged)
+        }
     }
 
     /// Ends the filtering of repeated output when the program has exited. Appends a last,
@@ -187,7 +200,8 @@ impl Lines {
     /// without spaces, and with a placeholder for numbers that may differ, such as timings.
     ///
     /// If the lines have a reproducible order, that order identifies them, so every number is
-    /// replaced. Otherwise, integers identify a line, and only fractions are replaced.
+    /// replaced. Otherwise, integers identify a line, and only fractions are replaced. A line
+    /// without an integer is then its own key.
     fn key(&self, line: &[u8]) -> Vec<u8> {
         const ANY_NUMBER: &[u8] = b"0.0";
         // A token is a run of digits and points, or any other byte.
@@ -201,12 +215,16 @@ impl Lines {
 
         let mut key = Vec::new();
         for token in tokens() {
-            // Padding and signs vary with the numbers.
-            if token == b" " || (self.is_ordered && token == b"-") {
-                continue;
+            let (is_dropped, is_replaced) = if self.is_ordered {
+                // Padding and signs vary with the numbers.
+                (token == b" " || token == b"-", is_number(token))
+            } else {
+                // A sign may belong to an integer, which identifies the line.
+                (token == b" ", is_fraction(token))
+            };
+            if !is_dropped {
+                key.extend_from_slice(if is_replaced { ANY_NUMBER } else { token });
             }
-            let may_vary = is_number(token) && (self.is_ordered || is_fraction(token));
-            key.extend_from_slice(if may_vary { ANY_NUMBER } else { token });
         }
         key
     }

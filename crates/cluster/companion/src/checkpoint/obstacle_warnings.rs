@@ -85,6 +85,7 @@ impl ObstacleWarnings {
             if since.elapsed() >= self.obstacle_grace_period {
                 self.report(heap, cause.to_string())?;
             }
+            // Check again soon, whatever the cost, to see whether the obstacle persists.
             self.next_check = Instant::now() + CHECK_PERIOD;
         } else {
             // Only `Unsupported` denotes an obstacle, so other errors of the check are ignored.

@@ -385,6 +385,7 @@ impl PageMap {
     /// old files that hold them. Returns the addresses that use these numbers, which the caller
     /// must include in the next checkpoint. Unused numbers are queued to be zeroed.
     pub(super) fn plan_rewrite(&mut self, mut requested: Vec<Range<u32>>) -> RangeSet {
+        // Split the numbers into parts with contiguous addresses. Unused numbers have `None`.
         requested.sort_by_key(|range| range.start);
         let mut parts = Vec::new();
         for numbers in requested {

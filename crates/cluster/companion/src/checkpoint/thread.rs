@@ -214,22 +214,24 @@ impl CheckpointThread {
         resident_pages: u64,
         now: Instant,
     ) -> Option<Due> {
+        // Bookkeeping for every poll, whatever the decision is.
         self.charge_backup_time();
         let journal_bytes = self.journal_bytes(job);
+        self.adapt_poll_period(journal_bytes);
 
-        // Only a checkpoint frees the job's journals (undo log, input and output).
+        // The reasons for an early checkpoint. Only a checkpoint frees the job's journals.
         let journal_bytes_max =
             self.journal_bytes_at_last_attempt + journal_growth_max(job, resident_pages);
         let are_journals_long = journal_bytes > journal_bytes_max;
         let is_output_commit = self.needs_output_commit(now);
         // With `--hold-output`, only a checkpoint releases the output.
         let has_much_held_output = || self.checkpointer.shared.has_much_held_output();
-        let is_urgent =
+        // These reasons do not count for a job whose checkpoints are disabled.
+        let is_due_early =
             self.is_enabled && (are_journals_long || is_output_commit || has_much_held_output());
 
-        self.adapt_poll_period(journal_bytes);
-
-        let is_due = self.is_scheduled(resident_pages) || self.obstacles.wants_retry() || is_urgent;
+        let is_due =
+            self.is_scheduled(resident_pages) || self.obstacles.wants_retry() || is_due_early;
         is_due.then_some(Due {
             journal_bytes,
             is_output_commit,
@@ -318,10 +320,11 @@ impl CheckpointThread {
     /// Resumes the program after an attempt to take a checkpoint, and updates the warnings for the
     /// user according to its `outcome`. After a fatal error, returns that instead of resuming.
     fn resume_after_attempt(&mut self, outcome: Result<(), CheckpointError>) -> Result<()> {
-        let is_fatal = matches!(&outcome, Err(Process(error)) if error.is_fatal());
-        if !is_fatal {
-            self.checkpointer.resume_program()?;
-        }
+        let outcome = match outcome {
+            Err(Process(error)) if error.is_fatal() => return Err(error),
+            not_fatal => not_fatal,
+        };
+        self.checkpointer.resume_program()?;
 
         match outcome {
             Ok(()) => {
@@ -333,7 +336,6 @@ impl CheckpointThread {
             }
             // The program has ended, which the tracer thread handles.
             Err(Process(Error::Gone)) => Ok(()),
-            Err(Process(error)) if is_fatal => Err(error),
             Err(error) => self.on_failed_attempt(&error),
         }
     }

@@ -57,16 +57,7 @@ impl Checkpointer {
         // 1. While the program runs, do as much as possible to shorten the pause.
         let mut ticket = self.writer.store.begin(expected_stations as u16);
         let start = Instant::now();
-        if let Some(tracker) = &mut self.tracker {
-            // Examine the program's files now, so that the pause has less to examine.
-            tracker.survey_files();
-        }
-        // Pre-copy needs a program that keeps running, and has all its pages on this host.
-        let precopied = if self.is_blocking() || expected_stations > 1 {
-            Precopied::default()
-        } else {
-            self.precopy()?
-        };
+        let precopied = self.survey_files_and_precopy(expected_stations)?;
         let mapping_flags = self.read_mapping_flags()?;
         let budget = self.memory_budget();
         let (buffer, buffer_limit) = self.allocate_buffer(budget);
@@ -86,8 +77,8 @@ impl Checkpointer {
         let copy_result = self.copy_and_resume(&to_copy, buffer, buffer_limit);
         let pause = paused_at.elapsed();
 
-        // 3. Upload the preserved pages, and commit. An error in copying or sending is returned
-        // only by `await_and_free`, so that the snapshots are freed in any case.
+        // 3. Upload the preserved pages. An error in copying or sending is returned only by
+        // `await_and_free`, so that the snapshots are freed in any case.
         let (writer, tracer) = (&mut self.writer, &self.tracer);
         let send_result = copy_result.and_then(|(sent_in_pause, buffered)| {
             Ok(sent_in_pause + snapshots.send_with_buffer(&buffered, budget, writer, tracer)?)
@@ -97,6 +88,8 @@ impl Checkpointer {
         let remote_bytes = snapshots.remote.pages.len();
         let sent_since_pause = snapshots.await_and_free(send_result, writer, tracer)?;
         let uploaded = precopied.sent_bytes + sent_since_pause;
+
+        // 4. Commit the captured state, which completes the checkpoint.
         self.commit(state)?;
         debug!(
             target: "plurix::jobs",
@@ -111,6 +104,20 @@ impl Checkpointer {
             "checkpoint"
         );
         Ok(uploaded)
+    }
+
+    /// Does work in advance that would otherwise lengthen the pause: examines the program's files,
+    /// and pre-copies dirty pages if possible. The program runs on `stations` stations.
+    fn survey_files_and_precopy(&mut self, stations: usize) -> Result<Precopied, CheckpointError> {
+        if let Some(tracker) = &mut self.tracker {
+            tracker.survey_files();
+        }
+        // Pre-copy needs a program that keeps running, and has all its pages on this host.
+        if self.is_blocking() || stations > 1 {
+            Ok(Precopied::default())
+        } else {
+            self.precopy()
+        }
     }
 
     /// Begins the checkpoint in progress again, because the number of `stations` that run the
@@ -204,25 +211,14 @@ impl Checkpointer {
         let mut precopied = Precopied::default();
         let mut previous_round = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
-            // Find the pages for this round.
-            let mut dirty = self.tracker()?.scan_running()?;
-            if dirty.len() < spare_memory {
-                // There is enough memory for the pause to fork the processes with many dirty pages,
-                // so their pages need no upload in advance.
-                dirty = self.tracker()?.without_forkable(&dirty, FORK_BYTES_MIN);
-            }
+            let dirty = self.scan_for_precopy(spare_memory)?;
 
             let is_little_left = dirty.len() < PRECOPY_BYTES_MIN;
             // Another round is futile if the program has dirtied most of the previous one again.
             let was_mostly_rewritten =
                 || dirty.intersection(&previous_round).len() > previous_round.len() / 2;
             if is_little_left || was_mostly_rewritten() {
-                let does_remainder_fit = dirty.len() < spare_memory;
-                if does_remainder_fit {
-                    // The pause will copy about this much, so size its buffer accordingly.
-                    let expected = &mut self.last_upload.expected_buffer_bytes;
-                    *expected = dirty.len().max(*expected);
-                }
+                self.expect_in_buffer(dirty.len(), spare_memory);
                 break;
             }
 
@@ -233,6 +229,26 @@ impl Checkpointer {
             previous_round = dirty;
         }
         Ok(precopied)
+    }
+
+    /// Returns the dirty pages of the running program that pre-copy should upload. If all dirty
+    /// pages fit into `spare_memory`, omits those of the processes that the pause will fork.
+    fn scan_for_precopy(&mut self, spare_memory: u64) -> Result<RangeSet, CheckpointError> {
+        let dirty = self.tracker()?.scan_running()?;
+        if dirty.len() < spare_memory {
+            Ok(self.tracker()?.without_forkable(&dirty, FORK_BYTES_MIN))
+        } else {
+            Ok(dirty)
+        }
+    }
+
+    /// Raises the estimate of the buffer's size to the `remaining_bytes` that pre-copy leaves for
+    /// the pause to copy, unless those do not fit into `spare_memory`.
+    fn expect_in_buffer(&mut self, remaining_bytes: u64, spare_memory: u64) {
+        if remaining_bytes < spare_memory {
+            let expected = &mut self.last_upload.expected_buffer_bytes;
+            *expected = remaining_bytes.max(*expected);
+        }
     }
 
     /// Uploads `dirty` pages while the program runs, and marks them as clean, so that the

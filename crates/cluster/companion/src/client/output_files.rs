@@ -192,32 +192,32 @@ fn print_again(
     let mut stream = File::from(stream.try_clone_to_owned().map_err(ClientError::Output)?);
     let file_size = stream.metadata().map_or(0, |metadata| metadata.len());
 
+    match read_copy(copy) {
+        // Printing would make the output appear twice.
+        Some(output) if is_job_file && seems_to_contain(&stream, file_size, &output) => Ok(()),
+        Some(output) => stream.write_all(&output).map_err(ClientError::Output),
+        // The job retains no copy of a file this large. As the file is still that large, the shell
+        // has not truncated it, and it is assumed to have the output.
+        None if is_job_file && file_size > OUTPUT_BYTES_MAX => Ok(()),
+        None => Err(ClientError::OutputLost),
+    }
+}
+
+/// Reads the retained `copy` of a job's output. Returns `None` if it is unreadable or missing.
+fn read_copy(copy: &Path) -> Option<Vec<u8>> {
     // The job leaves a symbolic link instead of a copy if its output was too large to retain.
-    let output = if copy.is_symlink() {
+    if copy.is_symlink() {
         None
     } else {
         fs::read(copy).ok()
-    };
-    let Some(output) = output else {
-        // Without a copy, nothing can be printed. That is harmless if the stream is the job's own
-        // file, and is still too large to retain, because the shell has then not truncated it.
-        let seems_intact = is_job_file && file_size > OUTPUT_BYTES_MAX;
-        return if seems_intact {
-            Ok(())
-        } else {
-            Err(ClientError::OutputLost)
-        };
-    };
-
-    // The job's own file may still have the output, which must not appear twice. A file too large
-    // to search is assumed to have it.
-    let is_too_large_to_search = file_size > 2 * OUTPUT_BYTES_MAX;
-    let contains_output = || {
-        fs::read(path_of(&stream))
-            .is_ok_and(|contents| memchr::memmem::find(&contents, &output).is_some())
-    };
-    if is_job_file && (is_too_large_to_search || contains_output()) {
-        return Ok(());
     }
-    stream.write_all(&output).map_err(ClientError::Output)
+}
+
+/// Returns whether `file`, which has `file_size` bytes, contains `output`. A file that is too large
+/// to search is assumed to contain it.
+fn seems_to_contain(file: &File, file_size: u64, output: &[u8]) -> bool {
+    let is_too_large_to_search = file_size > 2 * OUTPUT_BYTES_MAX;
+    is_too_large_to_search
+        || fs::read(path_of(file))
+            .is_ok_and(|contents| memchr::memmem::find(&contents, output).is_some())
 }

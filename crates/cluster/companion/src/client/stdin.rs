@@ -57,6 +57,14 @@ pub enum ReadAhead {
     Unlimited,
 }
 
+/// How a job gets a regular file on standard input.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    CopyOnly,
+    NameOnly,
+    NameAndCopy,
+}
+
 /// The standard input of this process, as the input of a job.
 #[derive(Debug)]
 pub struct Input {
@@ -119,29 +127,35 @@ impl Input {
         let has_name = names_file(absolute_path, &metadata);
         // The job has its own `/proc`, in which the same path would name another file.
         let can_open = has_name && !absolute_path.starts_with("/proc");
-        let must_open = can_open && metadata.len() > STORED_BYTES_MAX;
+        let delivery = if !can_open {
+            Delivery::CopyOnly
+        } else if metadata.len() > STORED_BYTES_MAX {
+            Delivery::NameOnly
+        } else if hosts == JobHosts::Local || plurix_undo::is_on_file_server(&path) {
+            Delivery::NameAndCopy
+        } else {
+            // The job may run on a host that does not see the file.
+            Delivery::CopyOnly
+        };
 
-        let copy = if must_open {
+        let copy = if delivery == Delivery::NameOnly {
             Vec::new()
         } else {
             // Read beyond the reported size, because files in `/proc` report zero.
             read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
         };
 
-        let is_visible_to_job =
-            || hosts == JobHosts::Local || plurix_undo::is_on_file_server(&path);
-        let kind = if must_open || (can_open && is_visible_to_job()) {
+        let kind = if delivery == Delivery::CopyOnly {
+            InputKind::Stored
+        } else {
             InputKind::File(InputFile {
                 path: path.clone().into(),
                 flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
                 offset,
                 inode: metadata.ino(),
                 version: file_version(&metadata),
-                has_copy: !must_open,
+                has_copy: delivery == Delivery::NameAndCopy,
             })
-        } else {
-            // The job reads only the copy.
-            InputKind::Stored
         };
 
         let mut input = Self::new(kind, None);
@@ -274,29 +288,21 @@ impl Input {
     /// pipe that it has closed already. Marks the input as complete, unless a terminal can still
     /// supply more.
     ///
-    /// Fails if the job needs the pipe from which it has been reading: if it has piped input that
-    /// this command cannot verify, or if it was part of a shell pipeline that has not ended.
+    /// Fails if the job needs the pipe from which it has been reading.
     fn resume_without_pipe(
         &mut self,
         station: &mut Station,
         number: u64,
         job: &UnmodifiedState,
     ) -> Result<(), ClientError> {
-        let is_complete = job.is_input_complete != 0;
         let was_piped = job.is_input_piped != NOT_PIPED;
-        // The job has input that this command has neither uploaded nor read again.
-        let has_unverified_input = job.input.end > 0 && job.input.end != self.uploaded_bytes;
-        // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
-        let has_unfinished_pipeline = job.is_input_piped == IN_PIPELINE && !is_complete;
-        let has_had_pipe = self.kind == InputKind::Stream;
-        let lacks_pipeline = has_unfinished_pipeline && !has_had_pipe;
-        if was_piped && (has_unverified_input || lacks_pipeline) {
+        if was_piped && self.lacks_piped_input(job) {
             return Err(ClientError::MissingPipe);
         }
 
         // Any further input follows the job's existing input.
         self.uploaded_bytes = job.input.end;
-        if is_complete {
+        if job.is_input_complete != 0 {
             // The job accepts no more input, so stop reading a terminal.
             self.stream = None;
         } else if !self.is_open() {
@@ -304,6 +310,18 @@ impl Input {
             station.transaction(|tx| complete_input(tx, number))?;
         }
         Ok(())
+    }
+
+    /// Returns whether this command, which has no open pipe, fails to repeat `job`'s piped input.
+    fn lacks_piped_input(&self, job: &UnmodifiedState) -> bool {
+        if job.input.end > 0 && job.input.end != self.uploaded_bytes {
+            // The job has input that this command has neither uploaded nor read again.
+            return true;
+        }
+        // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
+        let is_pipeline_open = job.is_input_piped == IN_PIPELINE && job.is_input_complete == 0;
+        let has_started_with_pipe = self.kind == InputKind::Stream;
+        is_pipeline_open && !has_started_with_pipe
     }
 
     /// Checks that a resumed `job` gets the same standard input as before: consumes as many bytes

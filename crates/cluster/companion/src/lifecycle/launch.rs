@@ -94,23 +94,27 @@ fn input_stream(
     copy: Ptr<[u8]>,
     saved: Option<&State>,
 ) -> Result<OwnedFd> {
-    let is_restore = saved.is_some();
-    let file = match kind {
-        InputKind::Stream | InputKind::Terminal => {
-            let position = saved.map_or(0, |state| state.positions.input);
-            let (feeder, pipe) = Feeder::new(position).map_err(host_error)?;
-            *lock(&shared.input) = Some(feeder);
-            return Ok(pipe);
-        }
-        // A `Stored` file exists only as its copy. A `File` has a name, and may also have a copy.
-        InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. }) if !is_restore => {
-            let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), copy)?;
-            // Opening the file again makes it read-only, and starts at its beginning.
-            File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))
-        }
-        // For a file, `/dev/null` is only a placeholder. A restore reopens the program's files
-        // itself, and for a new program `open_input` substitutes the real file.
-        InputKind::Empty | InputKind::Stored | InputKind::File(_) => File::open("/dev/null"),
+    if matches!(kind, InputKind::Stream | InputKind::Terminal) {
+        let position = saved.map_or(0, |state| state.positions.input);
+        let (feeder, pipe) = Feeder::new(position).map_err(host_error)?;
+        *lock(&shared.input) = Some(feeder);
+        return Ok(pipe);
+    }
+
+    // A `Stored` file exists only as its copy. A `File` has a name, and may also have a copy.
+    let has_copy = matches!(
+        kind,
+        InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. })
+    );
+    let is_starting = saved.is_none();
+    let file = if has_copy && is_starting {
+        let in_memory = memory_file(&mut shared.heap.station(), "stdin".as_ref(), copy)?;
+        // Opening the file again makes it read-only, and starts at its beginning.
+        File::open(format!("/proc/self/fd/{}", in_memory.as_raw_fd()))
+    } else {
+        // Unless the input is empty, this is only a placeholder. A restore reopens the program's
+        // files itself, and for a starting program `open_input` substitutes the named file.
+        File::open("/dev/null")
     };
     Ok(file.map_err(host_error)?.into())
 }

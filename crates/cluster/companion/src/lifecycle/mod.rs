@@ -162,7 +162,8 @@ fn run_home(
 /// success, the process exits in `program_exit::finish`.
 ///
 /// If the job has several stations, this one is the *home* of the program's processes, and runs
-/// some threads on the others, the *nodes*. A *link* is the connection to a node.
+/// some threads on the others, the *nodes*. A *link* is the connection to a node. A new program
+/// waits for the nodes before it starts. A restored one waits only if it needs their memory.
 fn run_program(
     mut startup: Startup,
     program: Program,
@@ -188,6 +189,8 @@ fn run_program(
     // `_output_ends` keeps the program's output pipes open until this function returns.
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
     let wait_for_nodes = || node_connections::wait_for_all(&shared, &new_links, slots);
+
+    // Adapt the environment of a program whose threads may be distributed.
     let mut links = Vec::new();
     if home.is_some() {
         // A new program waits for the nodes, so that its number of threads can match their CPUs.
@@ -206,6 +209,7 @@ fn run_program(
         // Only a restore gets here, so `links` is still empty.
         links = wait_for_nodes()?;
     }
+
     // Let the process tree use the nodes. Those that connect later are attached by the tracer loop.
     if let Some(home) = home {
         tree.set_home(home);

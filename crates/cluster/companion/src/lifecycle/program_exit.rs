@@ -255,10 +255,12 @@ enum Verdict {
 /// the job to one of them.
 fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<bool> {
     let heap = &host.shared.heap;
+    // A crash may be specific to this host, so another station is worth a try: one that is in the
+    // cluster now, or, if the job's heap is not temporary, one that the user starts later.
     let has_crashed = ending.crash.is_some();
-    // A crash may be specific to this host, so a present or future station is worth a try.
-    let can_wait_for_station = has_crashed && !host.bundle.manifest.options.is_temporary;
     let can_move = has_crashed && heap.station().members() > 1;
+    let can_wait_for_station = has_crashed && !host.bundle.manifest.options.is_temporary;
+
     let reason = match ending.crash {
         Some(crash) => format!("{crash} {circumstance}"),
         None => format!(
@@ -276,6 +278,7 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
         // This transaction must survive a power failure.
         tx.durable();
 
+        // A job moves only after its first failure. Otherwise it waits, if anything can resume it.
         let can_wait_for_user = job.is_resumable != 0;
         if can_move && is_first_failure {
             Ok(Verdict::Move)

@@ -317,6 +317,7 @@ impl Output {
             self.queue_growing_entry();
         }
 
+        // Take as much of each entry's text as its stream may still publish.
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for entry in &self.queue {

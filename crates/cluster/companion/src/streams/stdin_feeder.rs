@@ -137,13 +137,8 @@ impl Feeder {
         let position = self.position;
         let job = heap.state()?;
         // The entries that exist at the first call may predate a power failure, and be damaged.
-        // That call therefore records where they end.
+        // That call therefore records where they end, even if it loads none.
         let suspect_end = *self.verify_checksums_before.get_or_insert(job.input.end);
-        let trust = if position < suspect_end {
-            Trust::Suspect
-        } else {
-            Trust::Intact
-        };
 
         if position >= job.input.end {
             // All input so far has been fed. Dropping the writer gives the program end-of-file.
@@ -162,6 +157,11 @@ impl Feeder {
             })?;
         }
 
+        let trust = if position < suspect_end {
+            Trust::Suspect
+        } else {
+            Trust::Intact
+        };
         let (source, range) = load_entry(heap, position, trust)?;
         let is_bulk = range.end - range.start >= ENTRY_BYTES as u64 / 2;
         self.source = source;

@@ -245,28 +245,35 @@ impl Driver {
         None
     }
 
-    /// Handles a line that the process of `member` (a station or page server) has printed, and
-    /// forwards it to the launchers. A line is an alert in JSON, another JSON message, or plain
-    /// text. If the line announces that the member is ready, also notes the address at which it
-    /// listens, and returns `Event::Ready`.
+    /// Forwards a line that the process of `member` (a station or page server) has printed to the
+    /// launchers. A line is an alert in JSON, another JSON message, or plain text. Returns
+    /// `Event::Ready` if the line announces that the member is ready.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
             self.reply(Reply::Alert(member, alert));
             return None;
         }
-        let ready_message = match serde_json::from_str::<JsonLine>(&line) {
-            Ok(json) => json.ready.is_some().then_some(json),
+        match serde_json::from_str::<JsonLine>(&line) {
+            Ok(json) if json.ready.is_some() => {
+                self.handle_ready_line(member, line, &json.addresses);
+                Some(Event::Ready(member))
+            }
+            Ok(_) => {
+                self.reply(Reply::Member(member, Report::Line(line)));
+                None
+            }
             Err(_) => {
                 // The last line of plain text serves as the error message if the process exits.
                 self.processes.get_mut(&member)?.last_line.clone_from(&line);
+                self.reply(Reply::Member(member, Report::Line(line)));
                 None
             }
-        };
-        let Some(JsonLine { addresses, .. }) = ready_message else {
-            self.reply(Reply::Member(member, Report::Line(line)));
-            return None;
-        };
+        }
+    }
 
+    /// Handles the `line` with which `member` announces that it is ready and listens at
+    /// `addresses`: forwards the line to the launchers, and notes the address.
+    fn handle_ready_line(&mut self, member: MemberId, line: String, addresses: &[String]) {
         // When a replicated job resumes, one page server first runs alone (*seeding*), only to
         // forget the Raft peers of the earlier run. It restarts as soon as it is ready, so the
         // launchers must not consider it ready yet.
@@ -275,8 +282,7 @@ impl Driver {
         }
         // This matters only for a local, unreplicated page server, whose port the OS may choose.
         self.site
-            .learn_server_address(self.supervisor.job(), member, &addresses);
-        Some(Event::Ready(member))
+            .learn_server_address(self.supervisor.job(), member, addresses);
     }
 
     /// Reaps the exited process of `member`, and returns the event that reports the exit to the
@@ -433,12 +439,15 @@ fn run_task(task: Task, job: Job, host: usize, cluster: &Cluster) -> TaskOutcome
 fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -> Result<()> {
     let mut station = cluster.join()?;
     let status = cluster.status()?;
+    // `job` contains the layout, from which `next_action` derives the step that is needed now.
     let is_due = |job: &Job| next_action(job, host, &status) == Some(action);
+
     let (server_host, change) = match action {
         Action::Invite(server_host) => (server_host, MembershipChange::Add),
         Action::Remove(server_host) => (server_host, MembershipChange::Remove),
         Action::Replace(lost_host) => {
-            // `update` applies the closure to the latest layout in the heap, in a transaction.
+            // This step changes only the layout. `update` applies the closure to the latest layout
+            // in the heap, in a transaction.
             return job.update(&mut station, |latest| {
                 ensure!(is_due(latest), Refused: "the layout has changed");
                 latest.replace_voter(lost_host, host);
@@ -447,7 +456,8 @@ fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -
         }
     };
 
-    // Catch up with all commits, so that `refresh` loads the latest layout into `job`.
+    // The other steps change only the Raft membership. First catch up with all commits, so that
+    // `refresh` loads the latest layout into `job`.
     station.latest()?;
     station.transaction(|tx| job.refresh(tx))?;
     if let Some(server) = job.server_on(server_host)

@@ -90,15 +90,16 @@ impl Site {
     /// Builds the `plurix` command line for `member`, which is a page server or a station. For a
     /// page server, first moves the checkpoint shards that it takes over into its directory.
     pub(super) fn command(&self, job: &Job, member: MemberId, mode: StartMode) -> Result<Command> {
-        let mut command = Command::new(&self.executable);
-        let mut join_address = self.cluster.address();
         // On an emulated network, a wrapper runs the executable in the member's network namespace,
         // from where the page server is reached at its emulated address.
-        if let Some(wrapper) = self.namespace_wrappers.get(member.number() as usize) {
-            command = Command::new(wrapper.get_program());
-            join_address = job.address();
-            command.args(wrapper.get_args());
-        }
+        let wrapper = self.namespace_wrappers.get(member.number() as usize);
+        let (mut command, join_address) = if let Some(wrapper) = wrapper {
+            let mut wrapped = Command::new(wrapper.get_program());
+            wrapped.args(wrapper.get_args());
+            (wrapped, job.address())
+        } else {
+            (Command::new(&self.executable), self.cluster.address())
+        };
 
         if let Some(server) = job.server(member) {
             server_dirs::inherit_shards(&self.dir, server)?;

@@ -10,25 +10,27 @@ use super::{Daemon, HostedJob, LONG_GRACE_TIMEOUTS, Next, SHORT_GRACE_TIMEOUTS};
 
 impl Daemon {
     /// Decides whether the daemon exits because no launcher (`plurix run`) attends to it any
-    /// longer. With a job, a launcher first gets a short grace period to reconnect. A committed job
-    /// with a data directory also keeps the daemon running until it is finished or blocked.
+    /// longer. That depends on whether it has no job, a job that can continue unattended, or a job
+    /// that needs its launcher.
     pub(super) fn poll_abandonment(&mut self, now: Duration) -> Next {
         let unattended = now - self.launchers.last_seen;
+        // The grace period gives a launcher time to connect or reconnect.
         let is_grace_over = unattended > SHORT_GRACE_TIMEOUTS * self.failure_timeout();
-        let has_launcher = !self.launchers.is_empty();
-        let has_had_launcher = self.launchers.connection_count > 0;
 
         let is_abandoned = match &mut self.hosted {
-            // Without a job, the grace period applies only to the first launcher's arrival.
-            None => !has_launcher && (has_had_launcher || is_grace_over),
+            // The daemon has just been started, and waits for its first launcher.
+            None if self.launchers.connection_count == 0 => is_grace_over,
+            // Without a job, there is nothing to keep for a launcher that reconnects.
+            None => self.launchers.is_empty(),
             // A fully started job with a data directory continues on its own, because another
-            // launcher can attach and collect the result.
+            // launcher can attach and collect the result. It is abandoned only once it has nothing
+            // left to do, or cannot proceed.
             Some(hosted) if hosted.job.is_committed && hosted.job.dir.is_some() => {
                 hosted.update_busy_time(now, unattended);
                 is_grace_over && hosted.is_finished_or_blocked(now)
             }
             // Any other job ends with its launcher.
-            Some(_) => !has_launcher && is_grace_over,
+            Some(_) => self.launchers.is_empty() && is_grace_over,
         };
         if is_abandoned {
             Next::Exit

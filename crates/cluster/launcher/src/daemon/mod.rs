@@ -77,6 +77,19 @@ struct HostedJob {
 }
 
 impl HostedJob {
+    /// Records that the whole cluster has formed, and informs the agent. `job` is the launcher's
+    /// committed description of this job, and `host` is this host's number in it.
+    fn commit(&mut self, job: Box<Job>, host: usize) {
+        let was_committed = std::mem::replace(&mut self.job.is_committed, true);
+        // The new cluster has formed, so the directories of earlier launches can be deleted.
+        if !was_committed && let Some(dir) = &job.dir {
+            let current = job.all_servers().map(|it| it.name.clone());
+            server_dirs::remove_obsolete(dir.into(), current.collect());
+        }
+        // For the running agent, this request only marks the job as committed.
+        (self.agent.requests)(Request::Start { job, host });
+    }
+
     /// Keeps the part of the agent's `reply` that a launcher needs if it attaches later.
     fn remember_for_later_launchers(&mut self, reply: &Reply) {
         match reply {
@@ -443,15 +456,7 @@ impl Daemon {
         };
 
         if job.is_committed {
-            let is_newly_formed = !hosted.job.is_committed;
-            hosted.job.is_committed = true;
-            // The new cluster has formed, so the directories of earlier launches can be deleted.
-            if is_newly_formed && let Some(dir) = &job.dir {
-                let current = job.all_servers().map(|it| it.name.clone());
-                server_dirs::remove_obsolete(dir.into(), current.collect());
-            }
-            // For the running agent, this request only marks the job as committed.
-            (hosted.agent.requests)(Request::Start { job, host });
+            hosted.commit(job, host);
             self.launchers.reply(launcher_id, Reply::Committed);
         }
 

@@ -103,16 +103,7 @@ fn connect(name: &str, lifetime: Lifetime, started: &mut Option<Child>) -> Resul
             if let Some(daemon) = started {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
             }
-            let mut command = Command::new(OWN_EXECUTABLE);
-            command.arg0("plurix");
-            command.args(["agent", "--daemon", "--name", name]);
-            if lifetime == Lifetime::SlurmStep {
-                command.arg("--in-step");
-            }
-            // The daemon inherits the listening socket as its standard input.
-            command.stdin(OwnedFd::from(listener));
-            command.stdout(Stdio::null()).stderr(Stdio::null());
-            *started = Some(command.spawn().context("cannot start the agent")?);
+            *started = Some(start_daemon(name, lifetime, listener)?);
         }
 
         // Connect to the new or existing daemon, and wait for its greeting.
@@ -134,6 +125,20 @@ fn connect(name: &str, lifetime: Lifetime, started: &mut Option<Child>) -> Resul
         std::thread::sleep(RETRY_DELAY);
     }
     bail!(Hosts: "the agent at the socket @{socket} does not respond; kill its process")
+}
+
+/// Starts the daemon `name` as a child process that accepts connections on `listener`.
+fn start_daemon(name: &str, lifetime: Lifetime, listener: UnixListener) -> Result<Child> {
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0("plurix");
+    command.args(["agent", "--daemon", "--name", name]);
+    if lifetime == Lifetime::SlurmStep {
+        command.arg("--in-step");
+    }
+    // The daemon inherits the listening socket as its standard input.
+    command.stdin(OwnedFd::from(listener));
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command.spawn().context("cannot start the agent")
 }
 
 pub(super) fn is_same_user(stream: &UnixStream) -> bool {

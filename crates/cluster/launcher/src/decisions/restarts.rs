@@ -178,33 +178,29 @@ impl MemberTable {
         }
         let cause = classify_exit(member, process, exit, &reason, cx)?;
         let state = self.restart_states.entry(member).or_default();
-        let lifetime = cx.now - process.started_at;
-
-        // A page server's lifetime counts only if it became ready. A station's always counts,
-        // because a station that is not ready may only have been waiting for the page servers.
-        let has_started = process.ready_at.is_some() || !member.is_server();
-        let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
 
         // Failures are counted in two series. Quick ones recur within seconds, so a short healthy
         // run resets their count. Slow ones recur only after a while, so only a long run does.
-        // A kill by fault injection also resets the quick ones, so that it never ends the job.
-        if has_progressed
-            || *exit == ExitCause::Injected
-            || cx.simulates_bug(Mutant::ForgetFailures)
-        {
+        let healthy_time = process.healthy_time(member, cx.now);
+        // A kill by fault injection must never end the job, so it also resets the quick ones.
+        let is_excused = *exit == ExitCause::Injected || cx.simulates_bug(Mutant::ForgetFailures);
+        if healthy_time >= PROGRESS_AFTER || is_excused {
             state.quick_failures = Restarts::default();
         }
-        if has_started && lifetime >= STABLE_AFTER {
+        if healthy_time >= STABLE_AFTER {
             state.slow_failures = Restarts::default();
         }
-        // Two kinds of failure are slow: memory takes time to fill, and a page server may work
-        // until one request makes it fail.
+
+        let was_ready_server = member.is_server() && process.ready_at.is_some();
         let failures = match cause {
+            // Memory takes time to fill.
             Cause::OutOfMemory => &mut state.slow_failures,
-            Cause::Error if member.is_server() && has_started => &mut state.slow_failures,
+            // A page server may work until one request makes it fail.
+            Cause::Error if was_ready_server => &mut state.slow_failures,
             _ => &mut state.quick_failures,
         };
 
+        let lifetime = cx.now - process.started_at;
         // `fail` returns `None` instead of a delay once the member has failed too often.
         let delay = failures.fail(cause, lifetime);
         let count = failures.count();
@@ -308,6 +304,16 @@ fn classify_exit(
 }
 
 impl Process {
+    /// Returns for how long this process of `member` counts as having run correctly. That is its
+    /// lifetime, or zero for a page server that never became ready. A station that is not ready may
+    /// only have been waiting for the page servers, so its lifetime always counts.
+    fn healthy_time(&self, member: MemberId, now: Duration) -> Duration {
+        if member.is_server() && self.ready_at.is_none() {
+            return Duration::ZERO;
+        }
+        now - self.started_at
+    }
+
     fn kill_as_unresponsive(&mut self, member: MemberId, problem: &str, cx: &mut Context) {
         if self.stop_reason.is_none() {
             self.stop_reason = Some(StopReason::Unresponsive);

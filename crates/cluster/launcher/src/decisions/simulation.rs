@@ -274,30 +274,32 @@ impl World {
         let is_slow = self.random_below(2) == 0;
         let host = &mut self.hosts[index];
         let is_online = host.offline_until <= self.now;
-        match (&host.processes[&member], &mut host.failed_starts) {
-            (Process::Ready, _) if is_online && session_host == Some(index) => {
+        // A station cannot start if its host is broken, or if another host already runs it.
+        let is_host_broken = host.failed_starts.is_some();
+        let cannot_start = !member.is_server() && (is_host_broken || runs_elsewhere);
+
+        match &host.processes[&member] {
+            Process::Ready if is_online && session_host == Some(index) => {
                 self.sessions.insert(member, fresh_session);
             }
-            _ if is_slow => {}
-            // A station cannot start if its host is broken, in which case `failures` counts the
-            // attempts, or if another host already runs it.
-            (Process::Starting, failures)
-                if !member.is_server() && (failures.is_some() || runs_elsewhere) =>
-            {
-                *failures = failures.map(|it| it + 1);
-                // The supervisor must give up after five failed starts of each station.
-                require(BOUNDED_RESTARTS, failures.unwrap_or(0) <= 5 * STATIONS)?;
+            Process::Starting | Process::Exiting(_) if is_slow => {}
+            Process::Starting if cannot_start => {
+                if let Some(attempts) = &mut host.failed_starts {
+                    *attempts += 1;
+                    // On a broken host, the supervisor must give up after five starts per station.
+                    require(BOUNDED_RESTARTS, *attempts <= 5 * STATIONS)?;
+                }
                 host.processes
                     .insert(member, Process::Exiting(ExitCause::Code(1)));
             }
-            (Process::Starting, _) if is_online => {
+            Process::Starting if is_online => {
                 host.processes.insert(member, Process::Ready);
                 if !member.is_server() {
                     self.sessions.insert(member, fresh_session);
                 }
                 self.deliver(index, Event::Ready(member))?;
             }
-            (Process::Exiting(cause), _) => {
+            Process::Exiting(cause) => {
                 let event = Event::Exited(member, cause.clone(), String::new());
                 host.processes.remove(&member);
                 self.deliver(index, event)?;
@@ -355,6 +357,9 @@ impl World {
             return Ok(());
         }
         host.seen_at = self.now;
+
+        // A quarter of the steps deliver the membership and layout, and a quarter complete a task
+        // if there is one. All other steps deliver the pending status, or request one if it is due.
         if choice == 0 {
             self.deliver(index, Event::StationCount(Some(self.sessions.len())))?;
             self.deliver(index, Event::Layout(Box::new(self.job.layout())))?;
@@ -362,8 +367,8 @@ impl World {
             && let Some(task) = host.tasks.pop()
         {
             self.run_task(index, task)?;
-        } else if let Some(status) = host.status.take() {
-            self.deliver(index, status)?;
+        } else if let Some(pending_status) = host.status.take() {
+            self.deliver(index, pending_status)?;
         } else if host
             .period
             .is_some_and(|it| self.now >= host.polled_at + it)

@@ -250,18 +250,25 @@ impl Stations {
         members: &mut MemberTable,
         cx: &mut Context,
     ) -> bool {
-        let recovery = cx.job.settings.recovery;
-        let mut to_move = stations_to_move(intended_hosts, status, members, cx);
+        let to_move = stations_to_move(intended_hosts, status, members, cx);
         let is_moving = !to_move.is_empty();
-        // Skip the stations that are already stopping.
-        to_move.retain(|(member, _)| members.processes[member].stop_reason.is_none());
+        // A station that an earlier call has stopped needs no further action until it exits.
+        let mut to_stop = to_move;
+        to_stop.retain(|(member, _)| members.processes[member].stop_reason.is_none());
 
         // A job that commits all its work to the heap needs no checkpoint.
-        let is_work_saved = self.checkpoint == Checkpoint::Committed || recovery == Recovery::Heap;
-        if is_work_saved || cx.simulates_bug(Mutant::MoveWithoutCheckpoint) {
-            // The next handover needs a new checkpoint.
+        let needs_checkpoint = cx.job.settings.recovery != Recovery::Heap
+            && !cx.simulates_bug(Mutant::MoveWithoutCheckpoint);
+        if needs_checkpoint && self.checkpoint != Checkpoint::Committed {
+            // First stage: request the checkpoint once, and wait for it.
+            if self.checkpoint == Checkpoint::None && !to_stop.is_empty() {
+                self.checkpoint = Checkpoint::Requested;
+                cx.commands.push(Command::Run(Task::Checkpoint));
+            }
+        } else {
+            // Second stage: stop the stations. The next handover needs a new checkpoint.
             self.checkpoint = Checkpoint::None;
-            for (member, host) in to_move {
+            for (member, host) in to_stop {
                 // A station that only needs new page server addresses restarts on this host.
                 if host != cx.host {
                     let text = format!("moving {member} to host {}", cx.job.hosts[host]);
@@ -269,9 +276,6 @@ impl Stations {
                 }
                 members.stop(member, StopReason::Handover, STATION_GRACE, cx);
             }
-        } else if self.checkpoint == Checkpoint::None && !to_move.is_empty() {
-            self.checkpoint = Checkpoint::Requested;
-            cx.commands.push(Command::Run(Task::Checkpoint));
         }
         is_moving
     }
@@ -330,26 +334,32 @@ fn start_missing(
         if !members.is_due(member, requested_at) {
             continue;
         }
-        // A station that is disconnected but still a member may reconnect, so do not start a second
-        // one. Before the job has fully started, such an entry is left over from an earlier run.
-        let may_return = cx.job.is_committed && is_listed(status, number);
         if is_connected(status, number) {
             // Another host runs the station, so this host is no longer responsible for it.
             members.stop_supervising(member);
         } else if supervised_here.contains(&member) {
             // The station has failed on this host.
             members.start_if_due(member, cx);
-        } else if *host == cx.host && !may_return {
-            // A station leaves its home only if that host is drained or has failed. `Active` means
-            // that it is not drained.
-            let home = cx.job.homes[number as usize - 1];
-            let has_home_failed = home != cx.host && cx.job.states[home] == HostState::Active;
-            if has_home_failed {
-                let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
-                cx.reply(Reply::Member(member, Report::Failed(cause)));
+        } else if *host == cx.host {
+            // A disconnected station that is still listed may reconnect, so do not start a second
+            // one. Before the job is committed, such an entry is left over from an earlier run.
+            let may_return = cx.job.is_committed && is_listed(status, number);
+            if !may_return {
+                report_if_home_failed(number, cx);
+                members.start_if_due(member, cx);
             }
-            members.start_if_due(member, cx);
         }
+    }
+}
+
+/// Reports station `number`, which this host is about to start, as lost if its home has failed.
+fn report_if_home_failed(number: u32, cx: &mut Context) {
+    let home = cx.job.homes[number as usize - 1];
+    // A station leaves its home only if that host is drained (no longer `Active`) or has failed.
+    if home != cx.host && cx.job.states[home] == HostState::Active {
+        let member = MemberId::Station(number);
+        let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
+        cx.reply(Reply::Member(member, Report::Failed(cause)));
     }
 }
 

@@ -62,14 +62,18 @@ impl VoterRepair {
         };
         self.due = Some((action, needed_since));
 
-        let wait = REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout;
-        let may_host_return = cx.now - needed_since < wait;
-        // A replacement restarts this host's shard store, which may have the last copy of a shard.
-        let are_shards_being_copied = status.shards.copying > 0;
-        let is_postponed = matches!(action, Action::Replace(_))
-            && (may_host_return || are_shards_being_copied)
-            && !cx.simulates_bug(Mutant::ReplaceVoterEarly);
-        if !is_postponed && !self.is_busy {
+        if matches!(action, Action::Replace(_)) && !cx.simulates_bug(Mutant::ReplaceVoterEarly) {
+            // Give the lost host time to return.
+            if cx.now - needed_since < REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout {
+                return;
+            }
+            // A replacement restarts this host's shard store, which may have the last copy of a
+            // shard. So let the copying finish first.
+            if status.shards.copying > 0 {
+                return;
+            }
+        }
+        if !self.is_busy {
             self.is_busy = true;
             cx.commands.push(Command::Run(Task::Voters(action)));
         }

@@ -149,13 +149,14 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
         Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
         _ => None,
     });
-    // These lists and all round-trip results have one entry for each host that has answered.
+    // The names and ports of the hosts that have answered.
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = round_trips(&endpoints)?;
 
     // Have each host examine itself, and its connections to those ports.
     let asked_at = SystemTime::now();
     let answered_at = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
+    // One entry for each of `remote.hosts`, which is `None` if that host has not answered.
     let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
         Some(Reply::Examined(findings)) => Some(findings),
         _ => None,
@@ -179,18 +180,31 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
             check_cpu(&findings.cpu, cpus[start_cpu_index], &cpus),
             check_clock(findings.times, [asked_at, received_at]),
         ]);
-        // Instead of a host's connection to itself, show the one from this machine.
-        for (peer_index, peer) in peers.iter().enumerate() {
-            checks.push(if *peer == host.name {
-                check_connection("TCP from this machine", own_round_trips[peer_index])
-            } else {
-                check_connection(&format!("TCP to {peer}"), findings.round_trips[peer_index])
-            });
-        }
+        checks.extend(check_connections(host, findings, &peers, &own_round_trips));
         let host = host.name.clone();
         HostReport { host, checks }
     };
     Ok(remote.hosts.iter().enumerate().map(report).collect())
+}
+
+/// Returns a check of the TCP connection from `host` to each of the `peers`, which are host names.
+/// The round-trip times in the host's `findings` and in `from_here` have one entry per peer.
+fn check_connections(
+    host: &Host,
+    findings: &Findings,
+    peers: &[String],
+    from_here: &[Option<Duration>],
+) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for (index, peer) in peers.iter().enumerate() {
+        checks.push(if *peer == host.name {
+            // Instead of the host's connection to itself, show the one from this machine.
+            check_connection("TCP from this machine", from_here[index])
+        } else {
+            check_connection(&format!("TCP to {peer}"), findings.round_trips[index])
+        });
+    }
+    checks
 }
 
 /// A host that represents all hosts with its kernel and CPU.

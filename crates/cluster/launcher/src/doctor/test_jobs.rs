@@ -8,7 +8,7 @@ use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use flate2::read::{GzDecoder, GzEncoder};
@@ -75,23 +75,11 @@ impl Workspace {
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
 
-        let start = Instant::now();
-        let mut is_preemption_pending = code == EXIT_PREEMPTED;
-        let outcome = loop {
-            match child.try_wait()? {
-                Some(status) if status.code() == Some(code.into()) => return Ok(()),
-                Some(status) => break status.to_string(),
-                None if start.elapsed() > TIMEOUT => {
-                    child.kill().and_then(|()| child.wait())?;
-                    break "timed out".to_owned();
-                }
-                None if is_preemption_pending && self.path("ready").exists() => {
-                    is_preemption_pending = false;
-                    kill_process(Pid::from_child(&child), Signal::TERM)
-                        .context("cannot stop a test job")?;
-                }
-                None => std::thread::sleep(POLL_PERIOD),
-            }
+        let should_preempt = code == EXIT_PREEMPTED;
+        let outcome = match self.await_exit(&mut child, should_preempt)? {
+            Some(status) if status.code() == Some(code.into()) => return Ok(()),
+            Some(status) => status.to_string(),
+            None => "timed out".to_owned(),
         };
 
         log.rewind()?;
@@ -99,6 +87,29 @@ impl Workspace {
         let lines = Vec::from_iter(log.lines());
         let last = lines[lines.len().saturating_sub(3)..].join("; ");
         bail!(Hosts: "a test job has failed ({outcome}): {last}")
+    }
+
+    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. With
+    /// `should_preempt`, sends it one SIGTERM when the test program has created the file `ready`.
+    fn await_exit(&self, child: &mut Child, should_preempt: bool) -> Result<Option<ExitStatus>> {
+        let start = Instant::now();
+        let mut is_preemption_pending = should_preempt;
+        loop {
+            if let Some(status) = child.try_wait()? {
+                return Ok(Some(status));
+            }
+            if start.elapsed() > TIMEOUT {
+                child.kill().and_then(|()| child.wait())?;
+                return Ok(None);
+            }
+            if is_preemption_pending && self.path("ready").exists() {
+                is_preemption_pending = false;
+                kill_process(Pid::from_child(child), Signal::TERM)
+                    .context("cannot stop a test job")?;
+            } else {
+                std::thread::sleep(POLL_PERIOD);
+            }
+        }
     }
 }
 

@@ -340,11 +340,12 @@ impl Resize<'_> {
     }
 
     /// Waits until the stations have moved to or from the host that is being added or drained. An
-    /// added host must run all `expected` stations, and a draining host none. In addition, all of
-    /// the job's stations must be connected to the cluster again.
+    /// added host must run all `expected` stations. A draining host must run no station, and has an
+    /// empty `expected`. In addition, all of the job's stations must be connected to the cluster.
     fn await_stations(&mut self, expected: &[u32]) -> Result<()> {
         let remote = &mut *self.remote;
         let job = &self.job;
+        // The user is shown this text while the wait lasts.
         let awaited = match job.settings.recovery {
             Recovery::Checkpoint => "the next checkpoint, after which the stations move",
             _ => "the stations to move",
@@ -356,13 +357,19 @@ impl Resize<'_> {
             let state = job.host_index(&host.name).map(|it| job.states[it]);
             let is_being_added = state == Some(HostState::Active);
 
-            // Whether the list of stations that the host's agent has reported is the final one. A
-            // station is being handed over until it has resumed its work on another host.
+            // Whether the list of stations that the host's agent has reported is the final one.
             let is_final = |reported: &StationList| {
-                let has_all = expected.iter().all(|it| reported.numbers.contains(it));
-                let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
-                let has_latest_layout = reported.revision >= job.revision;
-                has_latest_layout && has_all && (is_being_added || has_none)
+                // The agent has not applied the layout with this command's change yet.
+                if reported.revision < job.revision {
+                    return false;
+                }
+                if is_being_added {
+                    expected.iter().all(|it| reported.numbers.contains(it))
+                } else {
+                    // A handover lasts until the station has resumed its work on another host.
+                    let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
+                    has_none && expected.is_empty()
+                }
             };
             let is_done = host.stations.as_ref().is_some_and(is_final)
                 && job.stations().all(|it| is_connected(status, it));

@@ -110,18 +110,21 @@ fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
     for (number, line) in (1..).zip(text.lines()) {
         let entry = line.split('#').next().unwrap_or_default();
         let invalid = || format!("line {number} is '{line}'; expected HOST or HOST slots=N");
-        // `count_text` is `None` if the second word does not begin with `slots=`.
-        let (host, count_text) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
+        let (host, slots) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
             [] => continue,
-            [host] => (host, Some("1")),
-            [host, option] => (host, option.strip_prefix("slots=")),
+            [host] => (host, 1),
+            [host, option] => (host, parse_slots(option).ok_or_else(invalid)?),
             _ => return Err(invalid()),
         };
-        let count = count_text.and_then(|it| it.parse().ok());
-        let valid_count = count.filter(|it| (1..=STATIONS_MAX).contains(it));
-        hosts.extend(vec![host.to_owned(); valid_count.ok_or_else(invalid)?]);
+        hosts.extend(vec![host.to_owned(); slots]);
     }
     Ok(hosts)
+}
+
+/// Returns the number in an `option` of the form `slots=N`, if it is in the permitted range.
+fn parse_slots(option: &str) -> Option<usize> {
+    let slots: usize = option.strip_prefix("slots=")?.parse().ok()?;
+    (1..=STATIONS_MAX).contains(&slots).then_some(slots)
 }
 
 #[cfg(test)]

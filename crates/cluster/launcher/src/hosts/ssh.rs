@@ -171,15 +171,10 @@ impl Link {
         // This thread sends the script, and then reads the shell's output until it ends.
         spawn("plurix-link", move || {
             let emit = |event| {
-                // `srun` kills its job step on a stop signal, even an ignored or blocked one, which
-                // would prevent the final checkpoint. So once the agent runs (`Opened`), ptrace
-                // `srun` and redirect its stop signals, such as SIGTERM, to this process. If that
-                // fails, the launcher later reports the missing checkpoint.
+                // Once the agent runs (`Opened`), a stop signal must not end its Slurm job step.
                 #[cfg(target_arch = "x86_64")]
                 if let (LinkEvent::Opened(_), Some(pid)) = (&event, srun_pid) {
-                    let _ = spawn("plurix-srun", move || {
-                        drop(plurix_companion::redirect_stop_signals(pid))
-                    });
+                    shield_from_stop_signals(pid);
                 }
                 events(event);
             };
@@ -208,6 +203,17 @@ impl Link {
     }
 }
 
+/// Starts a thread that ptraces the process `srun_pid`, and redirects its stop signals, such as
+/// SIGTERM, to this process. `srun` kills its job step on such a signal, even an ignored or blocked
+/// one, which would prevent the final checkpoint.
+#[cfg(target_arch = "x86_64")]
+fn shield_from_stop_signals(srun_pid: u32) {
+    // If this fails, the launcher later reports the missing checkpoint.
+    let _ = spawn("plurix-srun", move || {
+        drop(plurix_companion::redirect_stop_signals(srun_pid))
+    });
+}
+
 /// Explains why a remote shell has ended, from the `result` of the link or the shell's last
 /// `errors`.
 fn explain_end(result: io::Result<()>, errors: &Receiver<String>) -> String {
@@ -230,26 +236,32 @@ fn bootstrap_and_forward(
     emit: &impl Fn(LinkEvent),
 ) -> io::Result<()> {
     input.write_all(script)?;
-    // This is `Some` until the agent runs.
-    let mut input = Some(input);
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line?;
+    let mut lines = BufReader::new(output).split(b'\n');
+
+    // Until the agent's first reply, only the script's request for a copy matters. Other lines come
+    // from the host's login scripts.
+    let first_reply: Reply = loop {
+        let Some(line) = lines.next().transpose()? else {
+            return Ok(());
+        };
         if let Ok(reply) = serde_json::from_slice(&line) {
-            // The first reply shows that the agent runs. From then on, the input carries requests.
-            if let Some(input) = input.take() {
-                let (requests, _) = spawn_writer(input)?;
-                emit(LinkEvent::Opened(requests));
-            }
-            emit(LinkEvent::Reply(reply));
-        } else if let Some(input) = &mut input {
-            // Before the agent runs, only the script's request for a copy matters. Other lines come
-            // from the host's login scripts.
-            if let Some((_, platform)) = String::from_utf8_lossy(&line).split_once(COPY) {
-                copy_executable(input, platform.trim(), emit)?;
-            }
-        } else {
-            // The agent's heartbeat is an empty line.
-            emit(LinkEvent::Heartbeat);
+            break reply;
+        }
+        let text = String::from_utf8_lossy(&line);
+        if let Some((_, platform)) = text.split_once(COPY) {
+            copy_executable(&mut input, platform.trim(), emit)?;
+        }
+    };
+
+    // The agent runs, so from now on the input carries requests.
+    let (requests, _) = spawn_writer(input)?;
+    emit(LinkEvent::Opened(requests));
+    emit(LinkEvent::Reply(first_reply));
+    for line in lines {
+        match serde_json::from_slice(&line?) {
+            Ok(reply) => emit(LinkEvent::Reply(reply)),
+            // Any other line counts as a heartbeat, for which the agent sends an empty line.
+            Err(_) => emit(LinkEvent::Heartbeat),
         }
     }
     Ok(())

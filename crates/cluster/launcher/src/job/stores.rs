@@ -92,18 +92,26 @@ impl Job {
         self.states[host] = HostState::Active;
 
         if let Some(address) = address {
-            // The new server begins as store-only, and replaces any such server of the host.
-            self.stores.retain(|it| it.host != host);
-            self.add_store(host, address);
-            // If the job lacks a voter, this moves the new server to `self.servers`.
-            let leaving_host = None;
-            self.promote_store(leaving_host, |other| other == host);
-            // Remove the voter that the host may have had before it was drained. Its address
-            // distinguishes it from the new server.
-            let is_former = |it: &Server| it.host == host && it.address != address.to_string();
-            self.servers.retain(|it| !is_former(it));
+            self.replace_server(host, address);
         }
         host
+    }
+
+    /// Gives `host` a new page server at `address`, and removes any server that it had before it
+    /// was drained. The new server votes if the job lacks a voter.
+    fn replace_server(&mut self, host: usize, address: SocketAddr) {
+        // The new server begins as store-only, and replaces any such server of the host.
+        self.stores.retain(|it| it.host != host);
+        self.add_store(host, address);
+
+        // If the job lacks a voter, this moves the new server to `self.servers`. A former voter of
+        // `host` does not count as a voter here.
+        let leaving_host = None;
+        self.promote_store(leaving_host, |other| other == host);
+
+        // Remove that former voter. Its address distinguishes it from the new server.
+        let is_former = |it: &Server| it.host == host && it.address != address.to_string();
+        self.servers.retain(|it| !is_former(it));
     }
 
     /// Keeps the number of Raft voters at `voter_count`, not counting the voter on the host

@@ -70,39 +70,48 @@ impl RunDir {
     /// run has, and names the option with which to resume it. The run would otherwise start over,
     /// miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> Result<()> {
-        // The file `cluster` marks a directory that has a page server's data.
-        let has_data = |server: &u32| self.dir(*server).join("cluster").exists();
         let peers = self.recorded_peers()?;
         // The highest number of a page server that has left data.
-        let last_server = (0..=SERVERS_MAX).rfind(has_data);
+        let last_server = (0..=SERVERS_MAX).rfind(|it| self.has_data(*it));
 
         if self.holds_run_on_hosts() {
             return self.refuse_without("--hosts");
         }
-        let refuse_without_count =
-            |count: usize| self.refuse_without(&format!("--page-servers {count}"));
         match last_server {
             // No page server has left any data.
             None => Ok(()),
             // The earlier run had a standalone page server, so this run must too.
-            Some(0) if self.server_count > 1 => refuse_without_count(1),
+            Some(0) if self.server_count > 1 => self.refuse_without("--page-servers 1"),
             Some(0) => Ok(()),
-            // From here on, the earlier run was replicated. Its recorded number of servers matches,
-            // but some may have lost their data.
-            Some(_) if peers.len() == self.server_count as usize => {
-                let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.server_count).partition(has_data);
-                self.check_lost_servers(&intact, &lost, &peers)
-            }
-            // The recorded number differs.
-            Some(_) if !peers.is_empty() => refuse_without_count(peers.len()),
-            // No number was recorded, so infer it from the directories. A replicated run has at
-            // least two.
-            Some(last) if last > self.server_count || self.server_count == 1 => {
-                refuse_without_count(last.max(2) as usize)
-            }
-            // No number was recorded, and the directories fit this replicated run.
-            Some(_) => Ok(()),
+            Some(last) => self.check_replicated_layout(last, &peers),
         }
+    }
+
+    /// Fails unless this run can resume an earlier run with replicated page servers. `last` is the
+    /// highest number of a server that has left data. `peers` are the addresses that the earlier
+    /// run has recorded, and are empty if there is no record.
+    fn check_replicated_layout(&self, last: u32, peers: &[Address]) -> Result<()> {
+        if peers.len() == self.server_count as usize {
+            // The number of servers matches, but some may have lost their data.
+            let (intact, lost): (Vec<_>, Vec<_>) =
+                (1..=self.server_count).partition(|it| self.has_data(*it));
+            return self.check_lost_servers(&intact, &lost, peers);
+        }
+        if !peers.is_empty() {
+            return self.refuse_without(&format!("--page-servers {}", peers.len()));
+        }
+
+        // Without a record, only a lower bound is known. A replicated run has at least two servers.
+        let count_min = last.max(2);
+        if self.server_count < count_min {
+            return self.refuse_without(&format!("--page-servers {count_min}"));
+        }
+        Ok(())
+    }
+
+    /// Whether page server number `server` has left data, which the file `cluster` shows.
+    fn has_data(&self, server: u32) -> bool {
+        self.dir(server).join("cluster").exists()
     }
 
     /// Fails with the message that the run in the data directory can be resumed only with `option`.

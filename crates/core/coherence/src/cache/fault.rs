@@ -285,7 +285,8 @@ impl Cache {
     }
 
     /// Requests the page of `fault`. Normally also prefetches its neighbors in `group`, and
-    /// further pages in the address range `mapping` that will probably be needed.
+    /// further pages in the address range `mapping` that will probably be needed. Also trains the
+    /// predictors with the fault.
     fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
         let page = Pages::at(fault.address);
         let is_long_slice = self.thrashing.is_long_slice();
@@ -298,7 +299,8 @@ impl Cache {
             .history
             .on_fault(page.mask, access, self.phase, Timing::Prompt);
 
-        // A mask of further pages of the block, which the owner sends only if that is cheap.
+        // From the block's second fetch on, its never requested pages are *optional*: the owner
+        // sends them along only if that is cheap. This counts the fetch, so it precedes the return.
         let optional = block.note_fetch_and_choose_optional(access);
 
         // Prefetching around a contended page would take more pages from the competing node. That
@@ -308,33 +310,43 @@ impl Cache {
             return;
         }
 
-        // Collect the wanted pages, with one entry per block. A long time slice adds the block's
-        // pages that have already faulted in this phase (its working set).
-        let mut wanted_in_block = group;
-        if is_long_slice {
-            wanted_in_block.mask |= block.working_set(self.phase, access);
-        }
-        let mut wanted = vec![wanted_in_block];
-        // Add what the sequential and stride prefetchers predict. They need the number of cached
-        // pages directly below the fault, because a sweep passes those without faulting.
-        let cached_below = self.blocks.cached_pages_below(page, access);
-        self.addresses
-            .add_predictions(&mut wanted, fault.address, access, group, cached_below);
-
-        // Send one request per entry. Only the first, which has the fault, gets the optional pages.
+        // Send one request per block. The first is for the block of the fault, so only that one
+        // includes the optional pages.
+        let wanted = self.predict_wanted_pages(fault, group, access);
         for (index, pages) in wanted.into_iter().enumerate() {
             let in_mapping = Pages::within(pages.block, mapping).mask;
             let prefetchable = in_mapping & !self.excluded_from_prefetch(pages, group, access);
             // The faulting page is never excluded. This mask is empty for other blocks.
             let faulting_page = pages.overlap(page);
             let required = faulting_page | (pages.mask & prefetchable);
-            let extra = if index == 0 {
+            let optional_in_block = if index == 0 {
                 optional & prefetchable & !required
             } else {
                 NO_OPTIONAL_PAGES
             };
-            self.request(pages.with(required), access.into(), extra);
+            self.request(pages.with(required), access.into(), optional_in_block);
         }
+    }
+
+    /// Trains the sequential and stride prefetchers with `fault`, and returns the pages that will
+    /// probably need `access`, with one entry per block. The first entry includes `group`, which
+    /// has the faulting page and its neighbors.
+    fn predict_wanted_pages(&mut self, fault: Fault, group: Pages, access: Access) -> Vec<Pages> {
+        let page = Pages::at(fault.address);
+
+        // A long time slice adds the block's pages that have already faulted in this phase.
+        let mut wanted_in_block = group;
+        if self.thrashing.is_long_slice() {
+            wanted_in_block.mask |= self.blocks.of(page).working_set(self.phase, access);
+        }
+        let mut wanted = vec![wanted_in_block];
+
+        // The prefetchers need the number of cached pages directly below the fault, because a sweep
+        // passes those without faulting.
+        let cached_below = self.blocks.cached_pages_below(page, access);
+        self.addresses
+            .add_predictions(&mut wanted, fault.address, access, group, cached_below);
+        wanted
     }
 
     /// Returns the access to request for `fault`, and trains the predictor of *migratory* pages,

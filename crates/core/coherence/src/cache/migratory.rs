@@ -50,26 +50,29 @@ impl Migratory {
                 if last_read.is_some() {
                     self.upgrade_streak = 0;
                 }
-                return self.predict_for_read(page, now);
+                self.predict_for_read(page, now)
             }
             FaultKind::Upgrade => {
                 let follows_read = last_read
                     .is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY);
                 if follows_read {
-                    *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
-                    self.upgrade_streak += 1;
-
-                    // For every two upgrades in a row, guess that a few more of the pages that are
-                    // read next are migratory too.
-                    let pairs = self.upgrade_streak / 2;
-                    self.guesses_left = (pairs * GUESSES_PER_PAIR).min(GUESSES_MAX);
+                    self.mark_migratory(page);
                 }
+                Access::Write
             }
-            FaultKind::WriteMiss => {}
+            FaultKind::WriteMiss => Access::Write,
         }
+    }
 
-        // Both kinds of write fault need write access in any case.
-        Access::Write
+    /// Marks `page` as migratory, and extends the streak of read faults that a write has followed.
+    fn mark_migratory(&mut self, page: Pages) {
+        *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
+        self.upgrade_streak += 1;
+
+        // For every two upgrades in a row, guess that a few more of the pages that are read next
+        // are migratory too.
+        let pairs = self.upgrade_streak / 2;
+        self.guesses_left = (pairs * GUESSES_PER_PAIR).min(GUESSES_MAX);
     }
 
     /// Returns the access to request for a read fault on `page`. It is a write if a write will

@@ -387,6 +387,31 @@ impl Cache {
         self.thrashing.try_to_end_slice();
         self.hold_windows.expire(node_state, now);
 
+        let has_more_to_serve = self.pin_and_serve(frames, now, send_budget)?;
+
+        // Outdated pages are invalid, but stay readable for a short time. Evict them when that time
+        // is over, or when the threads are idle and so may be waiting for new data.
+        let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
+        if is_delay_over || node_state == NodeState::Idle {
+            self.evict_outdated(frames)?;
+        }
+        let deadlines = [
+            has_more_to_serve.then_some(now),
+            self.thrashing.deadline(),
+            self.outdated.first().map(|it| it.until),
+            self.retention_deadline(now),
+        ];
+        Ok(deadlines.into_iter().flatten().min())
+    }
+
+    /// Requests the pages that pins lack, and serves the queued requests and invalidations, sending
+    /// about `send_budget` bytes. Returns whether an immediate further call could serve more.
+    fn pin_and_serve<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        now: Micros,
+        send_budget: usize,
+    ) -> Result<bool, F::Error> {
         self.advance_pins();
 
         // With a budget of zero, an immediate further call would achieve nothing.
@@ -399,21 +424,7 @@ impl Cache {
         let queued_before = self.queue.len();
         self.advance_pins();
         let has_new_requests = self.queue.len() > queued_before;
-        let next_serving = (can_serve_more || has_new_requests).then_some(now);
-
-        // Outdated pages are invalid, but stay readable for a short time. Evict them when that time
-        // is over, or when the threads are idle and so may be waiting for new data.
-        let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
-        if is_delay_over || node_state == NodeState::Idle {
-            self.evict_outdated(frames)?;
-        }
-        let deadlines = [
-            next_serving,
-            self.thrashing.deadline(),
-            self.outdated.first().map(|it| it.until),
-            self.retention_deadline(now),
-        ];
-        Ok(deadlines.into_iter().flatten().min())
+        Ok(can_serve_more || has_new_requests)
     }
 
     /// Returns when to retry the requests and invalidations that wait because this node keeps their

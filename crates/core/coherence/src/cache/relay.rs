@@ -108,16 +108,9 @@ impl Cache {
             return request;
         }
 
-        let is_at_requester = requester == self.id;
-
-        // Update the marks. A node that is not the owner has its marks from relayed supplies.
-        let period = self.barriers / POPULAR_BARRIERS;
+        let popular = self.update_popular(request.pages);
         let block = self.blocks.of(request.pages);
-        block
-            .popular
-            .insert(period, block.owned & block.widely_copied());
-        let popular = request.pages.mask & block.popular.get(period);
-
+        let is_at_requester = requester == self.id;
         let redirected = if is_at_requester {
             // The requester asks its parent instead of the owner, unless it is the owner itself.
             popular & !block.owned
@@ -131,6 +124,17 @@ impl Cache {
                 .push_back((relay, Message::Relay(request.with(redirected))));
         }
         request.with(request.pages.mask & !redirected)
+    }
+
+    /// Marks the owned pages in the block of `pages` as popular if enough nodes have copies of
+    /// them. Returns the mask of those `pages` that are popular in the current period. That can
+    /// include pages of other owners, which were marked when a relay supplied them.
+    fn update_popular(&mut self, pages: Pages) -> u64 {
+        let period = self.barriers / POPULAR_BARRIERS;
+        let block = self.blocks.of(pages);
+        let newly_popular = block.owned & block.widely_copied();
+        block.popular.insert(period, newly_popular);
+        pages.mask & block.popular.get(period)
     }
 
     /// Updates which of the pages that arrive in `supply` count as *popular* (widely read).

@@ -269,25 +269,24 @@ impl Cache {
         mut request: Request,
         reserved: &mut u64,
     ) -> Result<Request, F::Error> {
-        // A request can be made in advance for the next phase. This node may have arrived at the
-        // barrier before that phase while slower nodes are still in the current one.
-        let is_ahead_of_barrier =
-            request.phase > self.phase && self.arrived_phase == Some(request.phase);
+        let is_ahead_of_barrier = self.is_ahead_of_barrier(request);
         let requester = request.requester;
         let block = self.blocks.of(request.pages);
         let already_invalidating = block.invalidating();
-        let mut other_copies = block.copies(|node| node != requester);
 
-        if is_ahead_of_barrier {
-            // The slower nodes may still be using their copies, so leave those pages for later.
-            request.pages.mask &= !other_copies;
-        } else if mutant::triggers(Mutant::SkipInvalidation) {
-            // A deliberate bug that only mutation tests enable: forget the copies instead of
-            // invalidating them.
+        // A deliberate bug that only mutation tests enable: forget the copies instead of
+        // invalidating them.
+        if !is_ahead_of_barrier && mutant::triggers(Mutant::SkipInvalidation) {
             block
                 .holders
                 .retain(|holder| holder.node == requester || holder.invalidating != 0);
-            other_copies = block.copies(|node| node != requester);
+        }
+
+        let other_copies = block.copies(|node| node != requester);
+        if is_ahead_of_barrier {
+            // The request is for the next phase, but slower nodes may still use their copies in
+            // the current one. Leave those pages for later, without invalidating or reserving them.
+            request.pages.mask &= !other_copies;
         }
 
         // A page stays shared until each holder of a copy has confirmed its invalidation.
@@ -303,6 +302,12 @@ impl Cache {
             .snapshot
             .save_before_change(block, frames, exclusive.pages)?;
         Ok(exclusive.with(exclusive.pages.mask & !unsaved))
+    }
+
+    /// Returns whether `request` was made in advance for a phase at whose barrier this node has
+    /// arrived, while slower nodes may still be in the phase before it.
+    fn is_ahead_of_barrier(&self, request: Request) -> bool {
+        request.phase > self.phase && self.arrived_phase == Some(request.phase)
     }
 
     /// Sends an invalidation for the pages of `request` to each node that holds a copy from this

@@ -72,13 +72,9 @@ impl Cache {
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
         let block = &self.blocks.by_number[&request.pages.block];
 
-        // `request.optional` has further pages that the requester would like to prefetch. They are
-        // offered only if that disturbs nothing: they are not being invalidated, not in use here,
-        // and not bouncing between nodes (contended).
-        let candidates = request.optional & block.owned & !block.invalidating();
-        let in_use = self.retained(request.with(candidates), now);
-        let optional = candidates & !in_use & !block.contended;
-        let offered = request.pages.with(request.pages.mask | optional);
+        // The requested pages, and those that the requester would like to prefetch and can get.
+        let granted_optional = self.grantable_optional(request, now);
+        let offered = request.pages.with(request.pages.mask | granted_optional);
 
         // Pages that this cache has no use for, such as the anonymous memory of the original
         // process, move even to a reader, unless they are pinned or another cache has a copy.
@@ -89,6 +85,7 @@ impl Cache {
 
         let lacking = !block.copies(|node| node == request.requester);
         match request.claim {
+            // A reader gets copies of the offered pages that do not move, unless it has them.
             Claim::Read => Answer {
                 copied: offered.mask & !unneeded & lacking,
                 moved: unneeded,
@@ -107,6 +104,16 @@ impl Cache {
                 lacking: 0,
             },
         }
+    }
+
+    /// Returns the mask of the pages in `request.optional`, which the requester would like to
+    /// prefetch, that can be sent without disturbing anything. They are owned, not being
+    /// invalidated, not in use here, and not bouncing between nodes (contended).
+    fn grantable_optional(&self, request: Request, now: Micros) -> u64 {
+        let block = &self.blocks.by_number[&request.pages.block];
+        let candidates = request.optional & block.owned & !block.invalidating();
+        let in_use = self.retained(request.with(candidates), now);
+        candidates & !in_use & !block.contended
     }
 
     /// Sends read-only copies of the owned pages of `request` to the requester, and write-protects

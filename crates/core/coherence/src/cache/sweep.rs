@@ -109,23 +109,24 @@ fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -
     // The pages that other nodes took between the same two barriers as `page`, if they took it.
     let lost_together = block.history.lost_together_with(page, access);
 
+    // The pages that are in the same situation as `page`.
+    let never_written = !block.ever_writable;
+    let is_first_write = access == Access::Write && never_written & page != 0;
+    // A fault in the block below is weak evidence of a sweep, which suffices only for a lost page.
+    let has_faulted_in_block = !matches!(sweep, Sweep::EnteringFromBelow);
+    let similar = match lost_together {
+        Some(pages) => pages,
+        None if is_first_write && has_faulted_in_block => never_written,
+        None => return 0,
+    };
+
     // Subtracting one from a single bit sets all bits below it.
     let lower_pages = page - 1;
     let ahead = match sweep {
         Sweep::Descending => lower_pages,
         Sweep::Ascending => !lower_pages,
-        // This is the block's first fault, after one in the block below, so the whole block is
-        // ahead. That is weak evidence of a sweep, so it counts only if `page` was lost.
-        Sweep::EnteringFromBelow if lost_together.is_some() => ALL_PAGES,
-        Sweep::EnteringFromBelow => 0,
-    };
-
-    let never_written = !block.ever_writable;
-    let is_first_write = access == Access::Write && never_written & page != 0;
-    let similar = match lost_together {
-        Some(pages) => pages,
-        None if is_first_write => never_written,
-        None => 0,
+        // This is the block's first fault, so the whole block is ahead.
+        Sweep::EnteringFromBelow => ALL_PAGES,
     };
 
     // Contended pages bounce between nodes, so they are fetched only on demand.

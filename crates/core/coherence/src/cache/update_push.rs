@@ -104,29 +104,37 @@ impl Rule {
         self.probes = 0;
     }
 
-    /// Chooses those `predicted` pages with which to test in `phase` whether this prediction rule
+    /// Chooses those `predicted` pages with which to check in `phase` whether this prediction rule
     /// still holds, removes them from the rule's `mask`, and returns them. They will arrive
     /// unmapped, and rejoin the rule only if a fault shows that a thread uses them.
     ///
-    /// To save faults, a test begins with a few pages, the *probes*. If a probe is not used, it has
-    /// *failed*, and the rule's next use tests all pages.
+    /// To save faults, a check begins with a few pages, the *probes*. If a probe is not used, it
+    /// has *failed*, and the rule's next use checks all pages.
     fn remove_pages_to_check(&mut self, predicted: u64, phase: Phase) -> u64 {
         if self.used_in != phase {
             // Count this use in `uses`, and set `failed_probes` from the previous use's probes.
             self.begin_use(phase);
         }
 
-        // Now and then, the two ends of each range of consecutive pages become probes.
-        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
-        let with_both_neighbors = (predicted << 1) & (predicted >> 1);
-        let range_ends = predicted & !with_both_neighbors;
-        let new_probes = if is_check_due { range_ends } else { 0 };
+        // Most uses have no probes. The rule's next use evaluates those that are recorded here.
+        let new_probes = self.choose_probes(predicted);
         self.probes |= new_probes;
 
         let has_failed = self.failed_probes != 0;
         let to_check = if has_failed { predicted } else { new_probes };
         self.mask &= !to_check;
         to_check
+    }
+
+    /// Returns the mask of the `predicted` pages with which a check of this rule begins: the two
+    /// ends of each range of consecutive pages. It is empty unless this use is due for a check.
+    fn choose_probes(&self, predicted: u64) -> u64 {
+        let is_check_due = CHECKS.contains(&self.uses) || self.uses.is_multiple_of(CHECK_INTERVAL);
+        if !is_check_due {
+            return 0;
+        }
+        let with_both_neighbors = (predicted << 1) & (predicted >> 1);
+        predicted & !with_both_neighbors
     }
 }
 
@@ -223,7 +231,8 @@ impl History {
 
     /// Learns from a fault in `phase` (an interval between barriers) how many phases after its loss
     /// to another node a page is needed again, so that it can be requested in advance next time.
-    /// `page` is a mask with one bit. Only the first such `access` after a loss counts.
+    /// `page` is a mask with one bit. Only the first such `access` after a loss counts. `timing` is
+    /// `LateWrite` for a write that comes long after the page's first read.
     pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
         // Find the loss after which the page has not had this access yet.
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
@@ -234,8 +243,10 @@ impl History {
 
         // If the page is already predicted for reading, and is written only much later, other nodes
         // may read it in between. Predicting the write too would take the page from them early.
+        // A read is requested only after a loss of read access, and not of write access alone.
+        let has_lost_read_access = loss.unreadable & page != 0;
         let is_late_after_predicted_read = timing == Timing::LateWrite
-            && loss.unreadable & page != 0
+            && has_lost_read_access
             && self.predicts_read(page, position, distance);
         let learned_distance = if is_late_after_predicted_read {
             // This distance has no rule, so the page only leaves its current rule for writing.

@@ -45,17 +45,18 @@ impl Cpus {
         let node_count = count_on_machine(nodes);
         let cpu_count = machine.count();
 
-        // The boot id identifies the machine. Without one, nodes with the same CPU numbers may be
-        // on different machines, so each keeps all of its CPUs.
-        let has_enough_cpus = node_count <= cpu_count;
-        let range = if has_enough_cpus && !machine.boot_id.is_empty() {
-            rank * cpu_count / node_count..(rank + 1) * cpu_count / node_count
+        let (range, exclusive) = if node_count > cpu_count {
+            // There are too few CPUs to divide, so the nodes share all of them.
+            (0..cpu_count, 0)
+        } else if machine.boot_id.is_empty() {
+            // The boot id identifies the machine. Without one, equal entries may be on different
+            // machines, so assume that the node has all of its CPUs to itself.
+            (0..cpu_count, cpu_count)
         } else {
-            0..cpu_count
+            let start = rank * cpu_count / node_count;
+            let end = (rank + 1) * cpu_count / node_count;
+            (start..end, end - start)
         };
-
-        // Without a boot id, the node is assumed to have all of its CPUs to itself.
-        let exclusive = if has_enough_cpus { range.len() } else { 0 };
         Self {
             boot_id: machine.boot_id.clone(),
             exclusive,

@@ -132,22 +132,24 @@ pub(super) fn exchange(
 /// In the returned offer, `clock_shifts` is by how much the program's monotonic clocks are ahead of
 /// this host's, so that its threads see the same time on every node.
 pub(super) fn accept_offer(connection: &mut Connection) -> Result<Offer> {
+    // With `None`, `exchange` sends nothing, and only waits for a message.
     let Handshake::Offer(mut offer) = exchange(connection, None)? else {
         return Err(Error::NodeLost("the handshake is invalid".to_owned()));
     };
     offer.cpu.check_host()?;
 
-    // Each sample has two clocks in nanoseconds: `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. The sample
-    // with the shortest round trip has the smallest error (Cristian's algorithm).
-    let mut fastest = i64::MAX;
+    // Ask the home for the program's clocks several times. Each reading is an array of
+    // `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, in nanoseconds. Keep the shifts from the shortest
+    // round trip, which have the smallest error (Cristian's algorithm).
+    let mut shortest_round_trip = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
         let before = monotonic_clocks();
         let reply = exchange(connection, Some(&Handshake::GetClocks))?;
         let round_trip = monotonic_clocks()[0] - before[0];
         if let Handshake::Clocks(program_clocks) = reply
-            && round_trip < fastest
+            && round_trip < shortest_round_trip
         {
-            fastest = round_trip;
+            shortest_round_trip = round_trip;
             // The home has read its clocks about halfway through the round trip.
             offer.clock_shifts =
                 std::array::from_fn(|clock| program_clocks[clock] - before[clock] - round_trip / 2);

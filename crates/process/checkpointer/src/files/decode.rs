@@ -323,25 +323,10 @@ pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, S
 ///
 /// Returns `None` if the kernel will reject the arguments, so that there is nothing to record.
 pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
-    let [_, address, count, offset, _, flags] = call.arguments;
-
-    // Collect the buffers with the data. A plain write has one, of `count` bytes at `address`.
-    let mut buffers = vec![Buffer {
-        address,
-        length: count,
-    }];
-    let is_vectored = !matches!(call.number, SYS_write | SYS_pwrite64);
-    if is_vectored {
-        // Here `address` points to an array of `count` buffers (`struct iovec`), which replaces the
-        // single buffer.
-        if count > UIO_MAXIOV as u64 {
-            return Ok(None);
-        }
-        buffers.resize(count as usize, Buffer::default());
-        if tracee.read_bytes(address, buffers.as_mut_bytes()).is_err() {
-            return Ok(None);
-        }
-    }
+    let [descriptor, _, _, offset, _, flags] = call.arguments;
+    let Some(buffers) = buffers_of_write(tracee, call) else {
+        return Ok(None);
+    };
     let length = buffers
         .iter()
         .fold(0, |sum, it| it.length.saturating_add(sum));
@@ -357,7 +342,7 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
     }
 
     // Get our own descriptor of the file that the program writes to.
-    let file = match tracee.inspect(call.arguments[0] as c_int) {
+    let file = match tracee.inspect(descriptor as c_int) {
         Err(error) if error.raw_os_error() == Some(EBADF) => return Ok(None),
         file => file.context("access a file descriptor of the program")?,
     };
@@ -372,6 +357,26 @@ pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Writ
         // The bytes come from memory, not from another descriptor as with `splice`.
         copies_from_descriptor: false,
     }))
+}
+
+/// Returns the buffers in `tracee` that hold the data of a write `call`. Returns `None` if their
+/// list is too long or unreadable, which the kernel rejects too.
+fn buffers_of_write(tracee: Tracee, call: &Syscall) -> Option<Vec<Buffer>> {
+    let [_, address, count, ..] = call.arguments;
+    if matches!(call.number, SYS_write | SYS_pwrite64) {
+        return Some(vec![Buffer {
+            address,
+            length: count,
+        }]);
+    }
+
+    // In a vectored write, `address` points to an array of `count` buffers (`struct iovec`).
+    if count > UIO_MAXIOV as u64 {
+        return None;
+    }
+    let mut buffers = vec![Buffer::default(); count as usize];
+    tracee.read_bytes(address, buffers.as_mut_bytes()).ok()?;
+    Some(buffers)
 }
 
 /// Fills `unfilled` with the data of a vectored write, which is the concatenation of `buffers` in

@@ -139,7 +139,11 @@ impl Listing {
 
         // After a restore, processes may have other ids than the program knows. Only then is the
         // path needed, to recognize a directory of `/proc`, whose names must be translated.
-        let path = translates_ids().then(|| fs::read_link(procfs::path_of(directory)));
+        let path = if translates_ids() {
+            fs::read_link(procfs::path_of(directory)).ok()
+        } else {
+            None
+        };
         let mut listing = Self {
             slot,
             entries: Vec::new(),
@@ -148,7 +152,7 @@ impl Listing {
                 error: None,
                 recorder,
             }),
-            path: path.and_then(Result::ok),
+            path,
             used_at: Instant::now(),
         };
         if must_read_all {
@@ -177,23 +181,28 @@ impl Listing {
                 self.unread = None;
                 break;
             };
-            let inode = entry.ino();
-            let mut name = entry.file_name().to_bytes().to_vec();
-            // After a restore without a PID namespace, processes have new ids. List them in `/proc`
-            // under the ids that the program knows: `map_proc_path` converts a name that is a
-            // process or thread id with `visible`.
-            if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
-                let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
-                name = mapped.into_os_string().into_vec();
-            }
-            let kind = match entry.file_type() {
-                // A `DT_*` value is the file type bits of the mode, shifted down.
-                FileType::Unknown => libc::DT_UNKNOWN,
-                known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
-            };
-            self.entries.push(Entry { inode, kind, name });
+            self.entries.push(self.to_program_entry(&entry));
         }
         Ok(self.entries.get(index))
+    }
+
+    /// Converts an `entry` of this listing's directory to the form in which the program sees it.
+    fn to_program_entry(&self, entry: &DirEntry) -> Entry {
+        let inode = entry.ino();
+        let mut name = entry.file_name().to_bytes().to_vec();
+        // After a restore without a PID namespace, processes have new ids. List them in `/proc`
+        // under the ids that the program knows: `map_proc_path` converts a name that is a
+        // process or thread id with `visible`.
+        if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
+            let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
+            name = mapped.into_os_string().into_vec();
+        }
+        let kind = match entry.file_type() {
+            // A `DT_*` value is the file type bits of the mode, shifted down.
+            FileType::Unknown => libc::DT_UNKNOWN,
+            known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
+        };
+        Entry { inode, kind, name }
     }
 
     /// Encodes the directory's entries from `offset` on as `getdents` records, as many as fit into
@@ -351,15 +360,19 @@ impl Listings {
                 return true;
             }
 
-            // Keep the newest listings, which come first, because the program may return to them
-            // with `seekdir`. Keep an older one only if a descriptor is positioned in it.
-            let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
-            listings.extend(older.filter(|it| current_slots.contains(&(*id, it.slot))));
+            Self::drop_old_listings(listings, |slot| current_slots.contains(&(*id, slot)));
 
             // Drop all listings of a directory that is no longer open.
             paths.contains_key(id)
         });
         paths
+    }
+
+    /// Drops those `listings` of a directory that are old and whose slot is not in use by a
+    /// descriptor. The newest ones, which come first, stay because `seekdir` may return to them.
+    fn drop_old_listings(listings: &mut Vec<Listing>, is_slot_in_use: impl Fn(u64) -> bool) {
+        let older = listings.split_off(RETAINED.min(listings.len()));
+        listings.extend(older.into_iter().filter(|it| is_slot_in_use(it.slot)));
     }
 
     /// Scans the descriptors of `processes` for the directories that have listings, and finds the

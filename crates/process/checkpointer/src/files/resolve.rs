@@ -283,7 +283,7 @@ impl<'a> Resolver<'a> {
     /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
     /// directory.
     fn open_existing(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
-        let (mut directory, path) = match (path.strip_prefix("/"), start) {
+        let (directory, path) = match (path.strip_prefix("/"), start) {
             (Ok(below_root), _) => (self.open_root()?, below_root),
             (Err(_relative), Some(start)) => (start, path),
             (Err(_relative), None) => (self.open_start()?, path),
@@ -298,24 +298,31 @@ impl<'a> Resolver<'a> {
             return Ok(file.into());
         }
 
-        // Otherwise, resolve one component at a time.
+        self.open_by_components(directory, path)
+    }
+
+    /// Opens the existing file at the relative `path` below `start`, one component at a time. That
+    /// lets symbolic links and `..` have the meaning that they have for the traced thread.
+    fn open_by_components(&mut self, start: File, path: &Path) -> io::Result<File> {
+        let mut current = start;
         for name in path {
-            directory = match name.as_bytes() {
-                b"." => continue,
-                // At the thread's root, `..` is the root itself.
-                b".."
-                    if Stat::identify(&directory)?.id == Stat::identify(self.open_root()?)?.id =>
-                {
-                    continue;
+            match name.as_bytes() {
+                b"." => {}
+                b".." => {
+                    // At the thread's root, `..` is the root itself.
+                    let is_at_root =
+                        Stat::identify(&current)?.id == Stat::identify(self.open_root()?)?.id;
+                    if !is_at_root {
+                        current = openat(&current, name, PATH_ONLY, 0.into())?.into();
+                    }
                 }
-                b".." => openat(&directory, name, PATH_ONLY, 0.into())?.into(),
-                _ => match self.resolve_from(Some(directory), name.as_ref(), FinalLink::Follow)? {
-                    Resolved::Existing(file) => file,
+                _ => match self.resolve_from(Some(current), name.as_ref(), FinalLink::Follow)? {
+                    Resolved::Existing(file) => current = file,
                     Resolved::Absent(_) => return Err(Errno::NOENT.into()),
                 },
-            };
+            }
         }
-        Ok(directory)
+        Ok(current)
     }
 
     /// Returns where the symbolic link `name` in `directory` leads for the traced thread: to a path

@@ -129,17 +129,16 @@ impl Splice {
         let source = &self.source.file;
         let metadata = source.metadata()?;
         let is_pipe = metadata.file_type().is_fifo();
+        // Of the three calls, only `splice` accepts a pipe as its source.
         let available = if is_pipe && self.number == SYS_splice {
-            let mut readable = [PollFd::new(source, PollFlags::IN)];
-            // The zero timeout makes `poll` return immediately.
-            let would_block = poll(&mut readable, Some(&Default::default()))? == 0;
-            if would_block {
-                if self.flags & SPLICE_F_NONBLOCK != 0
-                    || fcntl_getfl(source)?.contains(OFlags::NONBLOCK)
-                {
-                    return Err(io::Error::from_raw_os_error(EAGAIN));
-                }
-                return Ok(Readiness::WouldBlock);
+            if would_block(source)? {
+                let is_nonblocking = self.flags & SPLICE_F_NONBLOCK != 0
+                    || fcntl_getfl(source)?.contains(OFlags::NONBLOCK);
+                return if is_nonblocking {
+                    Err(io::Error::from_raw_os_error(EAGAIN))
+                } else {
+                    Ok(Readiness::WouldBlock)
+                };
             }
             rustix::io::ioctl_fionread(source)?
         } else if has_reliable_size(source, &metadata)? {
@@ -231,6 +230,13 @@ impl Splice {
         }
         Ok(())
     }
+}
+
+/// Returns whether a read of `pipe` would wait for data.
+fn would_block(pipe: &File) -> io::Result<bool> {
+    let mut readable = [PollFd::new(pipe, PollFlags::IN)];
+    // The zero timeout makes `poll` return immediately.
+    Ok(poll(&mut readable, Some(&Default::default()))? == 0)
 }
 
 /// Returns whether `file` is a regular file whose `metadata` show its true size.

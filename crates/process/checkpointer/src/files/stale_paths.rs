@@ -46,14 +46,7 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // The target of a new symbolic link is only text, and need not exist.
         let is_link_target = number == SYS_symlinkat && argument.path == 0;
-        // `is_absent` means that the path is, or leads through, a leftover directory.
-        let must_hide = match number {
-            _ if is_link_target => false,
-            // `mkdir` may name the leftover directory itself, in order to create it again.
-            SYS_mkdirat => files.is_parent_absent(&path),
-            _ => files.is_absent(&path),
-        };
-        if must_hide {
+        if !is_link_target && needs_leftover_directory(files, number == SYS_mkdirat, &path) {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
 
@@ -75,6 +68,16 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
         }
     }
     Ok(Outcome::Proceed)
+}
+
+/// Returns whether a lookup of `path` depends on a leftover directory, which must appear absent.
+fn needs_leftover_directory(files: &Files, is_mkdir: bool, path: &Path) -> bool {
+    if is_mkdir {
+        // `mkdir` may name the leftover directory itself, in order to create it again.
+        files.is_parent_absent(path)
+    } else {
+        files.is_absent(path)
+    }
 }
 
 /// Returns the interpreter that the `#!` line of `script` names, or `None` if the file is

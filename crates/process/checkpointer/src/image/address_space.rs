@@ -420,25 +420,20 @@ impl<'a> MemoryRestorer<'a> {
     ) -> Result<Option<Loader>> {
         // The index stores the pages of a process at `base` plus their virtual address.
         let base = self.index.spaces[&image.pid()].base;
-        let mut pages = RangeSet::from_iter(relative_to(&self.index.pages, base));
-        // Skip the pages for which this host lacks the room. They go to other hosts.
-        if let Some(unloaded) = &self.unloaded
-            && unloaded.base == base
-        {
-            pages = pages.difference(&unloaded.pages);
-        }
+        let pages = self.pages_to_load(base);
         // From here on, `source` takes virtual addresses too.
         let source = &mut Shifted(self.source, base);
 
         let lazy_mappings = lazy_ranges(&image.mappings, &pages);
         // Lazy loading pays off only for a single process without pages from a `fork`. Processes
         // that cooperate would wait for all pages in their first system calls anyway.
+        let is_single_process = self.image.processes.len() == 1;
         let has_pooled_pages = !self.staging_addresses.is_empty();
-        let is_alone = self.image.processes.len() == 1 && !has_pooled_pages;
+        let is_worth_lazy_loading =
+            !lazy_mappings.is_empty() && is_single_process && !has_pooled_pages;
+
         let no_features = 0;
-        // If the host provides no usable userfaultfd, all pages are loaded now.
-        if !lazy_mappings.is_empty()
-            && is_alone
+        if is_worth_lazy_loading
             && let Some(userfault) = process.events.userfault(process.pid, no_features)?
             && let Ok(mut loader) = Loader::new(userfault, base, lazy_mappings.clone(), &pages)
         {
@@ -449,8 +444,20 @@ impl<'a> MemoryRestorer<'a> {
             write_pages(&image.mappings, process, source, &eager)?;
             return Ok(Some(loader));
         }
+
+        // Lazy loading does not pay off, or this host provides no usable userfaultfd.
         write_pages(&image.mappings, process, source, &pages)?;
         Ok(None)
+    }
+
+    /// Returns the virtual addresses of the stored private pages of the process at `base`, without
+    /// those that go to other hosts because this host lacks the room.
+    fn pages_to_load(&self, base: u64) -> RangeSet {
+        let stored = RangeSet::from_iter(relative_to(&self.index.pages, base));
+        match &self.unloaded {
+            Some(unloaded) if unloaded.base == base => stored.difference(&unloaded.pages),
+            _ => stored,
+        }
     }
 }
 

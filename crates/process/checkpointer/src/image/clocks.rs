@@ -175,17 +175,7 @@ pub(crate) fn add_cpu_time(
         }
         SYS_times => {
             let [buffer, ..] = call.arguments;
-            // The buffer is optional, and a null pointer leaves nothing to correct.
-            if buffer == 0 {
-                return Ok(());
-            }
-            // A `struct tms` has the user and system times of the process, then of its children.
-            let mut ticks: [i64; 4] = tracee.read(buffer)?;
-            let earlier = of_process.ticks().into_iter().chain(of_children.ticks());
-            for (field, time) in ticks.iter_mut().zip(earlier) {
-                *field += time;
-            }
-            tracee.write(buffer, &ticks)
+            add_to_tms(tracee, buffer, of_process, of_children)
         }
         SYS_getrusage => {
             let [who, usage, ..] = call.arguments;
@@ -209,6 +199,21 @@ pub(crate) fn add_cpu_time(
             add_to_time(tracee, time, NANOSECOND, earlier.user + earlier.system)
         }
     }
+}
+
+/// Adds the CPU times of a process (`own`) and of its `children` to the `struct tms` at `address`
+/// in `tracee`. Does nothing for a null pointer, because the buffer of `times(2)` is optional.
+fn add_to_tms(tracee: Tracee, address: u64, own: CpuTime, children: CpuTime) -> io::Result<()> {
+    if address == 0 {
+        return Ok(());
+    }
+    // The fields are the user and system times of the process, then those of its children.
+    let mut fields: [i64; 4] = tracee.read(address)?;
+    let added = own.ticks().into_iter().chain(children.ticks());
+    for (field, ticks) in fields.iter_mut().zip(added) {
+        *field += ticks;
+    }
+    tracee.write(address, &fields)
 }
 
 /// Adds `time` to the `struct rusage` at `address`, which starts with two `timeval`s.

@@ -37,18 +37,21 @@ impl Lock {
 
         // `Locks` parses a list of lines, which here has one entry.
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
-        // The same lock mode, as an operation of `flock` and as a lock type of `fcntl`.
-        let (operation, fcntl_type) = match lock.kind {
-            LockKind::Write => (LOCK_EX | LOCK_NB, F_WRLCK),
-            _ => (LOCK_SH | LOCK_NB, F_RDLCK),
-        };
+        let is_exclusive = matches!(lock.kind, LockKind::Write);
         let command = match lock.lock_type {
-            LockType::FLock => return Some(Self::Whole { operation }),
+            LockType::FLock => {
+                let mode = if is_exclusive { LOCK_EX } else { LOCK_SH };
+                let operation = mode | LOCK_NB;
+                return Some(Self::Whole { operation });
+            }
             LockType::Posix => F_SETLK,
             // This is the parser's spelling of OFD, an open file description lock.
             LockType::ODF => F_OFD_SETLK,
             LockType::Other(_) => return None,
         };
+
+        // The lock covers a range of bytes, and is taken with the `fcntl` call `command`.
+        let fcntl_type = if is_exclusive { F_WRLCK } else { F_RDLCK };
         let range = FileLock {
             kind: fcntl_type as i16,
             start: lock.offset_first,

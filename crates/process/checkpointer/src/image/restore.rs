@@ -136,6 +136,7 @@ impl Image {
     ) -> Result<(ProcessTree, Arc<UnixDatagram>)> {
         let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
         let directory = File::open("/").context("open /")?;
+        // `has_fixed_layout` starts the process without address space randomization.
         let RestoreLimits {
             limits,
             has_fixed_layout,
@@ -160,16 +161,7 @@ impl Image {
         let families = self.processes.iter().map(|it| it.executable.family);
         tree.processes.last_space += families.max().unwrap_or(0);
 
-        // Make the process unmap its memory.
-        let mut process = tree.target(tree.id());
-        let mut batch = clear_address_space(process.pid, &mut process.state.executable.vdso)?;
-        // `has_fixed_layout` may have set `ADDR_NO_RANDOMIZE`. Clear it, so that programs executed
-        // later get a randomized layout again.
-        batch.try_call(libc::SYS_personality, &[0]);
-        // The batch also moves the vDSO, and `clear_address_space` has stored its new range. The
-        // tracer needs that range, because it must not pause a thread in the vDSO.
-        process.state.kernel_code = process.state.executable.vdso.range.clone();
-        process.run(&mut batch)?;
+        unmap_program(&mut tree.target(tree.id()))?;
         Ok((tree, socket.into()))
     }
 
@@ -259,6 +251,19 @@ impl Image {
         }
         Ok(())
     }
+}
+
+/// Makes the job's new first `process` unmap the program that it has executed, which leaves room
+/// for the saved mappings. Also resets its personality.
+fn unmap_program(process: &mut Target<'_>) -> Result<()> {
+    // These calls also move the vDSO out of the way, and `vdso.range` is set to its new place.
+    let mut batch = clear_address_space(process.pid, &mut process.state.executable.vdso)?;
+    // The tracer must not pause a thread in the vDSO, so it needs the new range too.
+    process.state.kernel_code = process.state.executable.vdso.range.clone();
+    // The process may have been started with `ADDR_NO_RANDOMIZE`. Clear that, so that programs
+    // executed later get a randomized layout again.
+    batch.try_call(libc::SYS_personality, &[0]);
+    process.run(&mut batch)
 }
 
 impl ProcessImage {

@@ -123,36 +123,41 @@ impl Value {
         for &setting in settings {
             // These are the addresses at which a call can store its output.
             // A `NodeMask` is also large enough for a `struct sched_attr`.
-            let number = batch.put(&0_u64);
-            let structure = batch.put(&NodeMask::default());
+            let number_at = batch.put(&0_u64);
+            let structure_at = batch.put(&NodeMask::default());
             // A process id of 0 stands for the calling thread.
             let (call, arguments) = match setting {
-                Setting::Scheduling => (SYS_sched_getattr, [0, structure, SCHED_ATTR_BYTES]),
+                Setting::Scheduling => (SYS_sched_getattr, [0, structure_at, SCHED_ATTR_BYTES]),
                 Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0, 0]),
-                Setting::MemoryPolicy => (SYS_get_mempolicy, [number, structure, NODE_BITS]),
+                Setting::MemoryPolicy => (SYS_get_mempolicy, [number_at, structure_at, NODE_BITS]),
                 // This argument reads the personality without changing it.
                 Setting::Personality => (SYS_personality, [u32::MAX.into(), 0, 0]),
                 Setting::Speculation(kind) => {
                     (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
                 }
                 Setting::Option(prctl) if prctl.is_stored => {
-                    (SYS_prctl, [prctl.get as u64, number, 0])
+                    (SYS_prctl, [prctl.get as u64, number_at, 0])
                 }
                 Setting::Option(prctl) => (SYS_prctl, [prctl.get as u64, 0, 0]),
             };
-            queries.push((setting, batch.try_call(call, &arguments), number, structure));
+            queries.push((
+                setting,
+                batch.try_call(call, &arguments),
+                number_at,
+                structure_at,
+            ));
         }
         events.run(tracee, &mut batch)?;
 
         let mut values = Vec::new();
-        for (setting, call, number, structure) in queries {
+        for (setting, call, number_at, structure_at) in queries {
             if let Ok(result) = batch.result(call) {
                 values.push(Self {
                     setting,
                     // A query either returns its value, or stores it and returns zero. The other
                     // operand is zero in both cases, so the bitwise or yields the value.
-                    number: result | batch.get::<u64>(number),
-                    structure: batch.get(structure),
+                    number: result | batch.get::<u64>(number_at),
+                    structure: batch.get(structure_at),
                 });
             }
         }

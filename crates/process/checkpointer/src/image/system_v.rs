@@ -64,20 +64,21 @@ pub(crate) fn is_isolated() -> bool {
 /// Warns the user if the system `call` asks for a System V object that exists on the host, but that
 /// the job cannot see because it has its own IPC namespace.
 pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
-    // `shmat` names an object by its id, and the other calls by its key.
-    let key_or_id = call.arguments[0] as c_int;
-    let is_id = call.number == SYS_shmat;
     let class = match call.number {
-        SYS_shmat => Class::Segment,
-        // This key always creates a new object.
-        _ if key_or_id == IPC_PRIVATE => return,
         SYS_semget => Class::Semaphores,
         SYS_msgget => Class::Queue,
-        SYS_shmget => Class::Segment,
+        SYS_shmget | SYS_shmat => Class::Segment,
         _ => return,
     };
+    // `shmat` names an object by its id, and the other calls by its key.
+    let key_or_id = call.arguments[0] as c_int;
+    let is_key = call.number != SYS_shmat;
+    if is_key && key_or_id == IPC_PRIVATE {
+        // This key always creates a new object.
+        return;
+    }
 
-    let is_named = |object: &Object| key_or_id == if is_id { object.id } else { object.key };
+    let is_named = |object: &Object| key_or_id == if is_key { object.key } else { object.id };
     let has_object = |objects: Vec<Object>| objects.iter().any(is_named);
     // `list_outside` lists the host's objects, or returns `None` if the job shares its namespace.
     let exists_on_host = list_outside(class).is_some_and(has_object);
@@ -172,17 +173,23 @@ impl SystemV {
         let mut saved = Vec::new();
         let mut detached_bytes = 0;
         for object in objects {
-            let is_segment = object.class == Class::Segment;
-            let is_attached = is_segment && object.is_attached(&mappings)?;
-            if is_segment && !is_attached {
-                detached_bytes += object.size;
+            let mut is_attached = false;
+            if object.class == Class::Segment {
+                is_attached = object.is_attached(&mappings)?;
+                if !is_attached {
+                    detached_bytes += object.size;
+                }
             }
+
             // The owner needs read permission for the capture, and write permission for a restore.
             if object.mode & 0o600 != 0o600 {
                 return unsupported("has a System V object without read and write permission");
-            } else if detached_bytes > DETACHED_BYTES_MAX {
+            }
+            // Check the limit before the segment is copied.
+            if detached_bytes > DETACHED_BYTES_MAX {
                 return unsupported("has more than 64 MiB of detached System V shared memory");
             }
+
             let contents = if is_attached {
                 Contents::Attached
             } else {
@@ -190,6 +197,8 @@ impl SystemV {
             };
             saved.push((object, contents));
         }
+
+        // A restore can reproduce the ids only in ascending order.
         saved.sort_by_key(|(object, _)| object.id);
         Ok(Self(saved))
     }
@@ -230,7 +239,8 @@ impl SystemV {
 
 /// Creates the System V `objects`, which are sorted by id, so that each gets its former id. The
 /// sysctl settings `kernel.*_next_id` require root before Linux 5.19, so this creates and removes
-/// objects until the kernel assigns the wanted id.
+/// objects until the kernel assigns the wanted id. `try_create` makes one such attempt, returns the
+/// assigned id, and keeps the object only if that id is right.
 ///
 /// An id is `sequence * SLOTS + slot`, where the slot is an index into the kernel's table. The
 /// kernel assigns the free slots cyclically, and increments the sequence number when it wraps
@@ -243,24 +253,21 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
     let mut fillers = Vec::new();
     for object in objects {
         while last_id < object.id {
-            // The kernel must wrap around until it reaches the wanted sequence number.
-            let must_wrap_around = last_id / SLOTS != object.id / SLOTS;
+            let has_reached_sequence = last_id / SLOTS == object.id / SLOTS;
             let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
-            if must_wrap_around {
-                // The kernel wraps around sooner without fillers.
+            last_id = if !has_reached_sequence {
+                // The kernel must wrap around, which it does sooner without fillers.
                 fillers.drain(..).try_for_each(|id| class.remove(id))?;
+                try_create(class, object)?
             } else if (last_id + 1..object.id).any(is_free) {
                 // The kernel would assign a lower slot first, so occupy it with a filler.
-                last_id = class.create(IPC_PRIVATE, 1, 0)?;
-                fillers.push(last_id);
-                continue;
-            }
-            // Create the real object, because the next id may be the right one. If it is not,
-            // remove the object; the attempt has still advanced the kernel's cycle.
-            last_id = class.create(object.key, object.size, object.mode & 0o777)?;
-            if last_id != object.id {
-                class.remove(last_id)?;
-            }
+                let filler = class.create(IPC_PRIVATE, 1, 0)?;
+                fillers.push(filler);
+                filler
+            } else {
+                // The wanted slot is the next free one.
+                try_create(class, object)?
+            };
         }
         // The kernel has skipped the wanted id.
         if last_id > object.id {
@@ -269,6 +276,16 @@ fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io
         occupied_slots.insert(last_id % SLOTS);
     }
     fillers.into_iter().try_for_each(|id| class.remove(id))
+}
+
+/// Creates `object`, and removes it again unless it gets its former id. Returns the assigned id.
+/// Even a failed attempt advances the kernel's cycle of ids.
+fn try_create(class: Class, object: &Object) -> io::Result<c_int> {
+    let id = class.create(object.key, object.size, object.mode & 0o777)?;
+    if id != object.id {
+        class.remove(id)?;
+    }
+    Ok(id)
 }
 
 impl Object {

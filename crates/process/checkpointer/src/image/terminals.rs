@@ -238,14 +238,7 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
         return refuse("that is locked");
     };
 
-    // Each of these three values is 0 for an ordinary terminal.
-    let packet_mode = TIOCGPKT.get(master);
-    let line_discipline = TIOCGETD.get(&slave);
-    let exclusive_mode = TIOCGEXCL.get(&slave);
-    let special = [packet_mode, line_discipline, exclusive_mode];
-    let modes = TCGETS2.get(&slave).context(CAPTURE)?;
-    let is_ordinary = special.iter().all(|value| matches!(value, Ok(0)));
-    if !is_ordinary || modes.local & EXTPROC != 0 {
+    if !is_ordinary(master, &slave)? {
         return refuse("in packet or exclusive mode, or with a special line discipline");
     }
 
@@ -259,6 +252,19 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
         return refuse("that is stopped or full");
     }
     Ok(slave)
+}
+
+/// Returns whether a pseudo-terminal uses none of the features that a checkpoint does not support:
+/// packet mode, exclusive mode, a special line discipline, or line editing by the master's reader
+/// (`EXTPROC`).
+fn is_ordinary(master: &File, slave: &File) -> Result<bool> {
+    // Each of these three values is 0 by default.
+    let packet_mode = TIOCGPKT.get(master);
+    let line_discipline = TIOCGETD.get(slave);
+    let exclusive_mode = TIOCGEXCL.get(slave);
+    let values = [packet_mode, line_discipline, exclusive_mode];
+    let modes = TCGETS2.get(slave).context(CAPTURE)?;
+    Ok(values.iter().all(|value| matches!(value, Ok(0))) && modes.local & EXTPROC == 0)
 }
 
 /// Returns the results of all reads that would not block.

@@ -172,6 +172,8 @@ impl Thread {
             tid,
             pid: process.pid,
         };
+
+        // These calls set the state that only the thread itself can set, such as its name.
         let mut batch = self.restoring_calls(tracee);
         if process.is_unprivileged {
             // The job has had capabilities in its user namespace only for the restore. Six zero
@@ -180,16 +182,28 @@ impl Thread {
             batch.call(ACTION, SYS_capset, &arguments);
         }
 
-        // Update the tracer's record of the thread. A job control stop (`is_suspended`) applies to
-        // the whole process, and so far only the main thread's record has it. The thread stays
-        // stopped as for a checkpoint (`is_paused`), until the whole job is resumed.
+        self.update_task(process, tid);
+        process.events.run(tracee, &mut batch)?;
+
+        self.restore_affinity(tid);
+        self.context.write(tid)?;
+        ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
+    }
+
+    /// Updates the tracer's record of the new thread `tid`, which replaces this saved one.
+    fn update_task(&self, process: &mut Target<'_>, tid: Pid) {
+        // A job control stop applies to the whole process, but so far only the main thread's record
+        // has it.
         let is_suspended = process.tasks.get(process.pid).is_suspended;
         let task = process.tasks.get(tid);
         task.cpu_time = self.cpu_time;
         task.is_suspended = is_suspended;
+        // The thread stays stopped as for a checkpoint, until the whole job is resumed.
         task.is_paused = true;
-        process.events.run(tracee, &mut batch)?;
+    }
 
+    /// Gives the new thread `tid` the saved CPU mask, if there is one.
+    fn restore_affinity(&self, tid: Pid) {
         if let Some(cpus) = &self.affinity {
             let mut set = CpuSet::new();
             for cpu in cpus {
@@ -198,8 +212,6 @@ impl Thread {
             // This host may not have those CPUs, in which case the thread may run on any.
             let _ = sched_setaffinity(thread::Pid::from_raw(tid), &set);
         }
-        self.context.write(tid)?;
-        ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
     }
 
     /// Returns the calls for the state that only the new thread itself can set.

@@ -60,12 +60,13 @@ impl Vdso {
     /// Makes the program's calls to its vDSO work after a restore. `self` is the saved vDSO, a copy
     /// of which is at its former address, and `new` is this kernel's vDSO.
     ///
-    /// If both have the same code, the kernel's vDSO is moved over the copy. Otherwise, the
-    /// functions of the copy are patched to jump to `new`. In a job with clock shifts, they are
-    /// patched to make system calls instead.
+    /// There are three ways:
+    /// - In a job with clock shifts, the copy's functions are patched to make system calls.
+    /// - If both have the same code and there is room, the kernel's vDSO is moved over the copy.
+    /// - Otherwise, the copy's functions are patched to jump to `new`.
     ///
-    /// `kernel_code` is updated to the range in which vDSO code now runs, because a checkpoint must
-    /// not pause a thread there. After a redirection, it remains the range of `new`.
+    /// `kernel_code` is the range in which vDSO code runs, where a checkpoint must not pause a
+    /// thread. It is the range of `new` on entry, so only the first two ways update it.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let main = Tracee::main(process.pid);
         let maps = procfs::maps(process.pid)?;
@@ -85,6 +86,8 @@ impl Vdso {
         if !has_same_code || !has_room {
             return self.redirect(main, new);
         }
+
+        // `move_to` adds the `mremap` calls, and returns the new range of the code.
         let mut batch = Batch::default();
         process.state.kernel_code = move_to(data_target.start, maps, &mut batch);
         process.run(&mut batch)

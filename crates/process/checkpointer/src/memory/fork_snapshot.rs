@@ -63,26 +63,15 @@ impl Snapshot {
         space: &Space,
         pages: &RangeSet,
     ) {
-        let is_child_of_companion =
-            procfs::stat(space.pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
-        // The fork must not become a child of the program, so it is orphaned for the companion to
-        // adopt. A subreaper of the job would adopt it first, unless the process is the companion's
-        // own child, for which `CLONE_PARENT` below avoids that.
-        if !is_child_of_companion && may_have_subreaper(tree) {
+        // A short-lived helper makes the fork, and orphans it for the companion to adopt.
+        let Some(helper_flags) = flags_for_adoption(tree, space.pid) else {
             return;
-        }
+        };
         // The fork's memory would count against a fixed limit, and could make allocations fail.
         if is_overcommit_disabled() {
             return;
         }
 
-        // A short-lived helper makes the fork. With `CLONE_PARENT` the helper is a child of the
-        // companion, and so has no process of the job among its ancestors.
-        let helper_flags = if is_child_of_companion {
-            CLONE_PARENT
-        } else {
-            0
-        };
         // The usual cause of a failure is a limit on the number of processes.
         let Ok(pid) = tree.events.fork_detached(space.pid, helper_flags) else {
             return;
@@ -152,6 +141,21 @@ impl Snapshot {
     /// Ends the snapshot's processes, and waits until they are gone.
     pub fn discard(&self, tree: &mut ProcessTree) {
         tree.snapshot_forks.kill_all(&mut tree.events);
+    }
+}
+
+/// Returns the `clone` flags with which process `pid` must create the helper, so that the companion
+/// adopts the helper's orphaned fork. Returns `None` if a process of the job could adopt it first.
+fn flags_for_adoption(tree: &ProcessTree, pid: Pid) -> Option<c_int> {
+    let is_child_of_companion =
+        procfs::stat(pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
+    if is_child_of_companion {
+        // The helper becomes a child of the companion too, and has no ancestor in the job.
+        Some(CLONE_PARENT)
+    } else if may_have_subreaper(tree) {
+        None
+    } else {
+        Some(0)
     }
 }
 

@@ -196,32 +196,48 @@ impl Objects {
         for (id, mappings_of_id) in mappings_by_object {
             let mapped_offsets =
                 RangeSet::from_iter(mappings_of_id.iter().map(|(mapping, _)| mapping.offsets()));
-
-            // Code is read from its file, as far as it is mapped and within the file's size.
-            if let Some(file) = code.0.get(id) {
-                let metadata = file.metadata()?;
-                let base = self.assign_addresses(id, metadata.len(), metadata.modified().ok());
-                for offsets in mapped_offsets.within(whole_pages(0..metadata.len())) {
-                    self.add_source(shift(offsets.clone(), base), file, offsets.start);
-                }
-                continue;
-            }
-
-            // An object without a code file is shared memory, and is read through the processes
-            // that map it. Its size is taken to be the highest mapped offset.
-            let size = mapped_offsets
-                .iter()
-                .last()
-                .map_or(0, |offsets| offsets.end);
-            let base = self.assign_addresses(id, size, None);
-            extend_shifted(&mut self.shared, &mapped_offsets, base);
-            for (mapping, proc_mem) in mappings_of_id {
-                let addresses = shift(mapping.offsets(), base);
-                // An offset in `/proc/PID/mem` is an address of the process.
-                self.add_source(addresses, proc_mem, mapping.range.start);
+            // An object without a code file is shared memory.
+            match code.0.get(id) {
+                Some(file) => self.add_code(id, &mapped_offsets, file)?,
+                None => self.add_shared_memory(id, &mapped_offsets, &mappings_of_id),
             }
         }
         Ok(())
+    }
+
+    /// Gives addresses to the code object `id`, and makes its `file` the source of those
+    /// `mapped_offsets` that are within the file's size.
+    fn add_code(
+        &mut self,
+        id: &ObjectId,
+        mapped_offsets: &RangeSet,
+        file: &Arc<File>,
+    ) -> io::Result<()> {
+        let metadata = file.metadata()?;
+        let base = self.assign_addresses(id, metadata.len(), metadata.modified().ok());
+        for offsets in mapped_offsets.within(whole_pages(0..metadata.len())) {
+            self.add_source(shift(offsets.clone(), base), file, offsets.start);
+        }
+        Ok(())
+    }
+
+    /// Gives addresses to the shared memory `id`, and makes the processes that map it the sources.
+    /// Each of `mappings` comes with its `/proc/PID/mem`, and together they cover `mapped_offsets`.
+    fn add_shared_memory(
+        &mut self,
+        id: &ObjectId,
+        mapped_offsets: &RangeSet,
+        mappings: &[(&Mapping, &Arc<File>)],
+    ) {
+        // The object's size is taken to be the highest mapped offset.
+        let size = mapped_offsets.iter().last().map_or(0, |it| it.end);
+        let base = self.assign_addresses(id, size, None);
+        extend_shifted(&mut self.shared, mapped_offsets, base);
+        for &(mapping, proc_mem) in mappings {
+            let addresses = shift(mapping.offsets(), base);
+            // An offset in `/proc/PID/mem` is an address of the process.
+            self.add_source(addresses, proc_mem, mapping.range.start);
+        }
     }
 
     /// Returns the address in the checkpoint at which the mapped object `id` (a code file or shared

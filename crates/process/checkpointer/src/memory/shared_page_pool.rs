@@ -51,14 +51,19 @@ impl Pool {
         job: JobState,
     ) -> io::Result<(RangeSet, RangeSet)> {
         let has_relatives = members.len() > 1;
-        let mut in_use = RangeSet::default();
+        // `process_vm_readv` is fast, but gives a process its own copy of each page that it shares.
+        // So only a paused process without relatives is read that way.
         for member in members.iter_mut() {
-            in_use = in_use.union(&member.pooled);
-            // `process_vm_readv` is fast, but gives a process its own copy of each page that it
-            // shares. So only a paused process without relatives is read that way.
             member.may_use_vm_readv = !has_relatives && job == JobState::Paused;
         }
 
+        // Start with the pages that members have in the pool from earlier scans.
+        let mut in_use = RangeSet::default();
+        for member in members.iter() {
+            in_use = in_use.union(&member.pooled);
+        }
+
+        // Add the pages that have become shared since. A single process shares none.
         let mut changed = RangeSet::default();
         if has_relatives {
             for member in members {
@@ -75,6 +80,8 @@ impl Pool {
                 changed = changed.union(&newly_changed);
             }
         }
+
+        // Later scans can skip what was searched now, until the next `fork`.
         self.has_new_members = false;
         Ok((in_use, changed))
     }

@@ -374,20 +374,20 @@ impl Space {
     ) -> io::Result<()> {
         let range = &mapping.range;
         match mapping.contents {
-            Contents::Modified if job == JobState::Paused => {
-                self.scan_pagemap_entries(range, visit)
-            }
-            // All pages of a new mapping are soft-dirty, even if they are not present. Visit those
-            // too, so that the whole mapping is stored.
-            Contents::All if self.uses_soft_dirty => self.read_pagemap(range, |page, flags| {
+            // A checkpoint stores no page of this mapping.
+            Contents::None => Ok(()),
+            // The flags of a running process can change, so leave them to the scan in the pause.
+            Contents::Modified if job == JobState::Running => Ok(()),
+            Contents::Modified => self.scan_pagemap_entries(range, visit),
+            // Without soft-dirty bits, the caller counts the whole mapping as written.
+            Contents::All if !self.uses_soft_dirty => Ok(()),
+            Contents::All => self.read_pagemap(range, |page, flags| {
+                // All pages of a new mapping are soft-dirty, even if they are not present. Visit
+                // those too, so that the whole mapping is stored.
                 if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
                     visit(page, may_be_written(flags));
                 }
             }),
-            // `Modified`: the process is running, so the mapping is left to the scan in the pause.
-            // `All`: without soft-dirty bits, the caller counts the whole mapping as written.
-            // `None`: no page is stored.
-            Contents::Modified | Contents::All | Contents::None => Ok(()),
         }
     }
 

@@ -253,25 +253,6 @@ fn mount(target: &CStr, flags: u64) -> io::Result<()> {
 /// The parent is covered with a writable tmpfs, on which its former entries and `directory` are
 /// bind-mounted. This is visible only in this process's mount namespace.
 pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
-    // Mounts a tmpfs, or with `MS_BIND` binds `source`. The kernel then ignores type and options.
-    let mount_at = |source: &Path, target: &Path, flags| {
-        let source = CString::new(source.as_os_str().as_encoded_bytes())?;
-        let target = CString::new(target.as_os_str().as_encoded_bytes())?;
-        let (kind, options) = (c"tmpfs".as_ptr(), c"mode=755".as_ptr().cast());
-        // SAFETY: the strings are NUL-terminated.
-        check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind, flags, options) })
-            .map(drop)
-    };
-    // Creates a mount point of the right kind, and bind-mounts `source` on it.
-    let bind = |source: &Path, target: &Path| {
-        if source.is_dir() {
-            fs::create_dir(target)?;
-        } else {
-            fs::write(target, "")?;
-        }
-        mount_at(source, target, libc::MS_BIND | libc::MS_REC)
-    };
-
     // The root directory cannot be covered in this way.
     let parent = path.parent().filter(|it| it.parent().is_some());
     let parent = parent.ok_or(io::ErrorKind::Unsupported)?;
@@ -279,7 +260,7 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
     // Cover the parent. Open both directories first, so that they stay reachable under the tmpfs
     // through their `/proc/PID/fd/N` paths, which `path_of` returns.
     let (covered, grafted) = (File::open(parent)?, File::open(directory)?);
-    mount_at("tmpfs".as_ref(), parent, 0)?;
+    mount_tmpfs_or_bind("tmpfs".as_ref(), parent, 0)?;
 
     // Make the parent's former entries visible again, and then add the new one.
     for entry in fs::read_dir(crate::procfs::path_of(&covered))?.flatten() {
@@ -288,10 +269,30 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
         // as the directory of another job, may disappear meanwhile.
         let _ = match fs::read_link(entry.path()) {
             Ok(link) => std::os::unix::fs::symlink(link, target),
-            Err(_) => bind(&entry.path(), &target),
+            Err(_) => bind_mount(&entry.path(), &target),
         };
     }
-    bind(&crate::procfs::path_of(&grafted), path)
+    bind_mount(&crate::procfs::path_of(&grafted), path)
+}
+
+/// Creates a directory or file at `target`, whichever `source` is, and bind-mounts `source` on it.
+fn bind_mount(source: &Path, target: &Path) -> io::Result<()> {
+    if source.is_dir() {
+        fs::create_dir(target)?;
+    } else {
+        fs::write(target, "")?;
+    }
+    mount_tmpfs_or_bind(source, target, libc::MS_BIND | libc::MS_REC)
+}
+
+/// Mounts a tmpfs at `target`. With `MS_BIND` in `flags`, the kernel ignores the type and the
+/// options, and binds `source` instead.
+fn mount_tmpfs_or_bind(source: &Path, target: &Path, flags: u64) -> io::Result<()> {
+    let source = CString::new(source.as_os_str().as_encoded_bytes())?;
+    let target = CString::new(target.as_os_str().as_encoded_bytes())?;
+    let (kind, options) = (c"tmpfs".as_ptr(), c"mode=755".as_ptr().cast());
+    // SAFETY: the strings are NUL-terminated.
+    check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind, flags, options) }).map(drop)
 }
 
 /// Covers `/dev/pts` with an empty instance, in which `/dev/ptmx` then creates terminals.

@@ -114,9 +114,14 @@ impl Stop {
     /// Decodes a status that `waitpid(2)` has reported for a traced thread. Its bits from 16 on are
     /// the `PTRACE_EVENT_*`, or zero for a stop at a signal or a system call.
     fn decode(status: libc::c_int) -> Self {
-        match (status >> 16, libc::WSTOPSIG(status)) {
-            _ if libc::WIFEXITED(status) => Self::Exited(libc::WEXITSTATUS(status)),
-            _ if libc::WIFSIGNALED(status) => Self::Killed(libc::WTERMSIG(status)),
+        if libc::WIFEXITED(status) {
+            return Self::Exited(libc::WEXITSTATUS(status));
+        }
+        if libc::WIFSIGNALED(status) {
+            return Self::Killed(libc::WTERMSIG(status));
+        }
+        let event = status >> 16;
+        match (event, libc::WSTOPSIG(status)) {
             (0, SYSCALL_STOP) => Self::Syscall,
             (0, signal) => Self::Signal(signal),
             (libc::PTRACE_EVENT_SECCOMP, _) => Self::Seccomp,
@@ -183,19 +188,24 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
     let mut info = SignalInfo::new_zeroed();
     // SAFETY: `info` has the size of `siginfo_t`.
     let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
+    let obsolete = || io::Error::from_raw_os_error(libc::ESRCH);
+    if result != 0 {
+        return Err(obsolete());
+    }
+    // `sender` is the `si_pid` field, which stays zero if there is no event.
+    if info.sender == 0 {
+        return Ok(false);
+    }
 
+    // Every ptrace stop has the code `CLD_TRAPPED`.
+    let is_exit = info.code != libc::CLD_TRAPPED;
     // `rest` starts with `si_uid` and `si_status`, which has the ptrace event above its low byte.
     let [_user, status, ..] = info.rest;
     let is_exec = status as i32 >> 8 == libc::PTRACE_EVENT_EXEC;
-    // `CLD_TRAPPED` is the code of every ptrace stop, as opposed to an exit.
-    let is_ordinary_stop = info.code == libc::CLD_TRAPPED && !is_exec;
-    // `sender` is the `si_pid` field, which stays zero if there is no event.
-    let has_event = info.sender != 0;
-    let has_wait_failed = result != 0;
-    if has_wait_failed || (has_event && !is_ordinary_stop) {
-        return Err(io::Error::from_raw_os_error(libc::ESRCH));
+    if is_exit || is_exec {
+        return Err(obsolete());
     }
-    Ok(has_event)
+    Ok(true)
 }
 
 fn wait_flags(wait: Wait) -> libc::c_int {
@@ -386,11 +396,15 @@ pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
     // `None` means that the kernel can describe the call.
     let is_at_entry_if_tracked =
         THREADS_AT_ENTRY.with_borrow(|threads| Some(threads.as_ref()?.contains(&tid)));
-    let Some(is_at_entry) = is_at_entry_if_tracked else {
-        return get(libc::PTRACE_GET_SYSCALL_INFO, tid);
-    };
+    match is_at_entry_if_tracked {
+        None => get(libc::PTRACE_GET_SYSCALL_INFO, tid),
+        Some(is_at_entry) => syscall_from_registers(tid, is_at_entry),
+    }
+}
 
-    // Such an old kernel cannot describe the call, so build the description from the registers.
+/// Emulates `PTRACE_GET_SYSCALL_INFO` for an old kernel, from the registers of the stopped thread
+/// `tid`. Those do not show whether it is at the call's entry or exit, so `is_at_entry` does.
+fn syscall_from_registers(tid: Pid, is_at_entry: bool) -> io::Result<Syscall> {
     let registers = registers(tid)?;
     let call_end = registers.instruction_pointer();
     // The instruction that made the call distinguishes `syscall` from the 32-bit `int 0x80`. If it

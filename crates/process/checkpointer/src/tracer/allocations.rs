@@ -61,42 +61,48 @@ impl Allocations {
     /// so that a profile can attribute an address to a thread's stack or to the allocating call
     /// stack. `result` is the call's return value.
     pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let [_, mmap_length, mmap_protection, mmap_flags, ..] = call.arguments;
-        let [_, _, mremap_new_length, ..] = call.arguments;
-        let range = match call.number {
-            // The first `brk` only reveals the end of the heap, so its range is empty.
-            SYS_brk => {
-                let previous_break = self.program_break.replace(result).unwrap_or(result);
-                previous_break..result
-            }
-            SYS_mremap => result..result + mremap_new_length,
-            _ => result..result + mmap_length,
-        };
+        let range = self.allocated_range(call, result);
         if range.is_empty() {
             return;
         }
 
         // An earlier allocation at these addresses is obsolete, even if no new one is recorded.
         self.ranges.remove(range.clone());
-        let (end, origin) = match call.number {
-            // glibc extends the heap by `TOP_PAD` extra bytes, which belong to later allocations.
-            SYS_brk => (
-                range.end.saturating_sub(TOP_PAD),
-                capture_call_stack(tracee),
-            ),
+
+        let [_, _, mmap_protection, mmap_flags, ..] = call.arguments;
+        let origin = match call.number {
             SYS_mmap if mmap_flags as c_int & MAP_STACK != 0 => {
                 self.stacks += 1;
-                (range.end, Some(Origin::Stack(self.stacks)))
+                Some(Origin::Stack(self.stacks))
             }
             // An inaccessible mapping only reserves an allocator's arena, and is not a block.
-            SYS_mmap if mmap_protection as c_int == PROT_NONE => return,
-            _ => (range.end, capture_call_stack(tracee)),
+            SYS_mmap if mmap_protection as c_int == PROT_NONE => None,
+            _ => capture_call_stack(tracee),
+        };
+        let end = match call.number {
+            // glibc extends the heap by `TOP_PAD` extra bytes, which belong to later allocations.
+            SYS_brk => range.end.saturating_sub(TOP_PAD),
+            _ => range.end,
         };
         if let Some(origin) = origin
             && end > range.start
             && self.ranges.len() < COUNT_MAX
         {
             self.ranges.insert(range.start..end, origin);
+        }
+    }
+
+    /// Returns the addresses that an `mmap`, `mremap` or `brk` with `result` has allocated. For
+    /// `brk`, also remembers the new end of the heap, at which the next range starts.
+    fn allocated_range(&mut self, call: &Syscall, result: u64) -> Range<u64> {
+        match (call.number, call.arguments) {
+            // The first `brk` only reveals the end of the heap, so its range is empty.
+            (SYS_brk, _) => {
+                let previous_break = self.program_break.replace(result).unwrap_or(result);
+                previous_break..result
+            }
+            (SYS_mremap, [_, _, new_length, ..]) => result..result + new_length,
+            (_, [_, mmap_length, ..]) => result..result + mmap_length,
         }
     }
 

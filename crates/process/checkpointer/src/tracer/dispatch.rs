@@ -288,28 +288,32 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<()> {
-        let adds_filter = kernel_state::adds_seccomp_filter(&call);
-        let enters_sandbox = adds_filter || call.number == SYS_landlock_restrict_self;
-        if enters_sandbox {
-            // The tracer must no longer change files in a thread's place, past the sandbox's rules.
-            self.file_calls.has_sandboxes = true;
-            self.note_changed_file_access(tracee);
-        }
-        let process = self.processes.get(tracee.pid);
-        if adds_filter && process.has_injected_code() {
+        if kernel_state::adds_seccomp_filter(&call) {
+            self.note_sandbox(tracee);
             // The program's own filter could forbid the calls that the injected fast path makes.
-            fast_path::disable(tracee)?;
+            if self.processes.get(tracee.pid).has_injected_code() {
+                fast_path::disable(tracee)?;
+            }
+        } else if call.number == SYS_landlock_restrict_self {
+            self.note_sandbox(tracee);
         }
 
         // Warn if the call asks for a host's System V object that the job's IPC namespace hides.
         image::system_v::warn_if_hidden(host, &call);
 
         // Record the kind of state that the call creates. For some calls, only the result shows it.
-        let needs_result = process.observed.on_entry(&call);
+        let needs_result = self.processes.get(tracee.pid).observed.on_entry(&call);
         if needs_result {
             self.await_result(tracee, call);
         }
         Ok(())
+    }
+
+    /// Notes that `tracee` is entering a sandbox. The tracer then no longer changes files in a
+    /// thread's place, because that would bypass the sandbox's rules.
+    fn note_sandbox(&mut self, tracee: Tracee) {
+        self.file_calls.has_sandboxes = true;
+        self.note_changed_file_access(tracee);
     }
 
     /// Notes that a thread may no longer have the companion's rights to files. Disables the fast

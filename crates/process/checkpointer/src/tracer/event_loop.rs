@@ -48,40 +48,47 @@ impl ProcessTree {
                 last_event_at = Instant::now();
             }
 
-            // Handle one event. If there is none but the last one was recent, yield and look again.
-            let event = self.events.try_next()?;
-            if let Some((tid, stop)) = event {
-                // This sets `polling.is_active` if events are frequent and a core is free.
-                self.events.polling.on_event(last_event_at);
-                // The thread may die meanwhile, which a later event reports.
-                ignore_gone(self.handle(host, tid, stop))?;
-                handled_events += 1;
-                last_event_at = Instant::now();
-            } else if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW {
-                self.events.polling.yield_core(last_event_at);
-                continue;
-            }
+            match self.events.try_next()? {
+                Some((tid, stop)) => {
+                    // This sets `polling.is_active` if events are frequent and a core is free.
+                    self.events.polling.on_event(last_event_at);
+                    // The thread may die meanwhile, which a later event reports.
+                    ignore_gone(self.handle(host, tid, stop))?;
+                    handled_events += 1;
+                    last_event_at = Instant::now();
+                    self.drain_output_if_due(host)?;
 
-            // Output that the program has buffered in shared memory causes no event either.
-            let is_output_due = self.events.output_delay() == Some(Duration::ZERO);
-            if is_output_due {
-                self.events.drain_output(host, &self.tasks)?;
-            }
-
-            // Sleep only if there was no event.
-            let timeout = match event {
-                None => self.time_until_due(),
-                // Check `wake` now and then, so that a stream of events cannot starve the caller.
-                Some(_) if handled_events % EVENTS_PER_POLL == 0 => Some(Duration::ZERO),
-                Some(_) => continue,
-            };
-            let is_woken = self.wait(wake, timeout)?;
-            if is_woken {
-                break;
+                    // Check `wake` now and then, so that many events cannot starve the caller.
+                    let must_check_wake = handled_events % EVENTS_PER_POLL == 0;
+                    if must_check_wake && self.wait(wake, Some(Duration::ZERO))? {
+                        break;
+                    }
+                }
+                // The next event is likely to come soon, so look again without sleeping.
+                None if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW => {
+                    self.events.polling.yield_core(last_event_at);
+                }
+                // The job is quiet, so sleep.
+                None => {
+                    self.drain_output_if_due(host)?;
+                    let is_woken = self.wait(wake, self.time_until_due())?;
+                    if is_woken {
+                        break;
+                    }
+                }
             }
         }
         // The program can have a status while its descendants are still running.
         Ok(self.exit.filter(|_| self.has_ended()))
+    }
+
+    /// Passes the output that the program has buffered in shared memory to `host`, if its deadline
+    /// has come. No ptrace event announces such output.
+    fn drain_output_if_due(&mut self, host: &mut dyn Host) -> Result<()> {
+        if self.events.output_delay() == Some(Duration::ZERO) {
+            self.events.drain_output(host, &self.tasks)?;
+        }
+        Ok(())
     }
 
     /// Runs the event loop for distributed threads. Returns whether `wake` is readable or the job

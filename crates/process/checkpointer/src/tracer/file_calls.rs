@@ -313,36 +313,60 @@ impl ProcessTree {
         let Some((_, target)) = files::open_if_writable(tracee, target_descriptor) else {
             return Ok(Outcome::Proceed);
         };
-        let stream = self.stream_of(target.id);
-        if stream.is_none() && !target.is_file() {
-            return Ok(Outcome::Proceed);
-        }
 
-        // Relaying reads the source on the tracer's main thread, which deadlocks if the job itself
-        // serves that file through FUSE. That needs own mounts, which set the thread's `obstacle`
-        // (state that cannot be restored). `EINVAL` makes it fall back to `read` and `write`.
-        if stream.is_some() && self.tasks.get(tracee.tid).obstacle.is_some() {
-            return Ok(Outcome::Return(-i64::from(EINVAL)));
+        if let Some(stream) = self.stream_of(target.id) {
+            return self.relay_splice(host, tracee, call, stream);
+        }
+        if !target.is_file() {
+            return Ok(Outcome::Proceed);
         }
 
         // Decoding duplicates both descriptors into the tracer, which makes the copy itself.
         let Some(splice) = Splice::decode(tracee, call) else {
-            if *super::HAS_PIDFD_GETFD {
-                // `pidfd_getfd` reaches every valid descriptor, so the arguments are invalid, and
-                // the kernel will fail the call.
-                return Ok(Outcome::Proceed);
-            }
-            // The descriptors may be valid but out of reach. The copy must not go unrecorded, so
-            // make the program fall back to `read` and `write`.
-            return Ok(Outcome::Return(-i64::from(ENOSYS)));
+            return Ok(outcome_of_undecodable_splice());
         };
-        match stream {
-            Some(stream) => splice_to_stream(host, splice, stream, self.tasks.writers()),
-            None => self.record_on_io_thread(tracee, call, move |recorder, thread| {
-                thread.descriptor = target_descriptor;
-                splice_to_file(recorder, thread, splice)
-            }),
+        self.record_on_io_thread(tracee, call, move |recorder, thread| {
+            // The default is the call's first argument, which is the target only for `sendfile`.
+            thread.descriptor = target_descriptor;
+            splice_to_file(recorder, thread, splice)
+        })
+    }
+
+    /// Handles a `call` such as `sendfile` whose target is standard output (`stream` 0) or standard
+    /// error (1), by passing the bytes to `host` if the tracer can safely read them.
+    fn relay_splice(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: &Syscall,
+        stream: usize,
+    ) -> Result<Outcome> {
+        // Relaying reads the source on the tracer's main thread, which deadlocks if the job itself
+        // serves that file through FUSE. Such a job has changed its mounts, which sets `obstacle`
+        // (a note of any state that cannot be restored).
+        let may_serve_source = self.tasks.get(tracee.tid).obstacle.is_some();
+        if may_serve_source {
+            // This error makes the program fall back to `read` and `write`.
+            return Ok(Outcome::Return(-i64::from(EINVAL)));
         }
+        let Some(splice) = Splice::decode(tracee, call) else {
+            return Ok(outcome_of_undecodable_splice());
+        };
+        splice_to_stream(host, splice, stream, self.tasks.writers())
+    }
+}
+
+/// Returns the outcome for a call such as `sendfile` whose descriptors or other arguments the
+/// tracer could not obtain.
+fn outcome_of_undecodable_splice() -> Outcome {
+    if *super::HAS_PIDFD_GETFD {
+        // `pidfd_getfd` reaches every valid descriptor, so the arguments are invalid, and the
+        // kernel will fail the call.
+        Outcome::Proceed
+    } else {
+        // The descriptors may be valid but out of reach. The copy must not go unrecorded, so make
+        // the program fall back to `read` and `write`.
+        Outcome::Return(-i64::from(ENOSYS))
     }
 }
 
@@ -384,18 +408,18 @@ fn splice_to_stream(
 /// and performs that copy in the place of `thread`. The thread retries while the source is an empty
 /// pipe.
 fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) -> Result<Outcome> {
-    // Shorten the copy to the bytes that the source can deliver without blocking, and describe it
-    // as a write to the target. If either fails, the program gets that error.
-    let described = match splice.prepare_for_file() {
+    // Shorten the copy to the bytes that the source can deliver without blocking.
+    match splice.prepare_for_file() {
         // The source is at its end.
         Ok(Readiness::Ready) if splice.is_empty() => return Ok(Outcome::Return(0)),
-        Ok(Readiness::Ready) => splice.as_write(),
+        Ok(Readiness::Ready) => {}
         Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
         // The call is empty or invalid, so the kernel can answer it.
         Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
-        Err(error) => Err(error),
-    };
-    let write = match described {
+        Err(error) => return Ok(Outcome::Return(negative_errno(error))),
+    }
+    // The undo log treats the copy like a write of the same bytes to the target.
+    let write = match splice.as_write() {
         Ok(write) => write,
         Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     };

@@ -28,38 +28,42 @@ impl Task {
     /// The original call is unknown if the kernel has restarted it without a ptrace stop, as the
     /// cgroup freezer does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
-        // There are two cases. Either the kernel has moved the thread back to its `syscall`
-        // instruction and loaded the number of `restart_syscall`, or the thread was interrupted
-        // inside that call, whose result is then `ERESTART_RESTARTBLOCK` (`needs_restart_block`).
-        let is_about_to_restart = registers.next_syscall_number() == SYS_restart_syscall;
-        let is_inside_restart =
-            registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
-        // The address after the `syscall` instruction identifies the call site.
-        let return_address = if is_about_to_restart {
-            registers.instruction_pointer() + SYSCALL_BYTES
-        } else if is_inside_restart {
-            registers.instruction_pointer()
-        } else {
-            return;
-        };
+        if registers.next_syscall_number() == SYS_restart_syscall {
+            // The kernel has moved the thread back to its `syscall` instruction, in order to start
+            // `restart_syscall`. If the original is unknown, nothing needs to change: after a
+            // restore, the kernel has nothing to restart, and fails the call with `EINTR` itself.
+            let return_address = registers.instruction_pointer() + SYSCALL_BYTES;
+            self.show_original_call(registers, return_address);
+        } else if registers.needs_restart_block()
+            && registers.syscall_number() == SYS_restart_syscall
+        {
+            // The thread was interrupted inside `restart_syscall`, and would have to restart again.
+            let return_address = registers.instruction_pointer();
+            let is_original_known = self.show_original_call(registers, return_address);
+            if !is_original_known {
+                registers.finish_syscall(-i64::from(EINTR));
+            }
+        }
+    }
 
+    /// Rewrites `registers` so that they show the call that a `restart_syscall` continues, as just
+    /// interrupted. `return_address` is the address after its `syscall` instruction. Returns
+    /// `false`, and changes nothing, if the tracer has not seen that call.
+    fn show_original_call(&self, registers: &mut Registers, return_address: u64) -> bool {
         // `interrupted_call` has the registers of the latest interruption that the tracer has seen.
         // That may be an older call, so it must match in address and arguments.
         let original = self.interrupted_call.filter(|call| {
             call.instruction_pointer() == return_address
                 && call.arguments() == registers.arguments()
         });
-        if let Some(original) = original {
-            // Show the original call as just interrupted: its result is `ERESTART_RESTARTBLOCK`.
-            registers.set_syscall_number(original.syscall_number());
-            registers.set_result(original.result());
-            registers.set_instruction_pointer(return_address);
-        } else if !is_about_to_restart {
-            // The original is unknown, so fail the call. A `restart_syscall` that has yet to start
-            // needs no change, because the kernel fails it with `EINTR` when it has nothing to
-            // restart.
-            registers.finish_syscall(-i64::from(EINTR));
-        }
+        let Some(original) = original else {
+            return false;
+        };
+        registers.set_syscall_number(original.syscall_number());
+        // This result is `ERESTART_RESTARTBLOCK`.
+        registers.set_result(original.result());
+        registers.set_instruction_pointer(return_address);
+        true
     }
 
     /// Makes the thread continue a blocking system call that a ptrace stop has ended with `EINTR`,

@@ -185,11 +185,18 @@ impl Observed {
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
-        // For a setting such as the scheduling policy, checkpoints read the current value, so it
-        // does not matter whether the call succeeds. The same holds for most cases below.
+        let is_fully_noted = self.note_without_result(call);
+        !is_fully_noted
+    }
+
+    /// Notes the state that `call` may change, if that needs no result, and returns whether this is
+    /// such a call. Most notes only make checkpoints read the current state from the kernel, so
+    /// they are harmless if the call fails.
+    fn note_without_result(&mut self, call: &Syscall) -> bool {
+        // A setting is, for example, the scheduling policy.
         if let Some(setting) = Setting::changed_by(call) {
             self.settings.insert(setting);
-            return false;
+            return true;
         }
         match (call.number, call.arguments) {
             (SYS_madvise, [address, length, advice, ..])
@@ -215,10 +222,9 @@ impl Observed {
             (SYS_mbind, _) => self.memory.has_policies = true,
             // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
             (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _) if system_v::is_isolated() => {}
-            // Any other call is examined in `on_return`.
-            _ => return true,
+            _ => return false,
         }
-        false
+        true
     }
 
     /// Records the lasting effect of a system `call` that has succeeded with `result`.
@@ -408,8 +414,8 @@ impl Obstacle {
             (SYS_seccomp, mode) if mode as c_uint > SECCOMP_SET_MODE_FILTER => return None,
             (SYS_seccomp, _) if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 => Self::of_process(FILTER),
             (SYS_seccomp, _) | (SYS_prctl, PR_SET_SECCOMP) => Self::of_thread(FILTER),
-            // This option is unsupported: the tracer never sees the harmless ones, and `on_entry`
-            // does not pass on those that checkpoints save.
+            // Any other option that gets here is unsupported. The seccomp filter does not select
+            // the harmless options, and `on_entry` has dealt with those that checkpoints save.
             (SYS_prctl, option) => Self::of_process(format!("has used prctl option {option}")),
             // A flag may extend the restriction to all threads.
             (SYS_landlock_restrict_self, _) if flags as c_int != 0 => Self::of_process(LANDLOCK),

@@ -160,8 +160,37 @@ impl ProcessTree {
         drop(start_pipe);
 
         // Create the tracer's state, which is needed to wait for the child's `execve`.
+        let mut tree = Self::before_execution(pid, namespaces, launch, files, skeleton)?;
+        tree.wait_for_execution(&launch.path)?;
+        // Use this first stop to find out whether the kernel can describe system calls.
+        ptrace::probe_syscall_info(pid);
+
+        // Register the main thread, which `get` does as a side effect, and then its process.
+        tree.tasks.get(pid);
+        let mut process = Process {
+            pid,
+            ..Process::default()
+        };
+        // Inject the code, and record the memory layout. Each address space of the job gets a
+        // unique number, and this one takes the initial value of the counter.
+        let first_space_number = tree.processes.last_space;
+        process.on_executed(&mut tree.events, first_space_number)?;
+        tree.processes.by_id.insert(pid, process);
+        Ok(tree)
+    }
+
+    /// Returns the tracer's initial state for a job whose first process, `pid`, has yet to execute
+    /// the program. No thread or process is registered in it.
+    fn before_execution(
+        pid: Pid,
+        namespaces: Namespaces,
+        launch: &Launch,
+        files: Files,
+        skeleton: &Skeleton<'_>,
+    ) -> Result<Self> {
+        // `/proc` shows start times on the boot clock, which is shifted after a restore.
         let [_, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
-        let mut tree = Self {
+        Ok(Self {
             first_pid: pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
@@ -185,22 +214,7 @@ impl ProcessTree {
             stop_signals: StopSignals::new(pid),
             exit: None,
             report_orphans_at: None,
-        };
-        tree.wait_for_execution(&launch.path)?;
-        // Use this first stop to find out whether the kernel can describe system calls.
-        ptrace::probe_syscall_info(pid);
-
-        // Register the main thread, which `get` does as a side effect, and then its process.
-        tree.tasks.get(pid);
-        let mut process = Process {
-            pid,
-            ..Process::default()
-        };
-        // Inject the code, and record the memory layout. Address spaces are numbered from here on.
-        let first_space_number = tree.processes.last_space;
-        process.on_executed(&mut tree.events, first_space_number)?;
-        tree.processes.by_id.insert(pid, process);
-        Ok(tree)
+        })
     }
 
     /// Waits until the job's first process has completed its `execve`, and leaves it stopped there.

@@ -85,11 +85,10 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
 /// files, although the thread needs a descriptor for the sending socket.
 fn make_thread_send(tracee: Tracee, number: c_int, address: &[u8]) -> io::Result<()> {
     let attempt = || preserving_stop(tracee, |events| send(events, tracee, number, address));
-    let lacks_descriptor = |error: &io::Error| error.raw_os_error() == Some(EMFILE);
 
     let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
     let mut sent = attempt();
-    if matches!(&sent, Err(Error::System { source, .. }) if lacks_descriptor(source)) {
+    if sent.as_ref().is_err_and(is_out_of_descriptors) {
         // Raise the soft limit for a second attempt only.
         let soft = limit.hard;
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
@@ -97,13 +96,16 @@ fn make_thread_send(tracee: Tracee, number: c_int, address: &[u8]) -> io::Result
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
     }
     sent.map_err(|error| match error {
-        Error::System { source, .. } if lacks_descriptor(&source) => {
-            refusal("has reached its limit on open files")
-        }
+        _ if is_out_of_descriptors(&error) => refusal("has reached its limit on open files"),
         Error::System { source, .. } => source,
-        // Any other error is reported as the death of the thread.
+        // The remaining errors have no error number, and are reported as the death of the thread.
         _ => io::Error::from_raw_os_error(ESRCH),
     })
+}
+
+/// Returns whether an injected call has failed because of the process's limit on open files.
+fn is_out_of_descriptors(error: &Error) -> bool {
+    matches!(error, Error::System { source, .. } if source.raw_os_error() == Some(EMFILE))
 }
 
 /// Returns whether the stopped process `pid` has added its descriptor `number` to the epoll
@@ -264,12 +266,7 @@ pub(super) fn threads_share(one: Pid, other: Pid, kind: c_int) -> io::Result<boo
         return sys::kcmp([one, other], kind, [0; 2]);
     }
     if kind == abi::KCMP_VM {
-        // Write a unique value to a word that the tracer has reserved in one address space, and
-        // look for the value in the other.
-        static LAST_MARK: AtomicU64 = AtomicU64::new(0);
-        let mark = LAST_MARK.fetch_add(1, Ordering::Relaxed) + 1;
-        Tracee::main(other).write(MARKER, &mark)?;
-        return Ok(Tracee::main(one).read::<u64>(MARKER)? == mark);
+        return share_memory(one, other);
     }
 
     // Assume that separate processes share neither, and that the threads of one process share both
@@ -285,4 +282,13 @@ pub(super) fn threads_share(one: Pid, other: Pid, kind: c_int) -> io::Result<boo
         let directory = |tid| fs::read_link(format!("/proc/{tid}/cwd")).ok();
         Ok(directory(one) == directory(other))
     }
+}
+
+/// Returns whether two threads share their memory. Writes a unique value to `MARKER`, a word that
+/// the tracer has reserved in each address space, through `writer`, and reads it through `reader`.
+fn share_memory(reader: Pid, writer: Pid) -> io::Result<bool> {
+    static LAST_MARK: AtomicU64 = AtomicU64::new(0);
+    let mark = LAST_MARK.fetch_add(1, Ordering::Relaxed) + 1;
+    Tracee::main(writer).write(MARKER, &mark)?;
+    Ok(Tracee::main(reader).read::<u64>(MARKER)? == mark)
 }

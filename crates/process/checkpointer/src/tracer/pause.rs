@@ -280,12 +280,7 @@ impl ProcessTree {
 
             // A restore gives each process its own descriptor table and working directory. Only one
             // that was created with `CLONE_FILES` or `CLONE_FS` (`may_share_files`) needs the test.
-            let shares_files_with = |other: &Pid| {
-                let shares =
-                    |kind| super::old_kernels::threads_share(pid, *other, kind).unwrap_or(false);
-                *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
-            };
-            if state.may_share_files && all_pids.iter().any(shares_files_with) {
+            if state.may_share_files && shares_files_with_another(pid, &all_pids) {
                 return unsupported("shares its descriptor table or working directory");
             }
 
@@ -309,7 +304,8 @@ impl ProcessTree {
     /// system call is still being recorded. Fails if the job ends, turns out not to permit a
     /// checkpoint, or has a thread that does not stop in time.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
-        // Look for reasons to give up at the rate at which a `vfork` child can become one.
+        // The child of a `vfork` keeps its parent from stopping, and counts as an obstacle after
+        // this time. Checking equally often notices that soon.
         let check_interval = VFORK_TIMEOUT;
         self.tasks.interrupt_running(&mut self.processes)?;
         let started_at = Instant::now();
@@ -330,8 +326,7 @@ impl ProcessTree {
                 self.wait_for_event(check_interval);
             }
 
-            // Periodically look for reasons to give up, such as the child of a `vfork` that keeps
-            // its parent from stopping.
+            // Periodically look for reasons to give up: an obstacle, or the timeout.
             if checked_at.elapsed() >= check_interval {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
@@ -412,6 +407,16 @@ impl ProcessTree {
         std::thread::sleep(run_time);
         self.tasks.interrupt(&mut self.processes, tid)
     }
+}
+
+/// Returns whether process `pid` shares its descriptor table or its working directory with another
+/// process in `all_pids`. A comparison that fails counts as no sharing.
+fn shares_files_with_another(pid: Pid, all_pids: &[Pid]) -> bool {
+    let mut others = all_pids.iter().filter(|other| **other != pid);
+    others.any(|&other| {
+        let shares = |kind| super::old_kernels::threads_share(pid, other, kind).unwrap_or(false);
+        shares(abi::KCMP_FILES) || shares(abi::KCMP_FS)
+    })
 }
 
 #[cfg(test)]

@@ -149,15 +149,7 @@ impl StartTimes {
             return self.after_watched_call(tasks, processes, tracee);
         }
         if was_opening_stat {
-            // This starts the watch, by adding `pid` to `stat_files`, if the file is open now.
-            tasks.update_stat_watch(pid);
-            // If so, force a stop in the other threads, which are watched only from their next one.
-            for other in tasks.threads(pid) {
-                let is_running = other != tid && !tasks.get(other).is_paused;
-                if is_running && tasks.stat_files.contains_key(&pid) {
-                    tasks.interrupt(processes, other)?;
-                }
-            }
+            start_watch_if_open(tasks, processes, tracee)?;
         }
         Ok(())
     }
@@ -244,15 +236,10 @@ impl StartTimes {
             return Some(status_text(&String::from_utf8_lossy(&contents)).into());
         }
 
-        // `stat` has `ID (NAME) FIELDS`. The name may contain any byte, so find the last `)`.
-        let name_start = contents.iter().position(|byte| *byte == b' ')?;
-        let fields_start = contents.iter().rposition(|byte| *byte == b')')? + ") ".len();
-        let name = contents.get(name_start..fields_start)?;
-        let raw_fields = &contents[fields_start..];
-
+        let (name, kernel_fields) = split_stat(&contents)?;
         // Show the state `t` (stopped by a tracer) as `R` (running), because a thread would always
         // see `t` in its own file. All other fields are numbers.
-        let fields_text = str::from_utf8(raw_fields).ok()?.replace('t', "R");
+        let fields_text = kernel_fields.replace('t', "R");
         let mut fields = Vec::from_iter(fields_text.split(' ').map(str::to_owned));
 
         // Translate the ids of the parent, the process group, the session and the foreground group.
@@ -266,9 +253,38 @@ impl StartTimes {
         if let Some(task) = tasks.by_id.get(&id) {
             add_earlier_cpu_time(&mut fields, task, processes, path)?;
         }
+
+        // Reassemble the text. `name` includes the spaces around it.
         let visible_id = translation::visible(id).to_string();
         Some([visible_id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
+}
+
+/// Makes all threads in the process of `opener` stop at every system call, if the stopped thread
+/// `opener` has succeeded in opening a `/proc/PID/stat` file.
+fn start_watch_if_open(tasks: &mut Tasks, processes: &mut Processes, opener: Tracee) -> Result<()> {
+    tasks.update_stat_watch(opener.pid);
+    let is_open = tasks.stat_files.contains_key(&opener.pid);
+    if !is_open {
+        return Ok(());
+    }
+    // The watch applies to a thread only from its next resumption, so force the others to stop.
+    for tid in tasks.threads(opener.pid) {
+        if tid != opener.tid && !tasks.get(tid).is_paused {
+            tasks.interrupt(processes, tid)?;
+        }
+    }
+    Ok(())
+}
+
+/// Splits the `contents` of a `stat` file, which are `ID (NAME) FIELDS`. Returns the name with its
+/// parentheses and the spaces around them, and the text of the fields.
+fn split_stat(contents: &[u8]) -> Option<(&[u8], &str)> {
+    let name_start = contents.iter().position(|byte| *byte == b' ')?;
+    // The name may contain any byte, so find the last `)`.
+    let fields_start = contents.iter().rposition(|byte| *byte == b')')? + ") ".len();
+    let name = contents.get(name_start..fields_start)?;
+    Some((name, str::from_utf8(&contents[fields_start..]).ok()?))
 }
 
 /// Replaces the bytes that a completed `read`, `readv` or similar call has stored in the program's

@@ -47,35 +47,18 @@ impl Processes {
     /// `/proc` shows, and then at the event of its creator. With `CLONE_PARENT` the two differ, and
     /// the second call corrects what the child has inherited.
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
-        let mut child = match self.by_id.get(&parent) {
-            Some(parent_state) => parent_state.inherit(),
-            // The parent is gone, so the child's state is unknown, which prevents checkpoints. A
-            // SIGKILL that has ended the parent may still reach the child.
-            None => Process {
-                unprepared_reason: Some("has lost its parent during its creation".to_owned()),
-                expects_kill: true,
-                ..Process::default()
-            },
-        };
         // The injected code caches its process id, and the child's memory still has the parent's.
         // Zero clears that cache.
         super::fast_path::set_cached_pid(Tracee::main(pid), 0);
+        let child = self.new_child_record(parent, pid);
 
-        // Note whether the child shares its memory with the parent, as after `vfork`, or its
-        // descriptor table or working directory. A checkpoint cannot save such sharing.
-        let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
-        child.vfork_child_since = shares(abi::KCMP_VM).then(Instant::now);
-        child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
-        child.pid = pid;
-        child.parent = parent;
-        // Give the child's address space a unique number.
-        self.last_space += 1;
-        child.space = self.last_space;
-
-        // Discard the new record if an earlier call has stored one with the same parent. A restore
-        // passes each process as a fork of the first, including the first, which has its record.
-        let is_registered_correctly = self.by_id.get(&pid).is_some_and(|it| it.parent == parent);
-        if is_registered_correctly || pid == parent {
+        // A restore passes each process as a fork of the first one. That includes the first itself,
+        // which has its record already.
+        if pid == parent {
+            return;
+        }
+        // A second call with the same parent has nothing to correct.
+        if self.by_id.get(&pid).is_some_and(|it| it.parent == parent) {
             return;
         }
 
@@ -88,6 +71,33 @@ impl Processes {
             Entry::Vacant(entry) => _ = entry.insert(child),
             Entry::Occupied(entry) => entry.into_mut().correct_inheritance(child),
         }
+    }
+
+    /// Returns a record for process `pid`, with the state that it inherits from `parent` and a new
+    /// number for its address space. The caller stores the record.
+    fn new_child_record(&mut self, parent: Pid, pid: Pid) -> Process {
+        let mut child = match self.by_id.get(&parent) {
+            Some(parent_state) => parent_state.inherit(),
+            // The parent is gone, so the child's state is unknown, which prevents checkpoints. A
+            // SIGKILL that has ended the parent may still reach the child.
+            None => Process {
+                unprepared_reason: Some("has lost its parent during its creation".to_owned()),
+                expects_kill: true,
+                ..Process::default()
+            },
+        };
+
+        // Note whether the child shares its memory with the parent, as after `vfork`, or its
+        // descriptor table or working directory. A checkpoint cannot save such sharing.
+        let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
+        child.vfork_child_since = shares(abi::KCMP_VM).then(Instant::now);
+        child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
+        child.pid = pid;
+        child.parent = parent;
+        // Give the child's address space a unique number.
+        self.last_space += 1;
+        child.space = self.last_space;
+        child
     }
 
     /// Counts a fork in all processes of a `family`, which are those that descend from one

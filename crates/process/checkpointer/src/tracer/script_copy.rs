@@ -96,30 +96,34 @@ impl Task {
                 Some(path) if paths.contains(&path) => {
                     open_copy(host, files, tracee, &call, &path)?
                 }
-                // Any other call is only counted, at its return. After too many, give up the
-                // search.
-                _ if !call.has_returned() => Some(Script::Expected { paths, calls }),
-                _ if calls + 1 < CALLS_MAX => Some(Script::Expected {
-                    paths,
-                    calls: calls + 1,
-                }),
-                _ => None,
-            },
-            // The redirected call has returned. Give the thread its own registers back, with that
-            // call's result: the descriptor of the copy, or an error.
-            Script::Opening { mut original, .. } => {
-                original.set_result(call.result());
-                ptrace::set_registers(tracee.tid, *original).context(ACTION)?;
-                // A process in a sandbox cannot open the companion's copy. It repeats the call with
-                // the original path instead.
-                if original.result() < 0 {
-                    tracee.repeat_syscall(original.syscall_number())?;
+                // Any other call counts toward the limit, at its return.
+                _ if call.has_returned() => {
+                    let calls = calls + 1;
+                    (calls < CALLS_MAX).then_some(Script::Expected { paths, calls })
                 }
+                _ => Some(Script::Expected { paths, calls }),
+            },
+            // The redirected call has returned.
+            Script::Opening { original, .. } => {
+                finish_opening(tracee, *original, call.result())?;
                 None
             }
         };
         Ok(())
     }
+}
+
+/// Gives a thread its `original` registers back after its `open` was redirected to the copy of its
+/// script. `result` is the descriptor of the copy, or an error.
+fn finish_opening(tracee: Tracee, mut original: Registers, result: i64) -> Result<()> {
+    original.set_result(result);
+    ptrace::set_registers(tracee.tid, original).context(ACTION)?;
+    // A process in a sandbox cannot open the companion's copy. It repeats the call with the
+    // original path instead.
+    if original.result() < 0 {
+        tracee.repeat_syscall(original.syscall_number())?;
+    }
+    Ok(())
 }
 
 /// Returns the path that `call` is about to open for reading.
@@ -148,13 +152,14 @@ fn open_copy(
 ) -> Result<Option<Script>> {
     // The position of the path among the arguments differs between `open` and `openat`.
     let path_index = syscall_table::policy(call.number).paths[0].path;
-    // After a restore, the tracer hides paths that did not exist at the checkpoint, and repairs
-    // others. `check_paths` does the repair, and returns `Proceed` unless the path is hidden. A
-    // hidden file is not copied, so the tracer later fails the unchanged call with `ENOENT`.
-    let is_visible = files::check_paths(files, tracee, call)? == Outcome::Proceed;
+    // After a restore, `check_paths` repairs stale paths, and returns `Proceed` unless the path
+    // must be hidden because it did not exist at the checkpoint.
+    let is_hidden = files::check_paths(files, tracee, call)? != Outcome::Proceed;
     let copy = match host.script(path)? {
-        None if is_visible => copy_to_memory(tracee, call.arguments[path_index]),
-        stored_or_none => stored_or_none,
+        Some(stored) => Some(stored),
+        // Leave the call unchanged, so that the tracer later fails it with `ENOENT`.
+        None if is_hidden => None,
+        None => copy_to_memory(tracee, call.arguments[path_index]),
     };
     let Some(copy) = copy else {
         return Ok(None);

@@ -51,19 +51,17 @@ impl Transfer {
     ///
     /// `result` is that of the extra call, or `None` if the thread has not made it.
     pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
-        // A negative result is an error, with which the extra call has moved no bytes.
-        let transferred = result.unwrap_or(0).max(0);
-        self.original
-            .set_result(self.original.result() + transferred);
-
-        // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.
-        let was_interrupted =
-            |result: i64| result == -i64::from(EINTR) || result <= -ptrace::ERESTARTSYS;
         match result {
-            // The call's number stays, so the transfer can continue when the thread is resumed.
+            // The registers still show the program's call with its short count, so the transfer can
+            // continue when the thread is resumed.
             None => {}
-            // Bytes may remain. Force another stop, at which the tracer continues with them.
-            Some(result) if result > 0 || was_interrupted(result) => {
+            // More bytes may remain. Force another stop, at which the tracer continues with them.
+            Some(bytes @ 1..) => {
+                self.original.set_result(self.original.result() + bytes);
+                ptrace::interrupt(tracee.tid).context(ACTION)?;
+            }
+            // The extra call has moved nothing yet. Force another stop to try again.
+            Some(error) if is_interruption(error) => {
                 ptrace::interrupt(tracee.tid).context(ACTION)?;
             }
             // After an error or the end of the data, the short count is final. Clear the call's
@@ -72,6 +70,12 @@ impl Transfer {
         }
         ptrace::set_registers(tracee.tid, self.original).context(ACTION)
     }
+}
+
+/// Returns whether the `result` of a system call shows that a signal or a stop has interrupted it.
+fn is_interruption(result: i64) -> bool {
+    // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.
+    result == -i64::from(EINTR) || result <= -ptrace::ERESTARTSYS
 }
 
 /// Prepares the continuation of a blocking read or write that a ptrace stop has cut short. Returns

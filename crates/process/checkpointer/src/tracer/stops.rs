@@ -158,18 +158,7 @@ impl ProcessTree {
             transfer.end(tracee, Some(result))?;
         }
 
-        // The kernel will continue this call as `restart_syscall`, which a checkpoint cannot save.
-        // Remember the original call.
-        if result == -ptrace::ERESTART_RESTARTBLOCK {
-            task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
-        }
-        // This stop has canceled any pending `PTRACE_INTERRUPT`, so request it again. The tracer
-        // also needs one to restart a blocking call, which it does at the resulting stop.
-        // `timed_wait` is set while it keeps restarting such a call.
-        let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
-        if task.has_pending_interrupt || may_need_restart {
-            ptrace::interrupt(tracee.tid).context("stop the program")?;
-        }
+        self.prepare_restart_and_interrupt(tracee, result)?;
 
         // Correct a read of `/proc/PID/stat`, whose times would reveal a restore.
         self.start_times
@@ -179,6 +168,27 @@ impl ProcessTree {
         // Translate the ids or times in the results back to those that the job knows.
         if let Some(translated) = &translated {
             translated.convert_results(result)?;
+        }
+        Ok(())
+    }
+
+    /// At the exit of a system call with `result`, prepares the call's restart if it was
+    /// interrupted, and renews any interrupt that the tracer is waiting for.
+    fn prepare_restart_and_interrupt(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+        let task = self.tasks.get(tracee.tid);
+        // The kernel will continue this call as `restart_syscall`, which a checkpoint cannot save.
+        // Remember the original call.
+        if result == -ptrace::ERESTART_RESTARTBLOCK {
+            task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
+        }
+
+        // The tracer restarts other blocking calls itself, at the stop that an interrupt causes.
+        // `timed_wait` is set while it keeps restarting such a call.
+        let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
+        // This exit stop has canceled any pending `PTRACE_INTERRUPT`.
+        let has_lost_interrupt = task.has_pending_interrupt;
+        if has_lost_interrupt || may_need_restart {
+            ptrace::interrupt(tracee.tid).context("stop the program")?;
         }
         Ok(())
     }

@@ -110,23 +110,28 @@ impl StopSignals {
     /// hide such signals from outside. One from within the job must arrive, so the recipient's
     /// signalfds get their requested masks back.
     pub(super) fn before_send(&mut self, tasks: &Tasks, recipient: Pid, signal: i32) {
-        if !matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP) || !*HAS_PIDFD_GETFD {
+        let is_stop_signal = matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP);
+        // Without `pidfd_getfd`, `after_signalfd` has left all masks unchanged.
+        if !is_stop_signal || !*HAS_PIDFD_GETFD {
             return;
         }
-        for (&(creator, descriptor), requested_mask) in &self.signalfds {
-            // A group or an unknown thread is assumed to include the creator of the signalfd.
-            let thread = tasks.by_id.get(&recipient);
-            let recipient_pid = thread.map_or(creator, |task| task.id.pid);
+        // This is `None` for a process group or an unknown thread.
+        let recipient_process = tasks.by_id.get(&recipient).map(|task| task.id.pid);
 
-            // Inheritance is not tracked, so try the creator's descriptor number in the recipient.
-            // Skip it if the recipient has its own entry for that number, with its own mask.
-            let has_other_signalfd = recipient_pid != creator
-                && self.signalfds.contains_key(&(recipient_pid, descriptor));
-            if !has_other_signalfd {
-                // This fails harmlessly if the process has no such signalfd.
-                let file = Tracee::main(recipient_pid).descriptor(descriptor);
-                let _ = file.and_then(|file| set_signalfd_mask(&file, *requested_mask));
-            }
+        for (&(creator, descriptor), requested_mask) in &self.signalfds {
+            // Choose the process in which to look for this signalfd.
+            let holder = match recipient_process {
+                // The signal may reach any process, so restore the signalfd of each creator.
+                None => creator,
+                Some(pid) if pid == creator => creator,
+                // The recipient has created its own signalfd under this number, with its own mask.
+                Some(pid) if self.signalfds.contains_key(&(pid, descriptor)) => continue,
+                // The recipient may have inherited the signalfd, which is not tracked.
+                Some(pid) => pid,
+            };
+            // This fails harmlessly if the process has no such signalfd.
+            let file = Tracee::main(holder).descriptor(descriptor);
+            let _ = file.and_then(|file| set_signalfd_mask(&file, *requested_mask));
         }
     }
 

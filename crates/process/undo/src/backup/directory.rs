@@ -245,32 +245,36 @@ impl Backups {
         device: u64,
         mut put_backup: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
     ) -> Result<io::Result<T>> {
-        // New directories are appended, so those that have failed remain the first candidates.
+        // The number of candidates that have failed with `EXDEV`. They remain at the front of the
+        // list, because new directories are appended.
         let mut tried = 0;
         loop {
-            // This lock also keeps two threads from creating a directory concurrently.
+            // The log position at which the epoch has started. Holding its lock also keeps two
+            // threads from creating a directory concurrently.
             let epoch_start = lock(&self.epoch_start);
 
             // The candidates are the directories of the current epoch on the file's device.
-            let mut existing = self.all();
-            existing.retain(|it| it.position >= *epoch_start && it.device == device);
+            let mut candidates = self.all();
+            candidates.retain(|it| it.position >= *epoch_start && it.device == device);
 
-            if let Some(directory) = existing.get(tried) {
+            if let Some(directory) = candidates.get(tried) {
                 drop(epoch_start);
                 match put_backup(directory) {
                     Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
                     result => return Ok(result),
                 }
-            } else {
-                // All candidates have been tried. Create another for the next iteration.
-                let Some(parent) = unused_parent(root, file, device, &existing) else {
-                    return Ok(Err(ErrorKind::CrossesDevices.into()));
-                };
-                let location = record_new_directory(root, journal, &parent)?;
-                match create(root, location, *epoch_start) {
-                    Ok(directory) => lock(&self.directories).push(directory.into()),
-                    Err(error) => return Ok(Err(error)),
-                }
+                continue;
+            }
+
+            // No candidate is left. Create one for the next iteration, in a parent directory that
+            // has none yet. Give up if there is no such parent.
+            let Some(parent) = unused_parent(root, file, device, &candidates) else {
+                return Ok(Err(ErrorKind::CrossesDevices.into()));
+            };
+            let location = record_new_directory(root, journal, &parent)?;
+            match create(root, location, *epoch_start) {
+                Ok(directory) => lock(&self.directories).push(directory.into()),
+                Err(error) => return Ok(Err(error)),
             }
         }
     }

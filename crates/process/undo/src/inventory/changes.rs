@@ -444,12 +444,19 @@ impl Catalog {
             if scratch_space::is_generated(file) || file.is_root() {
                 return false;
             }
-            // Other programs may clear a cache such as `~/.cache` at any time, so the job cannot
-            // rely on it. One in a temporary directory is listed like other scratch files.
+            if entry.usage != Usage::Closed || entry.is_staged {
+                return true;
+            }
+            // The job does not depend on an input that it has closed.
+            if entry.role == Role::Input {
+                return false;
+            }
+            // A written file or a parent directory stays, except in a cache such as `~/.cache`,
+            // which other programs may clear at any time. A cache in a temporary directory stays
+            // like other scratch files.
             let is_in_permanent_cache =
-                || scratch_space::is_cache(file) && !self.scratch_space.is_temporary(file);
-            let is_written_or_parent = entry.role != Role::Input && !is_in_permanent_cache();
-            entry.usage != Usage::Closed || is_written_or_parent || entry.is_staged
+                scratch_space::is_cache(file) && !self.scratch_space.is_temporary(file);
+            !is_in_permanent_cache
         });
     }
 

@@ -140,6 +140,8 @@ impl Checksums {
     /// Compares a file's present contents, which `read` returns by range, with these checksums from
     /// when it had `size` bytes. Each block has one checksum for the bytes that the program has
     /// written (`own`), and one for the `rest`, which other processes may write.
+    ///
+    /// Blocks without checksums are not read. If there are any, a match is only `SamplesEqual`.
     pub(super) fn compare<E>(
         &self,
         size: u64,
@@ -154,13 +156,20 @@ impl Checksums {
         for (&index, &[old_own, old_rest]) in &self.blocks {
             let range = block(index, size);
             let [own, rest] = self.checksum_own_and_rest(range.clone(), &read(range)?);
-            // A file that the program has not written is an input, and must be equal entirely.
-            if own != old_own || (rest != old_rest && self.own.is_empty()) {
+            if own != old_own {
                 return Ok(Likeness::Different);
             }
-            // In a log, the rest is what others have appended after the program, and does not
-            // matter.
-            if rest != old_rest && !self.is_log {
+            if rest == old_rest {
+                continue;
+            }
+
+            // Only the rest differs. A file that the program has not written is an input, and must
+            // be equal entirely.
+            if self.own.is_empty() {
+                return Ok(Likeness::Different);
+            }
+            // In a log, the rest is what others have appended after the program, and is ignored.
+            if !self.is_log {
                 likeness = Likeness::OwnPartsEqual;
             }
         }

@@ -375,12 +375,15 @@ impl Catalog {
             .filter(|entry| entry.is_closed_permanent_file())
             .map(|entry| entry.status.changed)
             .collect();
-        // `None` is less than every time, so all files are accepted if there are few enough.
-        let mut oldest_retained = None;
-        if let Some(excess) = ctimes.len().checked_sub(CLOSED_FILES_MAX) {
+        // The ctimes are `Option`s, and `None` is the least one, so that limit accepts all files.
+        let oldest_retained = if ctimes.len() < CLOSED_FILES_MAX {
+            None
+        } else {
+            // In ascending order, the retained ctimes follow the `excess` oldest ones.
+            let excess = ctimes.len() - CLOSED_FILES_MAX;
             let (_, ctime, _) = ctimes.select_nth_unstable(excess);
-            oldest_retained = *ctime;
-        }
+            *ctime
+        };
         move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= oldest_retained
     }
 }

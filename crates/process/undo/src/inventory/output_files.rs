@@ -25,7 +25,8 @@ impl Recovery {
     ) -> Result<Vec<String>> {
         let root = context.root;
         let mut conflicts = Vec::new();
-        // Only the redirection of a command that resumes the job truncates the files.
+        // Only the redirection of a command that resumes the job truncates the files, so a job that
+        // no command can resume needs no check.
         if !context.host.is_resumable() {
             return Ok(conflicts);
         }
@@ -39,9 +40,13 @@ impl Recovery {
             // additional output is then its final result, which a rollback would destroy.
             if self.job_may_have_ended && present.status.size > entry.status.size {
                 conflicts.push(format!("{name}: {GROWN_SINCE_OLD_COPY}"));
-            } else if is_intact(root, entry, &present)? {
                 continue;
-            } else if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
+            }
+            if is_intact(root, entry, &present)? {
+                continue;
+            }
+
+            if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
                 // The checkpoint has the contents, and the file is small enough to be rewritten.
                 self.truncated.push(file.clone());
             } else {

@@ -58,7 +58,7 @@ impl Catalog {
                 entry.status.changed = None;
             }
             match relocation {
-                // Only the ctime is affected.
+                // Forgetting the ctime, above, is all that a rolled-back file needs.
                 Relocation::RolledBack(_) => {}
                 Relocation::Abandoned(_, time) => {
                     // Remember the copy and the time, so that it is recognized as outdated if the
@@ -67,6 +67,7 @@ impl Catalog {
                     copies.retain(|(copy, _)| !copy.is_same_inode(*id));
                     copies.push((*id, *time));
                 }
+                // `id` is the file's new inode.
                 Relocation::Recreated(_) => self.on_recreated(file, *id),
             }
         }
@@ -163,8 +164,15 @@ impl Catalog {
             }
         }
 
-        // A later restore would delete an abandoned directory as an outdated copy. Logging its
-        // present inode as re-created removes that inode from the list of such copies.
+        self.log_reused_directories(context)?;
+        Ok(created)
+    }
+
+    /// Logs that the job again uses the scratch directories that it has once abandoned. A later
+    /// restore would otherwise delete them as outdated copies. Logging a directory's present inode
+    /// as re-created removes that inode from the list of such copies.
+    fn log_reused_directories(&mut self, context: &Context<'_>) -> Result<()> {
+        let root = context.root;
         let mut in_use_again = Vec::new();
         for (location, _) in self.scratch_directories() {
             if self.abandoned.contains_key(location) {
@@ -173,7 +181,7 @@ impl Catalog {
             }
         }
         self.log_relocation(context, &in_use_again, Relocation::Recreated)?;
-        Ok(created)
+        Ok(())
     }
 
     /// Gives each listed file the identity that it has after the restore, and makes the next
@@ -220,8 +228,13 @@ impl Entry {
         let parent = fs::metadata(root.resolve(&location.parent()));
         let can_others_plant =
             parent.is_ok_and(|parent| parent.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
+        if !can_others_plant {
+            return Ok(true);
+        }
+
+        // `self.is_own` tells whether the directory belonged to this user at the checkpoint.
         let has_changed_owner = || self.is_own && !is_own(&path);
-        if can_others_plant && (now.kind() != libc::S_IFDIR || has_changed_owner()) {
+        if now.kind() != libc::S_IFDIR || has_changed_owner() {
             return Err(Error::Incompatible(format!(
                 "cannot restore the program's files in {}: it is not a directory that belongs to \
                  you; remove it, or resume the job on another host",

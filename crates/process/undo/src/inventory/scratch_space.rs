@@ -51,6 +51,16 @@ fn temporary_directory_in(variable: &OsStr) -> Option<&[u8]> {
     (!value.is_empty()).then_some(value)
 }
 
+/// Creates the temporary directory `path`, with its parents, if the path is absolute. The program's
+/// environment may come from another host, so its `TMPDIR` may not exist here yet.
+fn create_if_absolute(path: &[u8]) {
+    if path.starts_with(b"/") {
+        // An error is ignored, since the program gets its own error when it uses the directory.
+        let path = OsStr::from_bytes(path);
+        let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    }
+}
+
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ScratchSpace {
@@ -80,12 +90,7 @@ impl ScratchSpace {
             .iter()
             .filter_map(|variable| temporary_directory_in(variable));
 
-        // The environment may come from another host, so its `TMPDIR` may not exist here yet. An
-        // error is ignored, since the program gets its own error when it uses the directory.
-        for path in named_paths.clone().filter(|path| path.starts_with(b"/")) {
-            let path = OsStr::from_bytes(path);
-            let _ = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        }
+        named_paths.clone().for_each(create_if_absolute);
 
         let standard = TEMPORARY.iter().map(OsStr::new);
         Self {

@@ -181,9 +181,11 @@ impl Inventory {
             };
             let status = Status::at(file.path());
             let is_directory = status.is_some_and(|status| status.kind() == libc::S_IFDIR);
+            // Skip the files of other users and of Plurix itself, with everything below them.
             if !is_own(file.path()) || belongs_to_plurix(file.path()) {
                 continue;
             }
+
             if self.catalog.entries.len() > FILES_MAX {
                 // Only the name is retained, so that the loss of the file is at least noticed.
                 self.catalog.unlisted.insert(&file);
@@ -195,6 +197,7 @@ impl Inventory {
                     entry.role = Role::Parent;
                 }
             }
+
             // The walk starts with `TMPDIR`, but only its contents belong in the result.
             let is_tmpdir_itself = self.catalog.scratch_space.named.contains(&file);
             if !is_tmpdir_itself {
@@ -206,6 +209,13 @@ impl Inventory {
             }
         }
 
+        self.warn_if_over_limits(host, has_omitted);
+        names
+    }
+
+    /// Warns if checkpoints cannot store all staged files, because the listed ones are too large or
+    /// because the scan has left some unlisted (`has_omitted`).
+    fn warn_if_over_limits(&self, host: &dyn Host, has_omitted: bool) {
         let sizes = self.catalog.entries.values().map(|entry| entry.status.size);
         let total_bytes = sizes.fold(0, u64::saturating_add);
         if has_omitted || total_bytes > BYTES_MAX {
@@ -215,7 +225,6 @@ impl Inventory {
                 BYTES_MAX >> 20
             ));
         }
-        names
     }
 
     /// Returns the directories to search for staged files: those that variables such as `TMPDIR`

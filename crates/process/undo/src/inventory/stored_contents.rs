@@ -231,10 +231,8 @@ impl Inventory {
         let mut remaining_staged_bytes = staged_files::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let size = entry.status.size;
-            // Taking `entry.stored` marks the file as not stored, in case it is skipped below.
-            // Otherwise it keeps its `previous` addresses, unless it has outgrown them.
-            let fits = |stored: &Stored| size <= stored.addresses.end - stored.addresses.start;
-            let previous = entry.stored.take().filter(fits);
+            // The file counts as not stored unless it passes all checks below.
+            let previous = entry.stored.take();
 
             // Skip files that need not be stored.
             let is_wanted = match entry.output {
@@ -242,19 +240,24 @@ impl Inventory {
                 Some(_) => self.is_resumable && entry.is_output_worth_storing(),
                 None => entry.is_worth_storing(file),
             };
-            let staged_size = if entry.is_unused_staged_file() {
-                size
-            } else {
-                0
-            };
-            if !is_wanted || staged_size > remaining_staged_bytes {
+            if !is_wanted {
                 continue;
             }
-            remaining_staged_bytes -= staged_size;
+            if entry.is_unused_staged_file() {
+                if size > remaining_staged_bytes {
+                    continue;
+                }
+                remaining_staged_bytes -= size;
+            }
 
-            // Skip files that cannot be stored. Holes do not count toward the total size.
-            let mut stored =
-                previous.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
+            // The file keeps its addresses, unless it has outgrown them.
+            let mut stored = match previous {
+                Some(old) if size <= old.addresses.end - old.addresses.start => old,
+                _ => Stored::allocate(&mut self.catalog.allocated, size),
+            };
+
+            // Skip files that cannot be stored. Only `data`, the pages that are not holes, counts
+            // toward the total size.
             let path = self.root.resolve(file);
             let is_readable = stored.update_data_pages(&path, entry.status);
             if !is_readable || stored.data.len() > remaining_bytes {
@@ -266,6 +269,7 @@ impl Inventory {
             }
             remaining_bytes -= stored.data.len();
 
+            // Make the file readable at its addresses, and collect its dirty pages.
             pages.add_file(path, entry, &mut stored);
             entry.stored = Some(stored);
         }

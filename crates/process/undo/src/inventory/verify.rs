@@ -138,7 +138,7 @@ impl Recovery {
             catalog: snapshot.catalog.clone(),
             moved: renamed_or_deleted_paths(changes),
             // The job deletes its hidden marker file when it ends, so its absence suggests an old
-            // copy of a finished job.
+            // copy of a finished job. An unrelated working directory (see below) never had it.
             job_may_have_ended: snapshot.has_marker
                 && Marker::read(root)?.is_none()
                 && !root.is_unrelated,
@@ -206,18 +206,20 @@ impl Recovery {
     ) -> Option<Present<'a>> {
         // Follow the job's renames. `location` is where the object from the checkpoint is now, or
         // `None` if it is known to be missing. `node` is `None` if the log does not mention it.
-        let mut whereabouts = scan.locate_old_path(file);
-        if self.is_renamed_or_deleted(file) {
-            // The file cannot return if a directory on its old path no longer exists.
+        let whereabouts = scan.locate_old_path(file);
+        let location = if self.is_renamed_or_deleted(file) {
+            // The rollback moves the file back, unless it or a directory on its old path is gone.
             let is_gone = |ancestor: Location| scan.locate_old_path(&ancestor).location.is_none();
             if file.ancestors().any(is_gone) {
                 return None;
             }
-        } else if whereabouts.location.is_none() && whereabouts.node.is_some() {
-            // The logged file is gone without the job's doing, so examine whatever has its name.
-            whereabouts.location = Some(file.clone());
-        }
-        let location = whereabouts.location?;
+            whereabouts.location?
+        } else if whereabouts.node.is_some() {
+            // If the logged file is gone without the job's doing, examine whatever has its name.
+            whereabouts.location.unwrap_or_else(|| file.clone())
+        } else {
+            whereabouts.location?
+        };
         let mut status = Status::at(&root.resolve(&location))?;
 
         // Find the file's node: the one for its path, if that object still exists. Otherwise search
@@ -352,11 +354,11 @@ impl Recovery {
         // harmless, so both files are exempt from the comparison.
         let mut merged_files = Vec::new();
         for merged in &self.merged_logs {
-            merged_files.extend([&merged.database, &merged.log]);
+            for file in [&merged.database, &merged.log] {
+                merged_files.push(file);
+                findings.changed.push(file.clone());
+            }
         }
-        findings
-            .changed
-            .extend(merged_files.iter().copied().cloned());
 
         // Predict the state of every file first, because hard links are counted across all names.
         let mut files = Vec::new();
@@ -373,11 +375,11 @@ impl Recovery {
             }
         }
 
-        // A re-created file is a new inode, and so loses the hard links that the catalog lacks.
         let separated_links = count_separated_links(&files);
         for examined in &files {
             let Examined { file, entry, .. } = *examined;
             let verdict = self.judge(context, plan, examined)?;
+            // A re-created file is a new inode, and so loses the hard links that the catalog lacks.
             if verdict == Verdict::Recreate && separated_links[&entry.status.id] > 0 {
                 self.note_separated_links(root, scan, examined, findings);
             }
@@ -388,9 +390,8 @@ impl Recovery {
                 Verdict::Substitute => findings.substituted.push(file.clone()),
                 Verdict::Refuse(reason) => {
                     self.check_overridable(root, examined)?;
-                    findings
-                        .conflicts
-                        .push(format!("{}: {reason}", root.describe(file)));
+                    let name = root.describe(file);
+                    findings.conflicts.push(format!("{name}: {reason}"));
                 }
             }
             findings.changed.push(file.clone());
@@ -460,16 +461,15 @@ impl Recovery {
             if is_shared && entry.usage == Usage::Closed {
                 return Ok(Verdict::Keep);
             }
-            return Ok(judge_missing(file, entry, || {
-                root.resolve(&file.parent()).is_dir()
-            }));
+            let parent_exists = || root.resolve(&file.parent()).is_dir();
+            return Ok(judge_missing(file, entry, parent_exists));
         };
         // A file that was merely in `TMPDIR` at the job's start may belong to another job.
         if entry.is_unused_staged_file() {
             return Ok(Verdict::Keep);
         }
-        // The plan already reports its own conflicts. A file that the program had locked is still
-        // checked, because `--on-conflict` may not be allowed to override its conflict.
+        // The plan reports its own conflicts, so `Keep` avoids a second report. A file that the
+        // program had locked is still checked, because its conflict may not be overridable.
         let is_unlocked = entry.lock == RangeLock::None;
         if is_unlocked && plan.conflicting_paths.contains(file) {
             return Ok(Verdict::Keep);
@@ -482,9 +482,9 @@ impl Recovery {
             }
             return Ok(REFUSE_OTHER_FILE);
         }
-        // A file that the program writes under locks counts as a database. Changes between its
-        // transactions are harmless, because the program reads it again when it takes the next
-        // lock. Changes to a `--shared` file are expected.
+        // Others may change a `--shared` file or a database (a file that the program writes under
+        // locks), unless the program held a lock at the checkpoint. Between transactions that is
+        // harmless, because the program reads a database again when it takes the next lock.
         let is_database = entry.uses_locks && present.status.id.is_same_inode(entry.status.id);
         if is_unlocked && (is_shared || is_database) {
             return Ok(Verdict::Keep);
@@ -568,12 +568,10 @@ pub(super) fn compare_contents(
     if present.status.kind() != libc::S_IFREG {
         return Ok(Likeness::Different);
     }
-    let file = match open(
-        &root.resolve(&present.location),
-        present.status.id,
-        OFlags::RDONLY,
-    ) {
+    let path = root.resolve(&present.location);
+    let file = match open(&path, present.status.id, OFlags::RDONLY) {
         Ok(file) => file,
+        // A file that was empty has no bytes to compare, so it need not be readable.
         Err(_) if entry.status.size == 0 => return Ok(Likeness::Equal),
         // An unreadable file shows no difference, like one with no sampled block. The caller then
         // relies on its metadata.

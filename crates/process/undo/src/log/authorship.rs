@@ -41,8 +41,9 @@ impl ChangeSet {
 
         // The job may have announced a change, and failed before it has recorded the result.
         if let Some(change) = &node.unfinished_change {
+            // The size must be one that the complete or interrupted change can leave (`permits`),
+            // or else show no growth since before the change.
             let has_not_grown = now.size <= change.size.max(recorded.size);
-            // `permits` accepts the sizes before and after the change, and those of a partial one.
             let size_fits = change.permits(now.size) || has_not_grown;
             if size_fits && times.iter().any(|time| self.is_during_change(node, *time)) {
                 return author_of_unfinished_change(node);

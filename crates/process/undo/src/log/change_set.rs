@@ -259,19 +259,22 @@ impl ChangeSet {
     /// was found at `location`. Adds a node for the object unless it has one, and gives it that
     /// name. `location` is `None` if no name of the object is known.
     fn on_found(&mut self, id: FileId, kind: u32, location: Option<Location>) {
-        // The object's directory entry, as the parent directory's node and the name in it.
-        let mut entry = None;
-        if let Some(location) = location {
-            let Some(name) = location.path().file_name() else {
-                // Only the working directory and `/` have no file name. Their nodes always exist.
-                let top = self.find_or_add_directory(&location);
-                self.set_file_id(top, id);
-                return;
-            };
-            let parent = self.find_or_add_directory(&location.parent());
-            entry = Some(Place::new(parent, name.to_owned()));
+        // Only the working directory and `/` have no file name. Their nodes always exist, and have
+        // no directory entry, so they need only the identity.
+        if let Some(top) = &location
+            && top.path().file_name().is_none()
+        {
+            let node = self.find_or_add_directory(top);
+            self.set_file_id(node, id);
+            return;
         }
 
+        // The object's directory entry, as the parent directory's node and the name in it.
+        let entry = location.and_then(|location| {
+            let name = location.path().file_name()?;
+            let parent = self.find_or_add_directory(&location.parent());
+            Some(Place::new(parent, name.to_owned()))
+        });
         let node = match self.find_same_object(id, kind, entry.as_ref()) {
             Some(known) => known,
             None => self.add(Node::of_kind(kind)),
@@ -447,6 +450,7 @@ impl ChangeSet {
         }
 
         let state = self.set_occupant(entry, occupant);
+        // A rollback may reuse a new directory only if no other object has had its name before.
         state.has_lost_occupant |= previous.is_some() && has_other_occupant;
         state.is_pending = false;
     }
@@ -459,23 +463,24 @@ impl ChangeSet {
         let is_unexpected = occupant != known.current;
         let has_job_removed_old = known.old.is_some() && known.old != known.current;
 
-        // A rollback must not undo another process's change, so an unexpected occupant becomes the
-        // one to restore. But an object that the job has removed from here still has to come back.
-        let becomes_old_occupant = is_unexpected && !has_job_removed_old;
+        // The object to restore stays the same if the entry is as expected, or if the job has
+        // removed that object from here, since it still has to come back.
+        if !is_unexpected || has_job_removed_old {
+            return self.set_occupant(entry, occupant);
+        }
 
         // The first name under which a preexisting object is seen is the one to return it to.
-        if becomes_old_occupant
-            && let Some(node) = occupant
+        if let Some(node) = occupant
             && !self[node].is_new()
         {
             self.nodes[node.0]
                 .old_name
                 .get_or_insert_with(|| entry.clone());
         }
+
+        // A rollback must not undo another process's change, so it restores what was found.
         let state = self.set_occupant(entry, occupant);
-        if becomes_old_occupant {
-            state.old = occupant;
-        }
+        state.old = occupant;
         state
     }
 

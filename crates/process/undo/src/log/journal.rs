@@ -404,6 +404,8 @@ impl Journal {
             self.host.check_lease()?;
 
             let mut queue = lock(&self.queue);
+            // `queue.lease` is the latest lease, and `durable_lease` the latest that is synced. A
+            // lease is lazy if it has a `lazy_since`.
             let lazy_since = queue.lease.and_then(|latest| latest.lazy_since);
             if let Some(durable_lease) = queue.durable_lease.filter(has_time_left) {
                 // Advance the heartbeat by just its usual timeout, so that it covers this change.
@@ -416,11 +418,11 @@ impl Journal {
                 return Ok(());
             }
 
-            // No durable lease has enough time left. Queue one, unless that has happened, and let
-            // the next iteration sync it.
+            // No durable lease has enough time left. Queue a renewal, unless one is queued already.
             if !queue.lease.as_ref().is_some_and(has_time_left) {
                 self.queue_lease(&mut queue, lazy_since);
             }
+            // Make the next iteration sync all queued records, including that lease.
             queue.required_end = queue.end;
         }
     }

@@ -181,14 +181,14 @@ impl Recorder {
         let claimed = Event::Claimed(stat.version, attributes);
         self.record(&mut state, Record::Object(stat.id, claimed));
 
-        // Record whether other processes use the object. They do if the job writes it under a file
-        // lock, and it has changed since the previous epoch.
+        // If the job writes the object under a file lock, and it has changed since the previous
+        // epoch, this records that other processes use it too.
         self.check_locked_file_unchanged(&mut state, stat);
 
         // The change must wait until the claim is durable (invariant 1).
         self.journal.require_sync();
 
-        // The rest concerns paths, so it does not apply to a file without a name.
+        // The next checkpoint's list of files and the marker concern only objects with a name.
         let Some(location) = state.changes.location(node) else {
             return Ok(());
         };
@@ -284,6 +284,7 @@ impl Recorder {
             return;
         }
         let state = self.state();
+        // Only an object that is claimed or new has a recorded version to compare with.
         let node = state
             .changes
             .get(stat.id)
@@ -300,8 +301,8 @@ impl Recorder {
             // The version is the result of a change that the job has announced.
             self.record_event(stat.id, Event::Changed(stat.version));
         } else {
-            // The size and the modification time are as recorded. Only the status change time can
-            // still reveal another process.
+            // Neither the size nor the modification time contradicts a record. Only the status
+            // change time can still reveal another process.
             self.check_status_time(stat);
         }
     }

@@ -212,6 +212,21 @@ fn is_full_result(result: i64) -> bool {
     result == -i64::from(libc::ENOSPC) || result == -i64::from(libc::EDQUOT)
 }
 
+/// Returns whether `write`, which has returned `result`, has written fewer bytes than requested,
+/// and only a full disk explains that.
+fn is_cut_short_by_full_disk(write: &Write, result: i64) -> bool {
+    let length = write.length as i64;
+    let is_short = (0..length).contains(&result);
+    // A call such as `sendfile` is also short if its source has run out.
+    if !is_short || write.copies_from_descriptor {
+        return false;
+    }
+    // A write is also short if a part of the program's buffer is inaccessible. Rule that out with a
+    // dry run, which fetches the bytes and discards them as if they had been written.
+    let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
+    dry_run.is_ok_and(|count| count == length)
+}
+
 /// Returns whether the disk of `file` can spare `bytes` for a backup.
 pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
     match fstatvfs(file) {
@@ -298,22 +313,13 @@ impl Recorder {
         write: &Write,
         result: i64,
     ) -> Result<(), WriteFailure> {
-        let length = write.length as i64;
         let may_fail_later = target.file_system == FileSystem::Caching;
-        let has_surely_succeeded = result == length && !may_fail_later;
+        let has_surely_succeeded = result == write.length as i64 && !may_fail_later;
         if has_surely_succeeded || !self.can_free_space() {
             return Ok(());
         }
 
-        // A short write means a full disk, unless the source of a call such as `sendfile` has run
-        // out, or a part of the program's buffer is inaccessible. A dry run tests for the latter.
-        let is_buffer_readable = || {
-            // This fetches the program's bytes, and discards them as if they had been written.
-            let dry_run = write.emulate(|bytes| Ok(Ok(bytes.len())));
-            dry_run.is_ok_and(|count| count == length)
-        };
-        let is_short_write = !write.copies_from_descriptor && (0..length).contains(&result);
-        if is_full_result(result) || (is_short_write && is_buffer_readable()) {
+        if is_full_result(result) || is_cut_short_by_full_disk(write, result) {
             return Err(WriteFailure::OutOfSpace);
         }
         if may_fail_later {
@@ -383,10 +389,12 @@ impl Recorder {
         let directories_before = state.space.directories_at_request;
         let has_fewer_backups = directories_before.is_some_and(|before| directories_now < before);
         let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
-        // After a refusal, `is_reclaim_useful` holds only for backups that are worth forfeiting.
+        // Set this before calling `is_reclaim_useful`. Once a checkpoint has been refused, that
+        // holds only if the backups are large or numerous enough to give up the rollback for.
         state.space.was_checkpoint_refused = !has_checkpoint;
         drop(state);
 
+        // Without new space the failed call would fail again, so delete the backups instead.
         let has_freed_space = has_checkpoint || has_fewer_backups;
         if has_failed_call && !has_freed_space && self.is_reclaim_useful() {
             self.forfeit_rollback()?;
@@ -395,6 +403,7 @@ impl Recorder {
         // Withdraw the request, which is what the changes wait for.
         let space = &mut self.state().space;
         space.directories_at_request = None;
+        // Calls that fail for lack of space shortly after this time are still retried.
         space.released_at = Some(Instant::now());
         Ok(())
     }

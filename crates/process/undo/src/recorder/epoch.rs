@@ -105,20 +105,27 @@ impl Recorder {
         let load = &mut self.state().load;
         // A lazy lease needs nothing here, because the flusher thread renews it and ends it.
         if !self.journal.is_lazy() {
-            let becomes_lazy = load.add_request(self.journal.sync_time());
-            if becomes_lazy || self.journal.lease().is_none() {
-                // `Some` makes the lease lazy from that time on, and `None` an ordinary one.
-                let lazy_since = if becomes_lazy { Some(now()) } else { None };
-                self.journal.renew_lease(lazy_since);
-                self.journal.require_sync();
-                // The flusher thread maintains the lease, and is parked while there is none.
-                if let Some(flusher) = self.flusher.get() {
-                    flusher.unpark();
-                }
+            let are_requests_frequent = load.add_request(self.journal.sync_time());
+            if are_requests_frequent {
+                let lazy_since = now();
+                self.start_lease(Some(lazy_since));
+            } else if self.journal.lease().is_none() {
+                self.start_lease(None);
             }
         }
         load.active_requests += 1;
         Request { recorder: self }
+    }
+
+    /// Records a lease, which must be durable before the next change. The lease is lazy from the
+    /// time `lazy_since` on, or ordinary if that is `None`.
+    fn start_lease(&self, lazy_since: Option<Time>) {
+        self.journal.renew_lease(lazy_since);
+        self.journal.require_sync();
+        // The flusher thread maintains the lease, and is parked while there is none.
+        if let Some(flusher) = self.flusher.get() {
+            flusher.unpark();
+        }
     }
 
     /// Starts the thread that flushes the records and renews the lease.

@@ -361,23 +361,33 @@ impl Recorder {
         // Each write sets this word to `USED`, and each flush lowers that to `SEEN`. A word that is
         // still `SEEN` has therefore had no write since the previous flush.
         let usage = grant.word(slot::USE);
-        let previous = usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed);
-        let was_written_since_last_flush = previous.is_ok();
-        let has_become_idle = previous == Err(slot::SEEN);
+        match usage.compare_exchange(slot::USED, slot::SEEN, AcqRel, Relaxed) {
+            // There has been a write since the previous flush.
+            Ok(_) => self.record_progress(id, grant),
+            // The writes have stopped. Recording them also resets the word, so that flushes skip
+            // the grant until its next write.
+            Err(slot::SEEN) => match grant.lock(Duration::ZERO) {
+                Some(guard) => self.record_writes_and_version(&guard),
+                None => Ok(()),
+            },
+            // The grant has no unrecorded writes.
+            Err(_) => Ok(()),
+        }
+    }
 
+    /// Records how far the fast path has written the file `id` under `grant`, without blocking the
+    /// threads that may still be writing. Fails if a file server has rejected the writes so far.
+    fn record_progress(&self, id: FileId, grant: Slot<'_>) -> Result<()> {
         // An untracked file is never rolled back, so its progress needs no record.
-        if was_written_since_last_flush && !grant.has_flag(slot::IS_UNTRACKED) {
-            // Threads may still be writing. Record their progress without blocking them.
-            self.record_event(id, Event::Changing(grant.change()));
+        if grant.has_flag(slot::IS_UNTRACKED) {
+            return Ok(());
+        }
+        self.record_event(id, Event::Changing(grant.change()));
 
-            // Find out whether a file server has accepted the writes so far.
-            let error_descriptor = self.state().error_descriptors.get(&id).cloned();
-            if let Some(file) = error_descriptor {
-                self.check_writes_accepted(&file)?;
-            }
-        } else if has_become_idle && let Some(guard) = grant.lock(Duration::ZERO) {
-            // This also resets the word, so that flushes skip the grant until its next write.
-            self.record_writes_and_version(&guard)?;
+        // The grant has this descriptor only if a file server may still reject the writes.
+        let error_descriptor = self.state().error_descriptors.get(&id).cloned();
+        if let Some(file) = error_descriptor {
+            self.check_writes_accepted(&file)?;
         }
         Ok(())
     }

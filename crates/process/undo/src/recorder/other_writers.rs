@@ -53,6 +53,19 @@ struct Locked {
     seen_at: Instant,
 }
 
+impl Locked {
+    /// Returns whether the job's latest transaction on this `database` counts as finished. It does
+    /// after `QUIET_AFTER` without a write, or immediately if other processes write the file too.
+    fn poll_transaction_end(&mut self, database: &Node) -> bool {
+        // `seen_at` is the start of the quiet period, so a write in progress resets it.
+        if database.unfinished_change.is_some() {
+            self.seen_at = Instant::now();
+        }
+        let is_quiet = self.seen_at.elapsed() >= QUIET_AFTER;
+        is_quiet || database.sharing.is_contended
+    }
+}
+
 impl OtherWriters {
     pub(crate) fn mark_contended(&mut self, id: FileId) {
         self.contended.insert(id, 0);
@@ -73,20 +86,14 @@ impl OtherWriters {
     fn poll_published_changes(&mut self, changes: &ChangeSet) -> bool {
         // This flag requests an early checkpoint, mainly after the release of a lock file.
         let mut has_published = self.needs_checkpoint;
+        // Poll every database even if the answer is known, because polling updates its timer.
         for (id, locked_file) in &mut self.locked {
             // A file that the job overwrites under an `fcntl` lock counts as a database.
             if locked_file.lock == Lock::Range
                 && let Some(database) = changes.get(*id)
                 && database.access == Access::Written
             {
-                // A transaction counts as finished once the file has been quiet for `QUIET_AFTER`.
-                // `seen_at` is the start of that period, so a write in progress resets it.
-                if database.unfinished_change.is_some() {
-                    locked_file.seen_at = Instant::now();
-                }
-                let is_between_transactions = locked_file.seen_at.elapsed() >= QUIET_AFTER;
-                // If other processes are known to write the file, do not wait for that.
-                has_published |= database.sharing.is_contended || is_between_transactions;
+                has_published |= locked_file.poll_transaction_end(database);
             }
         }
         has_published

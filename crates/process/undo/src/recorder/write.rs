@@ -207,14 +207,15 @@ impl Recorder {
         let result = self.execute_write(caller, &mut target, write, &plan)?;
 
         // Find out whether backups have made the write run out of space. A write beyond the
-        // program's `RLIMIT_FSIZE` is short for another reason. `on_write_error` returns `None` if
-        // the program simply gets `result`.
-        if plan.range.end <= write.size_limit
-            && let Err(failure) = self.check_write(&target, write, result)
-            && let Some(outcome) =
-                self.on_write_error(&mut target, write, &plan, before.position, result, failure)?
-        {
-            return Ok(outcome);
+        // program's `RLIMIT_FSIZE` is short for another reason, so it is not checked.
+        let is_within_limit = plan.range.end <= write.size_limit;
+        if is_within_limit && let Err(failure) = self.check_write(&target, write, result) {
+            // An error here has the call retried. With `None`, the program simply gets `result`.
+            let error_outcome =
+                self.on_write_error(&mut target, write, &plan, before.position, result, failure)?;
+            if let Some(outcome) = error_outcome {
+                return Ok(outcome);
+            }
         }
 
         // An overwrite under an `fcntl` lock is a database transaction, and other processes may

@@ -121,10 +121,13 @@ pub(super) fn unattributed_bytes(
     let is_database = node.sharing.is_locked;
 
     let Some(old_state) = &node.claim else {
-        // The file did not exist at the checkpoint, and will be deleted. If the job has created it
-        // and it has only grown unexpectedly, the tail suffices. Otherwise any byte is in doubt.
+        // The file did not exist at the checkpoint, and will be deleted.
         let is_creator_unknown = node.is_unattributed;
-        if is_creator_unknown || is_database || unrecorded_tail.is_empty() {
+        if is_creator_unknown || is_database {
+            return Ok(whole_file);
+        }
+        // Unexpected growth explains the doubt. Without it, any byte may have been overwritten.
+        if unrecorded_tail.is_empty() {
             return Ok(whole_file);
         }
         return Ok(unrecorded_tail.into());
@@ -134,14 +137,18 @@ pub(super) fn unattributed_bytes(
     // is an `O_PATH` descriptor, so it must be reopened for that.
     let reader = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
     let overwritten = old_state.contents.differences(root, &reader, &whole_file)?;
-    // A mapped database is not copied whole: its author can be unknown even in an ordinary
-    // rollback, because stores to a mapping are not recorded.
-    if is_database && node.access != Access::Mapped {
+
+    // Copy a database whole, unless it is mapped. The author of a mapped one can be unknown even in
+    // an ordinary rollback, because stores to a mapping are not recorded.
+    let is_mapped = node.access == Access::Mapped;
+    if is_database && !is_mapped {
         return Ok(whole_file);
     }
+
     // The rollback also truncates the file. If the unrecorded tail is the only unexplained change,
     // that tail suffices. Otherwise, all bytes added since the checkpoint are in doubt.
-    let truncated = if overwritten.is_empty() && !unrecorded_tail.is_empty() {
+    let has_only_grown = overwritten.is_empty() && !unrecorded_tail.is_empty();
+    let truncated = if has_only_grown {
         unrecorded_tail
     } else {
         old_state.version.size..size

@@ -230,19 +230,8 @@ impl Planner<'_> {
     /// with a shared log. Records the ranges that the job has appended, with checksums, so that
     /// these bytes can be dropped when the restored program appends them again.
     fn leave_in_place(&mut self, id: NodeId, file: &AppendedFile<'_>) {
-        let AppendedFile {
-            root,
-            changes,
-            node,
-            location,
-            ..
-        } = *file;
-        // The rollback undoes the job's renames, but not the user's rename of an output file.
-        let keeps_present_name = node.sharing.is_output && !changes.was_moved(id);
-        let name_after_rollback = match changes.old_location(id) {
-            Some(old_location) if !keeps_present_name => old_location,
-            _ => location.clone(),
-        };
+        let (root, location) = (file.root, file.location);
+        let name_after_rollback = self.name_after_rollback(id, location);
 
         let appends = file.own_appends();
         // If the records of the last appends may be lost, the user gets a warning of duplicates.
@@ -264,9 +253,20 @@ impl Planner<'_> {
 
         self.plan.keeping_contents.insert(id);
         // The rollback would otherwise delete a file that the job has created after the checkpoint.
-        if node.is_new() {
+        if file.node.is_new() {
             self.plan.keeping_name.insert(id);
         }
+    }
+
+    /// Returns the path that the file `id`, now at `location`, will have after the rollback.
+    fn name_after_rollback(&self, id: NodeId, location: &Location) -> Location {
+        let changes = &self.scan.changes;
+        // The rollback undoes the job's renames, but not the user's rename of an output file.
+        if changes[id].sharing.is_output && !changes.was_moved(id) {
+            return location.clone();
+        }
+        // A file without a path at the checkpoint keeps its present one.
+        changes.old_location(id).unwrap_or_else(|| location.clone())
     }
 
     /// Reports that the file `id` at `location` cannot be rolled back safely because of `problem`.
@@ -304,20 +304,31 @@ impl Planner<'_> {
         let users = open_for(OFlags::RDONLY).map_or(Users::None, |file| Users::of(&file));
 
         let is_unused_database = sharing.is_locked && users == Users::None;
-        if is_unused_database && let Ok(file) = open_for(OFlags::RDWR) {
-            if !lock_out_others(&file) {
-                // Another process holds a lock, possibly on another host.
-                return Users::Writers;
-            }
-            // Another process may have completed a transaction between the scan and the lock.
-            // Reporting it as a writer keeps the rollback from acting on the outdated scan.
-            let scanned = self.scan.found[&id].stat.version;
-            if !Stat::of(&file).is_ok_and(|now| now.version.has_same_contents(scanned)) {
-                return Users::Writers;
-            }
-            self.plan.database_locks.insert(id, file);
+        if !is_unused_database {
+            return users;
         }
-        users
+        match open_for(OFlags::RDWR) {
+            Ok(file) => self.lock_database(id, file),
+            // The file cannot be locked without write access, and no user is known.
+            Err(_) => Users::None,
+        }
+    }
+
+    /// Locks the database `id`, which is open as `file`, until the rollback is complete. Returns
+    /// `Users::None` on success, and `Users::Writers` if another process turns out to use it.
+    fn lock_database(&mut self, id: NodeId, file: File) -> Users {
+        if !lock_out_others(&file) {
+            // Another process holds a lock, possibly on another host.
+            return Users::Writers;
+        }
+        // Another process may have completed a transaction between the scan and the lock.
+        // Reporting it as a writer keeps the rollback from acting on the outdated scan.
+        let scanned = self.scan.found[&id].stat.version;
+        if !Stat::of(&file).is_ok_and(|now| now.version.has_same_contents(scanned)) {
+            return Users::Writers;
+        }
+        self.plan.database_locks.insert(id, file);
+        Users::None
     }
 }
 

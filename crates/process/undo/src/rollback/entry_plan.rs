@@ -122,7 +122,8 @@ impl Planner<'_> {
     }
 
     /// Makes the rollback leave the exempt paths alone, which are those named with `--shared` and
-    /// those with a conflict.
+    /// those with a conflict: keeps their directory entries, and the contents of the objects there.
+    /// Call this before `propagate_kept_entries`, which keeps entries for other reasons.
     pub(super) fn keep_exempt_paths(&mut self) {
         if self.exempt_paths.is_empty() {
             return;
@@ -140,8 +141,8 @@ impl Planner<'_> {
             }
         }
 
-        // Keep the contents of the objects at these entries. `kept_entries` identifies them,
-        // because so far its only other members have a `Foreign` occupant.
+        // Keep the contents of the objects at these entries. A kept entry with a `Node` occupant
+        // comes from the loop above, because earlier stages keep only `Foreign` ones.
         for (entry, occupant) in &self.scan.entries {
             if let Occupant::Node(id) = occupant
                 && self.plan.kept_entries.contains(entry)

@@ -36,20 +36,23 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     // `is_contended` means that the running job has noticed changes by another process.
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
 
-    // A file on the job's standard output or error never causes a conflict, and stays if it is
-    // shared. It also stays if it has shrunk, as by the shell's `>` when the job is resumed:
-    // restoring the size would pad it with zeros, so it is refilled from the checkpoint later.
+    // A file on the job's standard output or error never causes a conflict.
+    if node.sharing.is_output && is_shared {
+        return Verdict::Stay;
+    }
+    // Such a file may have shrunk, as by the shell's `>` when the job is resumed. Restoring the
+    // size would pad it with zeros, so it is refilled from the checkpoint later.
     let has_shrunk = old_state.is_some_and(|old| size < old.version.size);
-    if node.sharing.is_output && (is_shared || has_shrunk) {
+    if node.sharing.is_output && has_shrunk {
         return Verdict::Stay;
     }
     // Deleting a lock file would let two processes hold the lock.
     if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) {
         return Verdict::Stay;
     }
-    // A shared log can stay, because the program's repeated appends are dropped. That requires
-    // that the original appends are still in the file, rather than beyond its present end.
+    // A shared log can stay, because the program's repeated appends are dropped.
     let is_append_only_log = node.can_stay_as_log();
+    // That requires the original appends, which another process may have truncated away.
     let has_lost_appends = author == Author::Other && node.appended.overlaps(size..u64::MAX);
     if is_shared && is_append_only_log && !has_lost_appends {
         return Verdict::Stay;

@@ -145,20 +145,32 @@ impl Files {
         files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
 
+        files.protect_before_resuming(&snapshot.catalog, writable, is_job_start)?;
+        Ok(files)
+    }
+
+    /// Protects the files that can change or vanish without an intercepted call, before the program
+    /// runs. `catalog` is the checkpoint's inventory, and the `writable` files are mapped.
+    fn protect_before_resuming(
+        &mut self,
+        catalog: &Catalog,
+        writable: &[&Location],
+        is_job_start: bool,
+    ) -> Result<()> {
         // Link SQLite's write-ahead logs, which a reader may delete while the job is down.
-        files.retain_write_ahead_logs(&snapshot.catalog)?;
+        self.retain_write_ahead_logs(catalog)?;
         if is_job_start {
             // Add the files that are already in `TMPDIR`, so that they move with the job.
-            files.add_staged()?;
+            self.add_staged()?;
         }
-        // Stores to a mapping are not intercepted, so save those files before the program runs.
+        // Stores to a mapping are not intercepted, so save the mapped files now.
         let (no_earlier_backups, no_unchanged_bytes) = (ChangeSet::default(), BTreeMap::new());
-        files.save_mapped(
+        self.save_mapped(
             writable.iter().copied(),
             &no_earlier_backups,
             &no_unchanged_bytes,
         )?;
-        Ok(files)
+        Ok(())
     }
 
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
@@ -343,7 +355,7 @@ fn undo_once(
     if has_changes {
         apply_and_record(context, scan, plan, &mut log)?;
     }
-    // This is true only with `Mutant::LateConflict`.
+    // Without the deliberate bug `Mutant::LateConflict`, `must_stop` has already returned above.
     if must_stop {
         return Err(context.policy.refusal(&conflicts));
     }

@@ -66,19 +66,18 @@ impl AppendedFile<'_> {
         // writers (`is_contended`) and therefore synced each record first.
         let has_host_failed = !self.changes.unrecorded_periods.is_empty();
         let may_lack_records = has_host_failed && !node.sharing.is_contended;
-        let mut may_be_incomplete = false;
-        if may_lack_records && node.sharing.is_output {
+        let is_output = node.sharing.is_output;
+        if may_lack_records && is_output {
             // On standard output or standard error, count everything up to the end as the job's.
             // Other lines follow its unrecorded ones only when the job is started again.
             bytes.insert(first.start..size);
-        } else if may_lack_records {
-            // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the
-            // job has used the file purely as a log.
-            may_be_incomplete = node.access == Access::Appended;
         }
+        // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the job
+        // has used the file purely as a log.
+        let is_ordinary_log = !is_output && node.access == Access::Appended;
         OwnAppends {
             bytes: bytes.within(0..size).collect(),
-            may_be_incomplete,
+            may_be_incomplete: may_lack_records && is_ordinary_log,
         }
     }
 

@@ -280,12 +280,14 @@ impl Scan {
             return Author::Job;
         }
 
-        // Compare the size and times with the logged ones. Even if they point to the job, doubt
-        // remains if the object was only presumed to be the job's (`is_unattributed`), or if its
-        // ctime is unexplained: another process may have written it and reset its mtime.
+        // An unexplained ctime may mean that another process has written the object and reset its
+        // mtime. For a copy, the copying explains it.
         let is_ctime_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
+        // Compare the size and times with the logged ones.
         match self.changes.author(node, found.stat.version) {
-            Author::Job if node.is_unattributed || !is_ctime_explained => Author::Unknown,
+            Author::Job if !is_ctime_explained => Author::Unknown,
+            // The object itself was only presumed to be the job's.
+            Author::Job if node.is_unattributed => Author::Unknown,
             author => author,
         }
     }
@@ -422,15 +424,16 @@ impl Scan {
     ) -> Result<BTreeSet<OsString>> {
         let node = &self.changes[directory];
         let mut names = BTreeSet::from_iter(node.entries.keys().cloned());
-        // The directory must be read if the job has created it, because all of its entries decide
-        // whether it can be deleted, or if a failed host may have lost records of new entries.
+        // A failed host may have lost the records of new entries. These are recognizable only if
+        // the log lists the old names, as hashes.
         let has_host_failed = !self.changes.unrecorded_periods.is_empty();
-        // New entries are recognizable only if the log lists the old names, as hashes.
-        let can_recognize_new_names = node.is_listed();
-        if node.is_new() || (has_host_failed && can_recognize_new_names) {
-            let old_name_hashes = node.claim.as_ref().map(|old_state| &old_state.listing);
+        let may_have_unlogged_names = has_host_failed && node.is_listed();
+        // In a new directory, all entries matter, because they decide whether it can be deleted.
+        if node.is_new() || may_have_unlogged_names {
+            let old_hashes = node.claim.as_ref().map(|old_state| &old_state.listing);
             for name in list(root, location)? {
-                if !old_name_hashes.is_some_and(|hashes| hashes.contains(&hash_name(&name))) {
+                let is_old = old_hashes.is_some_and(|hashes| hashes.contains(&hash_name(&name)));
+                if !is_old {
                     names.insert(name);
                 }
             }
@@ -459,8 +462,8 @@ impl Scan {
             stat = follow_moved_directory(root, location, parent)?.unwrap_or(stat);
         }
 
-        // The log explains a logged object under a name that the job has changed, or under its name
-        // from the checkpoint.
+        // Find the logged object that the entry refers to. The log explains why it is here if the
+        // job has changed this name, or if the object had this name at the checkpoint.
         let recognized = self.recognize(&entry, location, &stat);
         let is_explained_by_log =
             recognized.is_some() && (is_changed_by_job || recognized == object_at_checkpoint);

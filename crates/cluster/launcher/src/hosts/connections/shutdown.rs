@@ -39,13 +39,15 @@ impl Connections {
     /// stop the job only disconnects, and leaves the job running.
     pub(crate) fn shut_down(&mut self, backup: FinalBackup, emit: impl Fn(Instant, Event)) {
         let has_backup = backup == FinalBackup::Expected;
-        let mut unconfirmed_hosts = self.request_stop();
+        // Without `may_stop_job`, this only closes the agents' input, and sends no `Stop`.
+        self.request_stop();
+        let mut unconfirmed_hosts = self.unreachable_job_hosts();
         if !self.may_stop_job && self.config.shell == Shell::Slurm {
             // Leave the srun processes running, because killing them would end the job's steps.
             return;
         }
 
-        // Wait for the agents, and for longer if their page servers write a backup.
+        // Wait until the agents have exited or disconnected. Writing a backup takes longer.
         let timeout = if has_backup {
             STOP_TIMEOUT + BACKUP_GRACE
         } else {
@@ -54,6 +56,7 @@ impl Connections {
         self.await_agents(timeout, &emit);
         unconfirmed_hosts.extend(self.close_links());
         if !self.may_stop_job {
+            // The job is meant to continue, so there is no stop or backup to confirm.
             return;
         }
 
@@ -76,8 +79,8 @@ impl Connections {
     }
 
     /// Asks the agents to stop the job. A launcher that may not stop the job only closes its
-    /// connections. Returns the names of the job's hosts that are unreachable.
-    fn request_stop(&mut self) -> Vec<String> {
+    /// connections.
+    fn request_stop(&mut self) {
         // Without a majority of the hosts, this launcher may be cut off from a healthy job. It then
         // sends `Stop` only to the hosts that are up, because a queued `Stop` could arrive after
         // the partition has healed, and end that job.
@@ -87,7 +90,6 @@ impl Connections {
         let up = self.hosts.iter().filter(|it| it.state == State::Up).count();
         let has_majority = 2 * up > in_job;
 
-        let mut unreachable = Vec::new();
         for host in &mut self.hosts {
             let is_up = host.state == State::Up;
             if self.may_stop_job && (is_up || has_majority) {
@@ -96,8 +98,16 @@ impl Connections {
                 // Dropping the sender closes the connection without stopping the agent.
                 host.requests = None;
             }
+        }
+    }
+
+    /// Returns the names of the job's hosts that are not up, except for the excluded ones.
+    fn unreachable_job_hosts(&self) -> Vec<String> {
+        let job = self.job.as_ref();
+        let mut unreachable = Vec::new();
+        for host in &self.hosts {
             let runs_job = job.is_some_and(|job| job.hosts.contains(&host.name));
-            if runs_job && !is_up && host.state != State::Excluded {
+            if runs_job && !matches!(host.state, State::Up | State::Excluded) {
                 unreachable.push(host.name.clone());
             }
         }

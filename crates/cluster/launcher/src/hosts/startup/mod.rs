@@ -206,38 +206,51 @@ impl Startup<'_, '_> {
         let recipients = self.run.remote.send_all(&Request::Reserve { dir, run });
         let started_at = self.run.remote.clock.now();
 
-        // An agent answers `Reserved` or `InUse`. Before that, it may send `Waiting` with a message
-        // about another run that still holds the directory. Each such message is printed once.
-        let mut reported = BTreeSet::new();
-        let mut is_complete = false;
-        while !is_complete {
+        // The agents' messages about other runs that still hold the directory.
+        let mut wait_messages = BTreeSet::new();
+        loop {
             let waited = self.run.poll(Duration::MAX)? - started_at;
-            for index in &recipients {
-                let answer = &mut self.run.remote.hosts[*index].answer;
-                if matches!(answer, Some(Reply::Reserved)) {
-                    continue;
-                }
-                // A host is awaited while its `answer` is empty, so take a `Waiting` out of it.
-                match answer.take() {
-                    Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
-                    Some(Reply::Waiting(text)) if reported.insert(text.clone()) => {
-                        self.run.view.print(Level::Warnings, text);
-                    }
-                    _ => {}
-                }
+            for &index in &recipients {
+                self.handle_reservation_answer(index, &mut wait_messages)?;
             }
+
             let is_awaited = |index: &usize| self.run.remote.hosts[*index].is_awaited();
             // An agent that waits for another run to release the directory needs more time.
-            let timeout = if reported.is_empty() {
+            let timeout = if wait_messages.is_empty() {
                 ANSWER_TIMEOUT
             } else {
                 ANSWER_TIMEOUT + WAIT_MAX
             };
-            is_complete = !recipients.iter().any(is_awaited) || waited > timeout;
+            if !recipients.iter().any(is_awaited) || waited > timeout {
+                break;
+            }
         }
         self.run
             .remote
             .exclude_unanswered("its agent could not reserve --dir in time");
+        Ok(())
+    }
+
+    /// Handles the latest answer of host number `index` to `Request::Reserve`. Fails if another run
+    /// uses the directory. If the agent is still waiting for the directory, prints its message
+    /// unless it is already in `printed`, and adds it there.
+    fn handle_reservation_answer(
+        &mut self,
+        index: usize,
+        printed: &mut BTreeSet<String>,
+    ) -> Result<()> {
+        // A host is awaited while its `answer` is empty, so only the confirmation may stay there.
+        let answer = &mut self.run.remote.hosts[index].answer;
+        if matches!(answer, Some(Reply::Reserved)) {
+            return Ok(());
+        }
+        match answer.take() {
+            Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
+            Some(Reply::Waiting(text)) if printed.insert(text.clone()) => {
+                self.run.view.print(Level::Warnings, text);
+            }
+            _ => {}
+        }
         Ok(())
     }
 

@@ -4,6 +4,8 @@
 //! A *replica* is a page server's directory with the heap of an earlier run. A *voter* is a page
 //! server that replicates the heap with Raft, and a *shard* is a piece of a checkpoint. A host has
 //! three indices: among the launcher's connections, in the `prepared` list, and in the job.
+//! A *station* is a compute process, and an *unmodified* executable is a program that was not
+//! written for Plurix.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,6 +15,7 @@ use super::{Addresses, Prepared, Startup};
 use crate::error::{Result, bail};
 use crate::event::Level;
 use crate::job::keys::JobKeys;
+use crate::job::mixed_cpus::Cpu;
 use crate::job::stores::Candidate;
 use crate::job::{Job, Server};
 use crate::protocol::Replica;
@@ -47,15 +50,7 @@ impl Startup<'_, '_> {
         job.lease = self.lease_id;
         job.is_resumed = seed.is_some();
         add_voters(&mut job, job_hosts, prepared, &addresses.voters, seed);
-
-        // Give each station its home (its preferred host): round-robin over the entries of the host
-        // list, skipping the hosts that do not participate.
-        let entries = self.run.remote.config.slots.iter();
-        let usable_hosts = entries.filter_map(|connection| position_in_job(job_hosts, *connection));
-        job.homes = usable_hosts
-            .cycle()
-            .take(config.stations as usize)
-            .collect();
+        job.homes = self.assign_homes(job_hosts);
 
         // All hosts share one certificate, which names all their addresses.
         let ips = prepared.iter().flat_map(|it| &it.info.endpoint.addresses);
@@ -65,8 +60,7 @@ impl Startup<'_, '_> {
         // An unmodified executable can later move only to CPUs with all extensions of the one it
         // starts on. So start it on the host from which it can move to the most others.
         if config.is_unmodified && !job.is_resumed {
-            let find = |connection: &usize| prepared.iter().find(|it| it.connection == *connection);
-            let cpus = Vec::from_iter(job_hosts.iter().filter_map(find).map(|it| &it.info.cpu));
+            let cpus = cpus_in_job_order(job_hosts, prepared);
             if let Some(warning) = job.start_on_portable_cpu(&cpus) {
                 self.run.view.warning(warning);
             }
@@ -79,6 +73,17 @@ impl Startup<'_, '_> {
         let candidates = store_candidates(job_hosts, prepared, &addresses.all);
         job.plan_stores(&candidates, server_count);
         Ok(job)
+    }
+
+    /// Returns the *home* (preferred host) of each station, as an index into `job_hosts`. Stations
+    /// are assigned round-robin to the entries of the user's host list, in which a host may occur
+    /// several times. Hosts that do not participate are skipped.
+    fn assign_homes(&self, job_hosts: &[usize]) -> Vec<usize> {
+        // For each entry, the host's index among the connections.
+        let entries = self.run.remote.config.slots.iter();
+        let usable_hosts = entries.filter_map(|connection| position_in_job(job_hosts, *connection));
+        let station_count = self.run.config.stations as usize;
+        usable_hosts.cycle().take(station_count).collect()
     }
 
     /// Chooses the seed: the heap replica of an earlier run from which the job resumes. That is the
@@ -180,6 +185,12 @@ fn store_candidates<'a>(
     let mut candidates = Vec::from_iter(candidates);
     candidates.sort_by_key(|it| it.host);
     candidates
+}
+
+/// Returns the CPU that each of the `job_hosts` has reported in `prepared`.
+fn cpus_in_job_order<'a>(job_hosts: &[usize], prepared: &'a [Prepared]) -> Vec<&'a Cpu> {
+    let find = |connection: &usize| prepared.iter().find(|it| it.connection == *connection);
+    Vec::from_iter(job_hosts.iter().filter_map(find).map(|it| &it.info.cpu))
 }
 
 /// Converts an `index` among the connections to one among the job's hosts, which `job_hosts` lists.

@@ -61,20 +61,22 @@ fn continue_sweep(
             continue;
         };
 
-        // Only an ascending sweep (stride 1, not -1) can have passed the pages below. It must have
-        // requested more than one page, because a single earlier miss is no evidence of a sweep.
-        let has_ascended_several_pages = sweep.stride * i64::from(sweep.window) > 1;
-        if skipped == 0 || has_ascended_several_pages {
-            let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
-            let request = Stream {
-                first: page,
-                stride: sweep.stride,
-                window: sweep.next_window(window_max),
-            };
-            // This replaces the previous request of the sweep, which is found by its end.
-            detector.record_request(sweep_end, EXACT, request);
-            return Some(request);
+        // Only an ascending sweep can have skipped the pages below. It must have requested more
+        // than one page, because a single earlier miss is no evidence of a sweep.
+        let may_have_skipped = sweep.stride > 0 && sweep.window > 1;
+        if skipped > 0 && !may_have_skipped {
+            continue;
         }
+
+        let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
+        let request = Stream {
+            first: page,
+            stride: sweep.stride,
+            window: sweep.next_window(window_max),
+        };
+        // This replaces the previous request of the sweep, which is found by its end.
+        detector.record_request(sweep_end, EXACT, request);
+        return Some(request);
     }
     None
 }

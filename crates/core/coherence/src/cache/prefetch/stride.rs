@@ -12,6 +12,8 @@ use crate::{Access, ByAccess, PAGE_BYTES};
 const TOLERANCE: u64 = 256;
 /// Maximum number of pages that one fault prefetches.
 const DEPTH_MAX: u32 = 32;
+/// Number of addresses that a new stream prefetches.
+const INITIAL_WINDOW: u32 = 2;
 
 /// The recent faults and the streams, for reading and for writing.
 #[derive(Debug, Default)]
@@ -35,28 +37,27 @@ impl Strides {
 
         // Strides of up to about a page are left to the sequential prefetcher.
         let longest_ignored_stride = PAGE_BYTES + TOLERANCE;
-        let (stride, window) = if let Some((known, _)) = detector.stream(address, SAME_PAGE) {
-            (known.stride, known.next_window(DEPTH_MAX))
-        } else if let Some(stride) = detector.stride(address, TOLERANCE, longest_ignored_stride) {
-            // A new stream begins with two addresses.
-            (stride, 2)
+        let pattern = if let Some((known, _was_continued)) = detector.stream(address, SAME_PAGE) {
+            Some((known.stride, known.next_window(DEPTH_MAX)))
         } else {
-            // There is no pattern, so nothing is prefetched.
-            (0, 0)
-        };
-        let request = Stream {
-            first: address + stride,
-            stride,
-            window,
+            let new_stride = detector.stride(address, TOLERANCE, longest_ignored_stride);
+            new_stride.map(|stride| (stride, INITIAL_WINDOW))
         };
 
-        if request.window == 0 {
-            // Only the faults outside all streams are kept as candidates for a new stride.
-            detector.record_miss(address);
-        } else {
+        let request = if let Some((stride, window)) = pattern {
+            let stream = Stream {
+                first: address + stride,
+                stride,
+                window,
+            };
             // This replaces the stream that the fault has continued, or else adds a stream.
-            detector.record_request(address, SAME_PAGE, request);
-        }
+            detector.record_request(address, SAME_PAGE, stream);
+            stream
+        } else {
+            // Prefetch nothing, but keep the fault as a candidate for a new stride.
+            detector.record_miss(address);
+            Stream::default()
+        };
 
         // A descending stream can reach negative addresses, which are dropped.
         request.positions().filter_map(|it| u64::try_from(it).ok())

@@ -78,25 +78,28 @@ impl Context {
         // One bit for each component in use. Bits 0 and 1 are x87 and SSE, which were just copied.
         let mut bitmap = 0b11_u64;
         for (index, bytes) in &self.components {
-            let component = HOST_LAYOUT
-                .component(*index)
-                .and_then(|it| area.get_mut(it));
-            match component.filter(|it| it.len() == bytes.len()) {
-                Some(component) => component.copy_from_slice(bytes),
-                // This CPU lacks the component. It can be dropped if it is the protection key
-                // register, which holds only access rights that such a CPU cannot enforce, or if it
-                // is all zeros: a CPU may report a component as in use with its initial value.
-                None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,
-                None => {
-                    return Err(Error::Incompatible(format!(
-                        "the CPU lacks registers that the program uses (XSAVE component {index}); \
-                         use a host with the same or a newer CPU"
-                    )));
-                }
+            // The component's place in the area, if this CPU has it with the same size.
+            let range = HOST_LAYOUT.component(*index);
+            let destination = range.and_then(|it| area.get_mut(it));
+            if let Some(destination) = destination.filter(|it| it.len() == bytes.len()) {
+                destination.copy_from_slice(bytes);
+                bitmap |= 1 << index;
+            } else if !can_drop_component(*index, bytes) {
+                return Err(Error::Incompatible(format!(
+                    "the CPU lacks registers that the program uses (XSAVE component {index}); use \
+                     a host with the same or a newer CPU"
+                )));
             }
-            bitmap |= 1 << index;
         }
         area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
         Ok(area)
     }
+}
+
+/// Returns whether a thread can continue on a CPU that lacks the XSAVE component `index`, whose
+/// saved contents are `bytes`.
+fn can_drop_component(index: u32, bytes: &[u8]) -> bool {
+    // The protection key register holds only access rights that such a CPU cannot enforce. Zeros
+    // are a component's initial value, with which a CPU may still report it as in use.
+    index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0)
 }

@@ -31,17 +31,21 @@ impl CpuFeatures {
     /// omits the flags that user programs do not depend on. The set is empty if the file is
     /// unreadable.
     fn read() -> Self {
+        let Ok(file) = std::fs::File::open("/proc/cpuinfo") else {
+            return Self::default();
+        };
+
         // Read only the first CPU's entry. The whole file takes milliseconds on a large machine.
-        let file = std::fs::File::open("/proc/cpuinfo").map(std::io::BufReader::new);
-        let lines = file.map(|it| it.lines().map_while(Result::ok));
-        let mut lines = lines.into_iter().flatten();
-        let flags = lines.find(|line| line.starts_with("flags"));
+        let mut lines = std::io::BufReader::new(file).lines().map_while(Result::ok);
+        let Some(flags_line) = lines.find(|line| line.starts_with("flags")) else {
+            return Self::default();
+        };
 
         // `EXTENSIONS` lists prefixes. `xsave` must match exactly, because as a prefix it would
         // also select variants such as the privileged `xsaves`.
         let is_extension =
             |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
-        let flags = flags.iter().flat_map(|line| line.split(' '));
+        let flags = flags_line.split(' ');
         Self(flags.filter(is_extension).map(str::to_owned).collect())
     }
 

@@ -66,25 +66,19 @@ impl SpinLoop {
 
         // A loop around `address` ends with a later jump back to `address` or before it. Search for
         // such jumps up to the next call or return. Other instructions have a branch target of 0.
-        let mut jumps = decode(bytes_from(address), address)
+        let mut jumps_back = decode(bytes_from(address), address)
             .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
             .filter(|it| (start..=address).contains(&it.near_branch_target()));
-        jumps.find_map(|jump| {
-            let head = jump.near_branch_target();
-            let body = decode(bytes_from(head), head).take_while(|it| it.ip() <= jump.ip());
-            let body = Vec::from_iter(body);
-            // x86 instructions vary in length. If decoding from the loop's head does not arrive
-            // exactly at the jump, the bytes were misread.
-            let is_aligned = body.last().is_some_and(|it| it.ip() == jump.ip());
-            if !is_aligned || !only_polls(&body, &jump) {
-                return None;
-            }
+        let (body, jump) = jumps_back.find_map(|jump| {
+            let body = spin_loop_body(bytes_from(jump.near_branch_target()), &jump)?;
+            Some((body, jump))
+        })?;
 
-            // Choose the instruction that the patch will overwrite with a jump, if any is suitable.
-            let replaceable = body.iter().find(|it| is_replaceable(it, &body, &jump));
-            let site = replaceable.map(|it| Site::new(bytes_from(it.ip()), it.ip()));
-            Some(Self { site })
-        })
+        // Choose the instruction that the patch will overwrite with a jump (the *site*). A loop
+        // without a suitable one is still returned, but cannot be patched.
+        let replaceable = body.iter().find(|it| is_replaceable(it, &body, &jump));
+        let site = replaceable.map(|it| Site::new(bytes_from(it.ip()), it.ip()));
+        Some(Self { site })
     }
 
     /// Returns the address of the instruction to replace, if the loop has one.
@@ -176,56 +170,79 @@ fn is_fence(instruction: &Instruction) -> bool {
         && instruction.try_immediate(1).is_ok_and(|it| it == 0)
 }
 
+/// Decodes the loop that ends with the backward `jump`, and returns its instructions if it is a
+/// spin loop. `bytes` is the machine code from the loop's head, which is the jump's target, on.
+fn spin_loop_body(bytes: &[u8], jump: &Instruction) -> Option<Vec<Instruction>> {
+    let head = jump.near_branch_target();
+    let body = Vec::from_iter(decode(bytes, head).take_while(|it| it.ip() <= jump.ip()));
+
+    // x86 instructions vary in length. If decoding from the loop's head does not arrive exactly at
+    // the jump, the bytes were misread.
+    let is_aligned = body.last().is_some_and(|it| it.ip() == jump.ip());
+    (is_aligned && only_polls(&body, jump)).then_some(body)
+}
+
 /// Returns whether a loop is a spin loop, which only another thread can end. `body` are its
 /// instructions, and `jump` is the final branch back to its head.
 ///
 /// Such a loop reads memory, never writes it, and carries no register value from one iteration to
 /// the next, as a counter would. All iterations are then identical until the memory changes.
 fn only_polls(body: &[Instruction], jump: &Instruction) -> bool {
-    let is_read = |access| matches!(access, OpAccess::Read | OpAccess::CondRead);
+    // Calls, returns and unconditional jumps out of the loop disqualify it.
+    let loop_range = jump.near_branch_target()..=jump.ip();
+    let can_continue_loop = |instruction: &Instruction| match instruction.flow_control() {
+        FlowControl::Next | FlowControl::ConditionalBranch => true,
+        FlowControl::UnconditionalBranch => loop_range.contains(&instruction.near_branch_target()),
+        _ => false,
+    };
+    body.iter().all(can_continue_loop) && only_reads_memory(body) && !carries_register_value(body)
+}
+
+/// Returns whether the instructions in `body` read memory at least once, and never write it.
+fn only_reads_memory(body: &[Instruction]) -> bool {
     let mut factory = InstructionInfoFactory::new();
-    let mut reads_memory = false;
+    let mut has_read = false;
+
+    // A fence may be encoded as a write that changes nothing, so ignore its accesses.
+    for instruction in body.iter().filter(|it| !is_fence(it)) {
+        for used in factory.info(instruction).used_memory() {
+            if !is_read_only(used.access()) {
+                return false;
+            }
+            has_read = true;
+        }
+    }
+    has_read
+}
+
+/// Returns whether the loop with the instructions `body` passes a register's value from one
+/// iteration to the next, as a counter does. Such a register is first read and then written.
+fn carries_register_value(body: &[Instruction]) -> bool {
+    let mut factory = InstructionInfoFactory::new();
     let mut read_before_written = BTreeSet::new();
     let mut written = BTreeSet::new();
     for instruction in body {
-        // Calls, returns and unconditional jumps out of the loop disqualify it.
-        let can_continue_loop = match instruction.flow_control() {
-            FlowControl::Next | FlowControl::ConditionalBranch => true,
-            FlowControl::UnconditionalBranch => {
-                (jump.near_branch_target()..=jump.ip()).contains(&instruction.near_branch_target())
-            }
-            _ => false,
-        };
-        if !can_continue_loop {
-            return false;
-        }
+        let used_registers = factory.info(instruction).used_registers();
 
-        let info = factory.info(instruction);
-        // A fence may be encoded as a write that changes nothing, so ignore its accesses.
-        if !is_fence(instruction) {
-            if !info.used_memory().iter().all(|it| is_read(it.access())) {
-                return false;
-            }
-            reads_memory |= !info.used_memory().is_empty();
-        }
-
-        // Track the registers, with `eax` counted as `rax`. An instruction reads before it writes,
-        // and any access but an unconditional write depends on the register's old value.
-        for used in info.used_registers() {
+        // An instruction reads before it writes. Any access but an unconditional write depends on
+        // the register's old value. `full_register` counts `eax` as `rax`.
+        for used in used_registers {
             let register = used.register().full_register();
             if used.access() != OpAccess::Write && !written.contains(&register) {
                 read_before_written.insert(register);
             }
         }
-        let writes = info
-            .used_registers()
-            .iter()
-            .filter(|it| !is_read(it.access()));
-        written.extend(writes.map(|it| it.register().full_register()));
+        for used in used_registers {
+            if !is_read_only(used.access()) {
+                written.insert(used.register().full_register());
+            }
+        }
     }
-    // A register in both sets gets its value from the previous iteration.
-    let carries_value = !read_before_written.is_disjoint(&written);
-    reads_memory && !carries_value
+    !read_before_written.is_disjoint(&written)
+}
+
+fn is_read_only(access: OpAccess) -> bool {
+    matches!(access, OpAccess::Read | OpAccess::CondRead)
 }
 
 #[cfg(test)]

@@ -177,25 +177,29 @@ impl Home {
         tree.hide_interruption(self.deputy(tid))?;
         tree.tasks.get(tid).is_paused = true;
 
-        let call_stage = self.calls.by_tid.get(&tid).map(Delegation::stage);
-        let may_park = match call_stage {
-            // `on_call_interrupted` returns `true` if the call has ended. Otherwise, it postpones
-            // the call or resumes the deputy.
-            Some(Stage::Executing { .. }) => self.on_call_interrupted(tree, tid)?,
-            // The call is about to start, which requires a stopped deputy.
-            Some(Stage::Waiting { .. }) => false,
+        match self.calls.by_tid.get(&tid).map(Delegation::stage) {
+            Some(Stage::Executing { .. }) => {
+                // If the call has not ended, this postpones it or resumes the deputy.
+                let has_call_ended = self.on_call_interrupted(tree, tid)?;
+                if !has_call_ended {
+                    return Ok(());
+                }
+            }
+            // The call is about to start, which requires that the deputy stays stopped.
+            Some(Stage::Waiting { .. }) => return Ok(()),
             // The call waits for pages or for answers from the nodes, and not for the deputy.
-            Some(Stage::Pinning | Stage::Updating { .. }) => true,
+            Some(Stage::Pinning | Stage::Updating { .. }) => {}
             None => {
                 // Use the idle deputy to `madvise` away the pages that have moved to the nodes.
                 if self.should_free_pages() {
                     let mut batch = self.memory.take_madvise_calls(&self.cache);
                     tree.events.run(self.deputy(tid), &mut batch)?;
                 }
-                true
             }
-        };
-        if may_park && self.phase != Phase::Pausing {
+        }
+
+        // No call needs the deputy now.
+        if self.phase != Phase::Pausing {
             self.park(tree, tid)?;
         }
         Ok(())

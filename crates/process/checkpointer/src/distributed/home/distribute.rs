@@ -81,20 +81,22 @@ impl Home {
                 "has far more threads than its stations have cores",
             ))
         } else {
+            // This pauses the job and sets up the nodes. It returns whether there are remote ones.
             self.prepare_nodes(tree, host, pid)
         };
         match prepared {
-            // The nodes are ready, so start the threads on them.
+            // `self.resume` starts the threads on the nodes, whereas `tree.resume` does so here.
             Ok(true) => self.resume(tree),
             // No remote node is left, and the job has not been paused.
             Ok(false) => Ok(()),
+            // The process has too many threads, or `prepare_nodes` has found another obstacle.
             Err(Error::Unsupported(reason)) => {
                 let text = format!("the program runs on one station while it {reason}");
                 self.warn(host, text);
                 self.schedule.retry_at = now() + OBSTACLE_PERIOD;
                 tree.resume()
             }
-            // The process has exited while the others were being stopped.
+            // The process has exited before its distribution began, so resume the rest of the job.
             Err(Error::Gone) if self.phase == Phase::Local => tree.resume(),
             Err(error) => Err(error),
         }
@@ -162,10 +164,10 @@ impl Home {
     fn start_threads(&mut self, tree: &mut ProcessTree) -> Result<()> {
         let contexts = read_contexts(tree, self.memory.pid)?;
 
-        // The program's OpenMP team, which is empty if it has none.
+        // The program's OpenMP threads (its *team*), which is empty if it has none.
         let mut team = Team::read(self.memory.pid);
 
-        // Forget the default nodes of the threads that have exited.
+        // `placement` remembers a default node for each thread. Forget those that have exited.
         let still_exists = |tid: Pid| tree.tasks.by_id.contains_key(&tid);
         self.placement.retain(still_exists);
 
@@ -175,7 +177,8 @@ impl Home {
         // Serve the nodes' requests for the process's pages again, if a checkpoint stopped that.
         self.cache.thaw();
 
-        // The members of the team are placed by their number in it.
+        // The members of the team are placed by their OpenMP thread number, which is the index into
+        // both `members` and `team_nodes`.
         let members = team.threads();
         let team_nodes = place_team(members.len(), self.peers.len());
 

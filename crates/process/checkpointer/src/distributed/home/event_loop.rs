@@ -330,16 +330,18 @@ impl Home {
     fn on_message(&mut self, tree: &mut ProcessTree, node: NodeId, message: ToHome) -> Result<()> {
         let peer = &mut self.peers[usize::from(node)];
         match message {
+            // When a distribution of the threads ends, the home asks each node to discard its
+            // state, and the node confirms with `Cleared`.
             ToHome::Cleared => peer.unconfirmed_clears -= 1,
-            // The node has not yet confirmed that it has discarded its state, so the message is
-            // left over from an earlier distribution of the threads.
+            // Any message before that confirmation is left over from the ended distribution.
             _ if peer.unconfirmed_clears > 0 => {}
+            // A message of the protocols that keep pages and futexes coherent.
             ToHome::Peer(envelope) => self.on_envelope(node, envelope)?,
             ToHome::Unreachable(reason) => {
                 let text = format!("{} cannot reach another station: {reason}", peer.name);
                 return Err(Error::NodeLost(text));
             }
-            // This flag makes the event loop stop the threads and place them again.
+            // The set of OpenMP threads has changed, so the event loop must place them again.
             ToHome::TeamChanged => self.needs_new_placement = true,
             ToHome::SerialCost(cost) => {
                 // OpenMP's primary thread fetches much data in serial code. It may be faster to
@@ -375,7 +377,9 @@ impl Home {
                 self.threads.entry(tid).and_modify(|it| it.result = None);
                 self.calls.by_tid.insert(tid, Delegation::new(*call));
             }
+            // A thread has done something that works only on one host.
             ToHome::Gather(reason) => self.request_gather(Some(reason)),
+            // An instruction of a thread has raised a signal, such as SIGSEGV.
             ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
             // The node has stopped its threads as requested. It returns their registers, its copy
             // of the OpenMP team's state, and its futex wake-ups, which may still be in transit.
@@ -393,6 +397,7 @@ impl Home {
                 }
                 self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
             }
+            // The node's periodic statistics.
             ToHome::Report(report) => self.on_report(tree, node, *report)?,
             // The node answers a request for the page faults that it has recorded.
             ToHome::Profile(pages) => {

@@ -70,29 +70,38 @@ impl Home {
             return Ok(());
         }
 
-        let (warning, is_forced_by_program) = match self.stop_reason.take() {
-            // A warning names what the program has done that works only on one host. A gather
-            // without one is not counted as forced: it is usually for speed, or to add a node.
-            Some(StopReason::Gather(warning)) => {
-                let is_forced = warning.is_some();
-                (warning, is_forced)
+        match self.stop_reason.take() {
+            // The home has decided on the gather, usually for speed or to add a node.
+            Some(StopReason::Gather(None)) => self.gather_and_warn(tree, host, None)?,
+            // The program has done something that works only on one host.
+            Some(StopReason::Gather(Some(action))) => {
+                self.gather_for_program(tree, host, Some(action))?;
             }
-            // `None` cannot occur, because a stop is due. Most signals need no gather.
+            // A stop is due, so the reason is a signal. Most signals need no gather.
             Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
                 Handling::Done => return Ok(()),
-                Handling::NeedsGather => (None, true),
+                Handling::NeedsGather => self.gather_for_program(tree, host, None)?,
             },
-        };
-        self.gather_and_warn(tree, host, warning)?;
-        if is_forced_by_program {
-            // If page accesses are being recorded, those that follow on this host will be missing.
-            Record::mark_gap()?;
         }
 
         // Keep the threads here for a multiple of the time that the gather has taken, and discard
         // the state of the distribution.
         self.schedule.on_gathered(now() - start);
         self.clear(tree)
+    }
+
+    /// Performs a gather that the program has forced, with a signal or with the `action` that is
+    /// shown to the user. If page accesses are being recorded, marks the recording as incomplete,
+    /// because the accesses that follow on this host will be missing.
+    fn gather_for_program(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        action: Option<String>,
+    ) -> Result<()> {
+        self.gather_and_warn(tree, host, action)?;
+        Record::mark_gap()?;
+        Ok(())
     }
 
     /// Moves the paused threads and all pages to this host, or fails if the pages do not fit.

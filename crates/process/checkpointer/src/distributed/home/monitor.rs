@@ -238,20 +238,16 @@ impl Home {
             return Ok(());
         }
 
-        // Reports interrupt the threads, so they are frequent only while they can lead to a gather.
         let may_gather = !self.options.always_distributes && self.fits_at_home();
-        let period = if may_gather {
-            self.monitor.balance.report_period()
-        } else {
-            REPORT_PERIOD_MAX
-        };
-        if period != self.monitor.report_period {
-            self.monitor.set_report_period(&mut self.peers, period)?;
+        self.adapt_report_period(may_gather)?;
+        if !may_gather {
+            self.monitor.discard_window(&self.peers);
+            return Ok(());
         }
 
         // The estimate is too optimistic about this host during a checkpoint, which would slow it
         // down too, and if threads would spin here without yielding.
-        if !may_gather || self.snapshot.is_active() || self.would_spin_at_home() {
+        if self.snapshot.is_active() || self.would_spin_at_home() {
             self.monitor.discard_window(&self.peers);
             return Ok(());
         }
@@ -268,6 +264,20 @@ impl Home {
                         they run there while that lasts; use --profile to see which data they \
                         share, or --always-distribute to leave them on all stations";
             self.warn(host, text.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Sets how often the nodes send their reports. Reports interrupt the threads, so they are
+    /// frequent only while they can lead to a gather (`may_gather`).
+    fn adapt_report_period(&mut self, may_gather: bool) -> Result<()> {
+        let period = if may_gather {
+            self.monitor.balance.report_period()
+        } else {
+            REPORT_PERIOD_MAX
+        };
+        if period != self.monitor.report_period {
+            self.monitor.set_report_period(&mut self.peers, period)?;
         }
         Ok(())
     }

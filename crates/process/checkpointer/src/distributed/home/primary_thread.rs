@@ -60,21 +60,27 @@ impl Primary {
         }
         self.reports.clear();
 
-        // A thread that still mostly waits (`is_stalled`) after a move needs the pages of several
-        // nodes. Each such failure raises the threshold for leaving the home again.
-        let has_move_failed = self.moves > 0 && cost.is_stalled;
-        let target = if has_move_failed {
+        // `self.node` is where the thread runs now.
+        let target = self.choose_target(cost.node, cost.is_stalled);
+        self.target = (target != self.node).then_some(target);
+        self.target.is_some()
+    }
+
+    /// Returns the node on which the primary thread should continue, and counts that move. It is
+    /// `data_node`, from which the thread fetches much data, unless an earlier move has failed.
+    ///
+    /// A move has failed if the thread still mostly waits (`is_stalled`), because it then needs the
+    /// pages of several nodes. It returns to the home, and needs more reports to leave again.
+    fn choose_target(&mut self, data_node: NodeId, is_stalled: bool) -> NodeId {
+        let has_move_failed = self.moves > 0 && is_stalled;
+        if has_move_failed {
             self.failures += 1;
             self.moves = 0;
             HOME_NODE
         } else {
             self.moves += 1;
-            cost.node
-        };
-
-        // `self.node` is where the thread runs now.
-        self.target = (target != self.node).then_some(target);
-        self.target.is_some()
+            data_node
+        }
     }
 
     /// Returns the node that has run the thread until the threads stopped. A planned move takes

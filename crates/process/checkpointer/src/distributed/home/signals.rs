@@ -107,24 +107,33 @@ impl Pending {
     /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
     ///
     /// A signal with a handler is normally delivered in place. Any other leads to a gather if the
-    /// pages fit at home. The first matching arm decides.
+    /// pages fit at home.
     fn classify(self, conditions: Conditions) -> Delivery {
+        // Each delivery in place stops all nodes, which is too slow for frequent signals.
+        let has_handler = self.disposition == Disposition::Handled;
+        if has_handler && conditions.is_frequent && conditions.fits_at_home {
+            return Delivery::GatherWhileFrequent;
+        }
+
+        // A blocked signal has arrived during a call such as `sigsuspend`, which unblocks it only
+        // for its own duration. Delivery in place uses the thread's normal mask, so it cannot work.
+        if self.is_blocked {
+            return Delivery::Gather;
+        }
+
+        // The default action may be a core dump, which needs all memory.
+        if !has_handler && conditions.fits_at_home {
+            return Delivery::Gather;
+        }
+
         match self.disposition {
-            // Each delivery in place stops all nodes, which is too slow for frequent signals.
-            Disposition::Handled if conditions.fits_at_home && conditions.is_frequent => {
-                Delivery::GatherWhileFrequent
-            }
-            // A call such as `sigsuspend` has unblocked the signal only for its own duration.
-            // Delivery in place uses the thread's normal mask, which blocks it.
-            _ if self.is_blocked => Delivery::Gather,
-            Disposition::Handled => Delivery::InPlace,
-            // The default action may be a core dump, which needs all memory.
-            _ if conditions.fits_at_home => Delivery::Gather,
             // The process could be stopped only at home, where it does not fit.
             Disposition::Stops => Delivery::Discard,
-            // A gather is impossible, and the kernel can ignore the signal or kill the process
-            // without the pages.
-            Disposition::Ignored | Disposition::Terminates => Delivery::InPlace,
+            // The kernel can enter a handler, ignore the signal or kill the process while the pages
+            // are on the nodes.
+            Disposition::Handled | Disposition::Ignored | Disposition::Terminates => {
+                Delivery::InPlace
+            }
         }
     }
 }

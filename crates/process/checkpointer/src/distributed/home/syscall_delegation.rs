@@ -256,12 +256,11 @@ impl Home {
         let now = now();
         let delegation = &self.calls.by_tid[&tid];
         let may_start = self.may_start(&delegation.call);
-        let is_pinned = delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin));
-        let delays_node = delegation
-            .pin
-            .is_some_and(|pin| self.cache.is_pin_contended(pin));
-        let have_nodes_mapped = self.unconfirmed_maps == 0;
+        let pin = delegation.pin;
+        let has_all_pages = pin.is_none_or(|it| self.cache.is_pinned(it));
+        let is_node_waiting = pin.is_some_and(|it| self.cache.is_pin_contended(it));
 
+        // `may_start` is false while the threads are being stopped, or are about to be.
         match delegation.stage() {
             Stage::Waiting { until } if now < until => return Ok(Some(until)),
             Stage::Waiting { .. } if may_start => {
@@ -273,8 +272,8 @@ impl Home {
             // The threads are being stopped, so the call must not retain pages.
             Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
             // The pages have arrived. This executes the call, or finds further buffers.
-            Stage::Pinning if is_pinned => self.prepare_call(tree, tid)?,
-            Stage::Executing { since } if delays_node => {
+            Stage::Pinning if has_all_pages => self.prepare_call(tree, tid)?,
+            Stage::Executing { since } if is_node_waiting => {
                 // A node needs one of the call's pages. A call that runs this long probably blocks,
                 // so it is interrupted, which releases the pages until it is restarted.
                 if now < since + BLOCKING_AFTER {
@@ -282,8 +281,9 @@ impl Home {
                 }
                 self.deputies.try_to_stop(tree, tid)?;
             }
-            // Here, the pin has removed the nodes' outdated copies of the remapped pages.
-            Stage::Updating { result } if is_pinned && have_nodes_mapped => {
+            // The pin has taken the remapped pages from the nodes, and all nodes have confirmed the
+            // new mappings.
+            Stage::Updating { result } if has_all_pages && self.unconfirmed_maps == 0 => {
                 self.finish_call(tid, result)?;
             }
             // The call is still waiting for its deputy or for the nodes.

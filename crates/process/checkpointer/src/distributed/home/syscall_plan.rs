@@ -183,6 +183,23 @@ fn read<T: FromBytes + IntoBytes>(memory: Option<Tracee>, address: u64) -> Optio
     memory?.read(address).ok()
 }
 
+/// Returns the memory of a call such as `readv`: the `array` of `count` iovecs, and the buffers
+/// that they point to, which the kernel `reads` or `writes` according to `access`. Those buffers
+/// are known only if `memory` is given.
+fn iovec_buffers(
+    memory: Option<Tracee>,
+    array: u64,
+    count: u64,
+    access: fn(u64, u64) -> Buffer,
+) -> Vec<Buffer> {
+    let entries = (0..count.min(IOVECS_MAX))
+        .filter_map(|index| read(memory, array.wrapping_add(IOVEC * index)));
+    let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
+    std::iter::once(reads(array, count.saturating_mul(IOVEC)))
+        .chain(buffers)
+        .collect()
+}
+
 /// Returns the memory that a system call on files or descriptors reads and writes, which must be
 /// fetched from the nodes before the call is executed for a distributed thread. Returns `None` for
 /// a call that is not listed.
@@ -195,16 +212,6 @@ fn file_buffers(
     memory: Option<Tracee>,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, e, _] = arguments;
-
-    // An array of `c` iovecs at `b`, and the buffers that they point to.
-    let vector = |access: fn(u64, u64) -> Buffer| {
-        let entries =
-            (0..c.min(IOVECS_MAX)).filter_map(|index| read(memory, b.wrapping_add(IOVEC * index)));
-        let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
-        std::iter::once(reads(b, c.saturating_mul(IOVEC)))
-            .chain(buffers)
-            .collect()
-    };
     Some(match number {
         SYS_close | SYS_close_range | SYS_lseek | SYS_dup | SYS_dup3 | SYS_fsync
         | SYS_fdatasync | SYS_ftruncate | SYS_fallocate | SYS_fadvise64 | SYS_flock
@@ -213,8 +220,8 @@ fn file_buffers(
         }
         SYS_read | SYS_pread64 | SYS_getdents64 => vec![writes(b, c)],
         SYS_write | SYS_pwrite64 => vec![reads(b, c)],
-        SYS_readv | SYS_preadv | SYS_preadv2 => vector(writes),
-        SYS_writev | SYS_pwritev | SYS_pwritev2 => vector(reads),
+        SYS_readv | SYS_preadv | SYS_preadv2 => iovec_buffers(memory, b, c, writes),
+        SYS_writev | SYS_pwritev | SYS_pwritev2 => iovec_buffers(memory, b, c, reads),
         SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
         SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat
         | SYS_fchownat => vec![reads(b, PATH)],

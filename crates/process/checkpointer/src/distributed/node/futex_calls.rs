@@ -93,16 +93,17 @@ impl Node {
         let [address, operation, value, _, _, bitset_argument] = arguments;
         let command = command_of(operation);
 
+        // This is no Linux operation. The preloaded library uses it to wait at a barrier.
+        if command == FUTEX_BARRIER {
+            let thread_count = value as u32 as usize;
+            self.futexes.arrive(thread, address, thread_count, now());
+            return Ok(Step::Wait);
+        }
+
         // An operation without a bitset matches all waiters.
         let bitset = match command {
             FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset_argument as u32,
-            // This is no Linux operation. The preloaded library uses it to wait at a barrier.
-            FUTEX_BARRIER => {
-                let thread_count = value as u32 as usize;
-                self.futexes.arrive(thread, address, thread_count, now());
-                return Ok(Step::Wait);
-            }
             _ => return Ok(Step::Unsupported),
         };
 

@@ -248,12 +248,13 @@ impl Node {
         }
         self.send_cache_messages();
 
-        // Examining the faults in `possible_spin_faults`, which empties that list, is slow and must
-        // not delay messages. If any are queued, ask to be called again as soon as they are sent.
+        // Check whether recent faults came from spin loops. That is slow and must not delay queued
+        // messages, so it may be postponed to a call immediately after they are sent.
         if self.messages.is_empty() {
             self.examine_possible_spin_faults();
             self.send_cache_messages();
         }
+        // An examination empties the list.
         let is_examination_postponed = !self.possible_spin_faults.is_empty();
         if is_examination_postponed {
             return Ok(Some(now));

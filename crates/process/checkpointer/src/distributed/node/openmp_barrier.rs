@@ -98,21 +98,19 @@ impl Node {
             }
         }
 
+        let own_index = nodes.iter().position(|node| *node == self.id);
         let spans_several_nodes = nodes.len() > 1;
-        match nodes.iter().position(|node| *node == self.id) {
-            Some(index) if spans_several_nodes => {
-                let is_here = |id: &usize| placement[*id] == self.id;
-                let threads = Vec::from_iter((0..placement.len()).filter(is_here));
-                let completed_barriers = team.released();
-                self.join_barrier(&nodes, index, threads, completed_barriers)
-            }
-            _ => {
-                // This node takes part in no barrier among nodes. With `None`, the cache serves
-                // requests without waiting for an arrival.
-                self.cache.set_arrived(None);
-                Ok(())
-            }
+        if spans_several_nodes && let Some(index) = own_index {
+            let is_here = |id: &usize| placement[*id] == self.id;
+            let threads = Vec::from_iter((0..placement.len()).filter(is_here));
+            let completed_barriers = team.released();
+            return self.join_barrier(&nodes, index, threads, completed_barriers);
         }
+
+        // This node has all of the team's threads or none, so it never arrives at a barrier among
+        // nodes. With `None`, the cache serves requests without waiting for an arrival.
+        self.cache.set_arrived(None);
+        Ok(())
     }
 
     /// Sets up this node, which is `nodes[index]`, as a member of the OpenMP barrier among those

@@ -27,6 +27,17 @@ fn killed() -> Error {
     Error::NodeLost("its threads were killed".to_owned())
 }
 
+/// Returns `Stop::Interrupted` if thread `tid` has stopped for a signal that another process has
+/// sent, and otherwise `stop`. That drops the signal, because the program receives signals at home.
+fn ignore_sent_signal(tid: Pid, stop: Stop) -> Stop {
+    let Some(info) = sent_signal(tid, stop) else {
+        return stop;
+    };
+    // This forwards a request to terminate the job to this process's parent.
+    sys::termination_signals::intercept(&info);
+    Stop::Interrupted
+}
+
 /// Returns the signal for which thread `tid` has stopped, if a process has sent it.
 fn sent_signal(tid: Pid, stop: Stop) -> Option<SignalInfo> {
     let Stop::Signal(_) = stop else {
@@ -98,14 +109,7 @@ impl Node {
             stop = events.leave_handler(tid, stop);
         }
 
-        // The program receives its signals at home. Drop one that another process has sent here, by
-        // treating the stop as an interrupt. `intercept` forwards a request to terminate the job to
-        // this process's parent.
-        if let Some(info) = sent_signal(tid, stop) {
-            sys::termination_signals::intercept(&info);
-            stop = Stop::Interrupted;
-        }
-
+        stop = ignore_sent_signal(tid, stop);
         self.record_stop(tid, stop)?;
         match stop {
             Stop::Syscall => {
@@ -131,27 +135,29 @@ impl Node {
     /// serves as a sample of whether the thread is in a spin loop.
     fn record_stop(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
-        let mut is_spinning = false;
-        let mut is_periodic_sample = false;
-        if stop == Stop::Interrupted {
+
+        // The new value of the thread's `is_spinning` flag, or `None` to keep the old one.
+        let new_is_spinning = if stop == Stop::Interrupted {
             // This compares with the previous registers, so it must precede storing the new ones.
-            is_spinning = self.is_spin_loop(tid, registers);
+            let is_spinning = self.is_spin_loop(tid, registers);
 
             // `count_sample` counts only a periodic sample, and returns whether this is one.
             let spins_at = is_spinning.then_some(registers.instruction_pointer());
-            is_periodic_sample =
+            let is_periodic =
                 self.sampler
                     .count_sample(&mut self.usage, &self.shadow, tid, spins_at);
-        }
+
+            // The flag makes the cache give up pages sooner. A periodic sample must only measure.
+            if is_periodic { None } else { Some(is_spinning) }
+        } else {
+            Some(false)
+        };
 
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
         thread.registers = registers;
         thread.stopped_at = self.accounted_at;
-
-        // `is_spinning` makes the cache give up pages sooner. A periodic sample only measures, and
-        // must not have that effect.
-        if !is_periodic_sample {
+        if let Some(is_spinning) = new_is_spinning {
             thread.is_spinning = is_spinning;
         }
         Ok(())

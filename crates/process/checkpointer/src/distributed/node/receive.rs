@@ -230,20 +230,27 @@ impl Node {
     /// stop. Barrier and futex messages apply only to their own round. Page messages stay valid in
     /// later rounds, until the node is cleared. Outdated messages are dropped.
     fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
-        match envelope.body {
+        if envelope.round > self.round {
             // The sender is ahead, so the message waits for `begin_round`.
-            _ if envelope.round > self.round => self.early_messages.push(envelope),
-            Body::Pages(message) if envelope.round > self.cleared_round => {
+            self.early_messages.push(envelope);
+            return Ok(());
+        }
+
+        let is_current_round = envelope.round == self.round;
+        let is_since_clearing = envelope.round > self.cleared_round;
+        match envelope.body {
+            Body::Pages(message) if is_since_clearing => {
                 self.on_pages(envelope.sender, message)?;
             }
-            Body::Barrier { phase, region } if envelope.round == self.round => {
+            Body::Barrier { phase, region } if is_current_round => {
                 self.on_barrier_message(envelope.sender, phase, &region);
             }
-            Body::Futex(message) if envelope.round == self.round => {
+            Body::Futex(message) if is_current_round => {
                 // A woken thread must not read pages whose invalidation was delayed.
                 self.cache.evict_outdated(&mut self.shadow)?;
                 self.futexes.receive(envelope.sender, message);
             }
+            // The message is outdated.
             _ => {}
         }
         Ok(())

@@ -6,7 +6,7 @@
 //! kernel for a system call, so the kernel itself never accesses such a page.
 //!
 //! The *companion* is the process that runs this code. A `Batch` is a list of system calls that the
-//! tracer makes a stopped thread execute.
+//! tracer makes a stopped thread execute. The shadow process has the fixed process id `PID`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -73,6 +73,15 @@ pub(in crate::distributed) struct Shadow {
 
 pub(super) type Page = [u8; PAGE_BYTES as usize];
 
+/// Adds the likely remedy to an `error` from growing or mapping the file that is as large as the
+/// address space.
+fn suggest_ulimit(error: impl std::fmt::Display) -> Error {
+    Error::Incompatible(format!(
+        "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
+         'ulimit -f unlimited'"
+    ))
+}
+
 impl Shadow {
     /// Starts the *shadow process*, in which this node runs the program's threads. It has none of
     /// them yet. Its memory is one sparse in-memory file, so that this process can install, read
@@ -103,15 +112,18 @@ impl Shadow {
             memory.try_clone().context(ACTION)?.into(),
         )];
         let main = events.start_idle(PID, descriptors, clock_shifts)?;
-        Self::prepare(events, main, memory).inspect_err(|_| {
-            // Kill and reap the process now, or its end would later be mistaken for the program's.
-            let _ = sys::kill(PID, SIGKILL);
-            while let Ok(Some((tid, stop))) = events.next() {
-                if tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)) {
-                    break;
-                }
+        Self::prepare(events, main, memory).inspect_err(|_| Self::kill_and_reap(events))
+    }
+
+    /// Kills the shadow process, whose id is always `PID`, and waits for its end. That end would
+    /// otherwise later be mistaken for the program's.
+    fn kill_and_reap(events: &mut Events) {
+        let _ = sys::kill(PID, SIGKILL);
+        while let Ok(Some((tid, stop))) = events.next() {
+            if tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)) {
+                break;
             }
-        })
+        }
     }
 
     /// Turns the new, idle process `main` into the *shadow process*, in which this node runs the
@@ -133,14 +145,6 @@ impl Shadow {
             Error::Incompatible(text.to_owned())
         })?;
 
-        // Adds the likely remedy to an error of the huge file or its mapping.
-        let with_remedy = |error| {
-            Error::Incompatible(format!(
-                "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
-                 'ulimit -f unlimited'"
-            ))
-        };
-
         // Grow the file to the size of the address space. Exceeding this process's limit would
         // raise SIGXFSZ, so check the limit first.
         let this_process = 0;
@@ -150,7 +154,7 @@ impl Shadow {
         } else {
             memory.set_len(ADDRESS_END)
         };
-        resized.context(ACTION).map_err(with_remedy)?;
+        resized.context(ACTION).map_err(suggest_ulimit)?;
 
         let mut shadow = Self {
             // The OpenMP team's state is also mapped here, to read it without system calls.
@@ -167,7 +171,9 @@ impl Shadow {
         };
 
         // This maps the file in the process, and registers it with the userfaultfd.
-        shadow.make_all_inaccessible(events).map_err(with_remedy)?;
+        shadow
+            .make_all_inaccessible(events)
+            .map_err(suggest_ulimit)?;
         Ok(shadow)
     }
 

@@ -54,13 +54,7 @@ pub(super) fn find_backing(
         return refuse(vma);
     }
 
-    let is_code = code.contains(&ObjectId::without_name(vma));
-    // Two kinds of file mappings are restored as anonymous memory: the inaccessible ones with which
-    // libraries reserve the gaps between their segments, and private ones of `/dev/zero`.
-    let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
-    let is_private_zeros = vma.is_named("/dev/zero") && !vma.is_shared;
-    let maps_a_file = vma.inode != 0;
-    if maps_a_file && !is_gap && !is_private_zeros {
+    if needs_file_contents(vma, code) {
         file_backing(process, vma, code, unnamed)
     } else if vma.is_named("[stack]") {
         Ok(Backing::Stack)
@@ -70,6 +64,20 @@ pub(super) fn find_backing(
     } else {
         Ok(Backing::Anonymous)
     }
+}
+
+/// Returns whether `vma` maps a file whose contents matter, so that anonymous memory cannot replace
+/// it. `code` lists the files that have an executable mapping.
+fn needs_file_contents(vma: &Vma, code: &BTreeSet<ObjectId>) -> bool {
+    if vma.inode == 0 {
+        return false;
+    }
+    if vma.is_shared {
+        return true;
+    }
+    // Libraries reserve the gaps between their segments with inaccessible mappings of their file.
+    let is_gap = code.contains(&ObjectId::without_name(vma)) && vma.protection == libc::PROT_NONE;
+    !is_gap && !vma.is_named("/dev/zero")
 }
 
 /// Describes the System V segment that process `pid` has attached as `vma`.
@@ -99,7 +107,8 @@ fn file_backing(
     code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
-    // This holds even for a read-only mapping, if `mprotect` could make it write to the file.
+    // A file that the program can write through this mapping, if only after an `mprotect`, must be
+    // mapped again itself. It is therefore never stored as code.
     let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
     let id = ObjectId::with_name(vma);
     // `process.code` has the code files that the checkpointer already holds open. Their names no
@@ -115,8 +124,9 @@ fn file_backing(
         .files
         .other_name(vma.inode)
         .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
-    let is_nameless = hard_link.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name));
-    if is_nameless {
+    let is_name_usable = vma.name.is_absolute() && !is_unlinked(&vma.name);
+    if !is_name_usable && hard_link.is_none() {
+        // No path leads to the file, so use a descriptor of the job, or else copy the pages.
         return Ok(unnamed_backing(vma, unnamed));
     }
 

@@ -220,12 +220,7 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
             .filter(is_executable)
             .map(ObjectId::without_name),
     );
-    let can_change = |vma: &&Vma| {
-        vma.is_shared
-            && (vma.protection & libc::PROT_WRITE != 0
-                || process.files.is_mapped_for_writing(vma.inode)
-                || SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)))
-    };
+    let can_change = |vma: &&Vma| is_shared_and_changeable(process, vma);
     let changeable_objects =
         BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::without_name));
 
@@ -249,6 +244,15 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
         });
     }
     Ok(mappings)
+}
+
+/// Returns whether `vma` is a shared mapping whose contents can change: it is writable, its file
+/// is mapped for writing, or it is shared memory, which another process may write.
+fn is_shared_and_changeable(process: &Target<'_>, vma: &Vma) -> bool {
+    vma.is_shared
+        && (vma.protection & libc::PROT_WRITE != 0
+            || process.files.is_mapped_for_writing(vma.inode)
+            || SHARED_MEMORY_NAMES.iter().any(|name| vma.is_named(name)))
 }
 
 /// Lists the program's mappings, without the kernel's and those in the tracer's `RESERVED` range.
@@ -341,20 +345,8 @@ impl Mapping {
                 file,
                 is_writable: true,
             } => {
-                let mut opened = file.open(process.files.root(), O_RDWR)?;
-                // Tell the undo log that the file can change without a system call.
-                let inode = opened.metadata().context("inspect a file")?.ino();
-                process.files.on_mapped_for_writing(inode);
-
-                // Checkpoints can track writes through mappings only while the file has a single
-                // open file description. The tracer retains those of large mappings, so reuse the
-                // description of an earlier mapping, and offer this one to later mappings.
-                let retained = &mut process.events.mapped;
-                if let Some((_, existing)) = retained.find(&opened) {
-                    opened = existing;
-                }
-                retained.on_mapped(process.pid, &opened, self.length());
-                Ok(Some(opened))
+                let opened = file.open(process.files.root(), O_RDWR)?;
+                Ok(Some(self.register_writable(process, opened)?))
             }
             Backing::Unnamed {
                 index,
@@ -374,6 +366,24 @@ impl Mapping {
         }
     }
 
+    /// Registers the file `opened`, which the program can write through this mapping, for change
+    /// tracking. Returns the open file description to map, which may be that of an earlier mapping.
+    fn register_writable(&self, process: &mut Target<'_>, mut opened: File) -> Result<File> {
+        // Tell the undo log that the file can change without a system call.
+        let inode = opened.metadata().context("inspect a file")?.ino();
+        process.files.on_mapped_for_writing(inode);
+
+        // Checkpoints can track writes through mappings only while the file has a single
+        // open file description. The tracer retains those of large mappings, so reuse the
+        // description of an earlier mapping, and offer this one to later mappings.
+        let retained = &mut process.events.mapped;
+        if let Some((_, existing)) = retained.find(&opened) {
+            opened = existing;
+        }
+        retained.on_mapped(process.pid, &opened, self.length());
+        Ok(opened)
+    }
+
     /// Adds the calls to `batch` that create this mapping at its former address. `file` is the
     /// descriptor of the mapped file in the process, which the calls also close. It is `None` for
     /// anonymous memory and for a System V segment.
@@ -387,9 +397,15 @@ impl Mapping {
             }
             let arguments = [start, length, self.protection as u64];
             batch.call(ACTION, libc::SYS_mprotect, &arguments);
-            return;
+        } else {
+            self.add_mmap(batch, file);
         }
+    }
 
+    /// Adds the `mmap` call for this mapping to `batch`. `file` is the descriptor of the mapped
+    /// file in the process, which is then closed, or `None` for anonymous memory.
+    fn add_mmap(&self, batch: &mut Batch, file: Option<u64>) {
+        let [start, length] = self.span();
         let no_descriptor = u64::MAX;
         let (anonymous_flag, descriptor, offset) = match file {
             Some(descriptor) => (0, descriptor, self.offset),

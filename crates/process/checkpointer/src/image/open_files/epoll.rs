@@ -122,25 +122,37 @@ impl Search<'_, '_> {
     /// Returns whether the descriptor `candidate` refers to the file that the epoll instance
     /// watches as `entry` of its interest list.
     fn is_watched(&self, candidate: ProcessFd, entry: Entry) -> bool {
-        let ProcessFd { pid, number } = candidate;
         if *HAS_KCMP {
-            // This is a `struct kcmp_epoll_slot`, which selects the entry to compare with.
-            let slot = [
-                self.instance.number as u32,
-                entry.added_as as u32,
-                entry.position,
-            ];
-            let arguments = [number as u64, slot.as_ptr() as u64];
-            let pids = [pid, self.instance.pid];
-            return crate::sys::kcmp(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false);
+            self.compare_with_kcmp(candidate, entry)
+        } else {
+            self.probe_for_entry(candidate, entry)
         }
+    }
 
-        // Without `kcmp`, the process probes whether the instance has an entry for the candidate's
-        // file and number. That finds only a file that still has its original number, and cannot
-        // distinguish several entries with the same number.
+    /// Asks `kcmp(2)` whether `candidate` refers to the file of the epoll instance's `entry`.
+    fn compare_with_kcmp(&self, candidate: ProcessFd, entry: Entry) -> bool {
+        // This is a `struct kcmp_epoll_slot`, which selects the entry to compare with.
+        let slot = [
+            self.instance.number as u32,
+            entry.added_as as u32,
+            entry.position,
+        ];
+        let arguments = [candidate.number as u64, slot.as_ptr() as u64];
+        let pids = [candidate.pid, self.instance.pid];
+        crate::sys::kcmp(pids, abi::KCMP_EPOLL_TFD, arguments).unwrap_or(false)
+    }
+
+    /// Returns whether `candidate` refers to the file of the epoll instance's `entry`, on a host
+    /// without `kcmp`. The candidate's process probes for an entry with its file and number.
+    fn probe_for_entry(&self, candidate: ProcessFd, entry: Entry) -> bool {
+        let ProcessFd { pid, number } = candidate;
+        // A probe finds only a file that still has its original number, and cannot distinguish
+        // several entries with the same number.
         if number != entry.added_as || entry.position > 0 {
             return false;
         }
+
+        // The process needs its own descriptor of the instance.
         let epoll = if pid == self.instance.pid {
             Some(self.instance.number)
         } else {
@@ -211,27 +223,26 @@ impl Interest {
             current,
             ..
         } = *self;
-        let is_moved = added_as != current;
-        let is_reused = is_moved && table.is_open(added_as);
+        let add_entry = |batch: &mut Batch| {
+            // An instance that had the old number has been parked at `spare`.
+            let instance = if epoll == added_as { spare } else { epoll };
+            let event = batch.put(&self.event);
+            let arguments = [instance, EPOLL_CTL_ADD as u64, added_as, event];
+            batch.call(ACTION, SYS_epoll_ctl, &arguments);
+        };
 
-        // Park the file that now has the old number, and give that number to the watched file.
-        if is_reused {
+        if added_as == current {
+            add_entry(batch);
+        } else if table.is_open(added_as) {
+            // Another file has the old number, so park that file at `spare` in the meantime.
             renumber(batch, added_as, spare);
-        }
-        if is_moved {
             batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
-        }
-
-        // The parked file may be the epoll instance itself.
-        let epoll = if epoll == added_as { spare } else { epoll };
-        let event = batch.put(&self.event);
-        let arguments = [epoll, EPOLL_CTL_ADD as u64, added_as, event];
-        batch.call(ACTION, SYS_epoll_ctl, &arguments);
-
-        // Put the descriptors back.
-        if is_reused {
+            add_entry(batch);
             renumber(batch, spare, added_as);
-        } else if is_moved {
+        } else {
+            // The old number is free.
+            batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
+            add_entry(batch);
             batch.call(ACTION, SYS_close, &[added_as]);
         }
     }

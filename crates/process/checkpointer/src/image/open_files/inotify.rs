@@ -79,20 +79,9 @@ impl Inotify {
     pub(super) fn watch(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
         let root = process.files.root();
         for Watch { id, mask, file } in &self.0 {
-            let reopened = match file {
-                Watched::Named(named) => named.open(root, libc::O_PATH).ok(),
-                // Duplicate the descriptor of the restored process, whose id may have changed.
-                &Watched::Open(pid, number) => ProcessFd {
-                    pid: restored_id(pid),
-                    number,
-                }
-                .duplicate()
-                .ok(),
-                Watched::Deleted => None,
-            };
             // If the file is gone, watch a new, already deleted file instead. Closing that at the
             // end of the iteration makes the kernel report the deletion to the program.
-            let target = match reopened {
+            let target = match file.reopen(process) {
                 Some(target) => target,
                 None => {
                     let substitute = Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600);
@@ -145,17 +134,9 @@ impl Watched {
         let (&stat_device, path) = paths.get_key_value(&device).or(sole_entry)?;
 
         let is_watched = |it: &Metadata| it.dev() == stat_device && it.ino() == inode;
-        let describe_if_watched = |path: &Path| {
-            if !fs::symlink_metadata(path).is_ok_and(|it| is_watched(&it)) {
-                None
-            } else if is_unlinked(path) {
-                // The path exists, but is only a hidden name of a deleted file, such as a backup.
-                Some(Self::Deleted)
-            } else {
-                Some(Self::Named(NamedFile::new(
-                    process.files.root().locate(path),
-                )))
-            }
+        let describe_if_watched = |candidate: &Path| {
+            let is_match = fs::symlink_metadata(candidate).is_ok_and(|it| is_watched(&it));
+            is_match.then(|| Self::at_path(candidate, process))
         };
 
         if let Some(found) = describe_if_watched(path) {
@@ -178,5 +159,28 @@ impl Watched {
             .files
             .has_backup(stat_device, inode)
             .then_some(Self::Deleted)
+    }
+
+    /// Describes the watched file that exists at `path`.
+    fn at_path(path: &Path, process: &Target<'_>) -> Self {
+        if is_unlinked(path) {
+            // The path is only a hidden name of a deleted file, such as a backup.
+            Self::Deleted
+        } else {
+            Self::Named(NamedFile::new(process.files.root().locate(path)))
+        }
+    }
+
+    /// Opens the watched file during a restore. Returns `None` if the file is gone.
+    fn reopen(&self, process: &Target<'_>) -> Option<File> {
+        match self {
+            Self::Named(named) => named.open(process.files.root(), libc::O_PATH).ok(),
+            &Self::Open(saved_pid, number) => {
+                // The restore may have given the process another id.
+                let pid = restored_id(saved_pid);
+                ProcessFd { pid, number }.duplicate().ok()
+            }
+            Self::Deleted => None,
+        }
     }
 }

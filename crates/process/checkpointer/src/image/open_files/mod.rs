@@ -400,13 +400,7 @@ impl<'a> Opener<'a> {
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
-        // Record `destination` as the latest descriptor of the object. Take the object from the
-        // previous such descriptor, or create it if there is none.
-        let previous_descriptor = self.objects.insert(description.object, destination);
-        let object_file = match previous_descriptor {
-            Some(earlier) => earlier.duplicate().context(RESTORE)?,
-            None => self.create_object(description, process)?,
-        };
+        let object_file = self.object_for(description, process, destination)?;
         // That is some description of the right object. Get the one that replaces the saved one.
         let mut file = self.choose_description(index, object_file, flags, process)?;
 
@@ -426,6 +420,20 @@ impl<'a> Opener<'a> {
             fcntl_setfl(&file, flags).context(RESTORE)?;
         }
         Ok(file)
+    }
+
+    /// Returns a descriptor of the object of `description`. Takes it from the previous descriptor
+    /// of that object, or creates the object. The next call takes it from `destination`.
+    fn object_for(
+        &mut self,
+        description: &Description,
+        process: &Target<'_>,
+        destination: ProcessFd,
+    ) -> Result<File> {
+        match self.objects.insert(description.object, destination) {
+            Some(previous) => previous.duplicate().context(RESTORE),
+            None => self.create_object(description, process),
+        }
     }
 
     /// Returns the open file description that takes the place of the saved one `index`, whose
@@ -465,19 +473,20 @@ impl<'a> Opener<'a> {
     /// a pipe, which reopening would not reproduce exactly. Each is set aside for the first saved
     /// description of the object that has the same access mode.
     fn create_object(&mut self, description: &Description, process: &Target<'_>) -> Result<File> {
-        // `create` puts the originals here, each with its access mode.
-        let originals = &Cell::default();
+        // This is a second output of `create`: a list of `(access mode, original description)`.
+        let new_originals = Cell::default();
         let created = self.files.objects[description.object].create(&Creation {
             flags: description.flags & STATUS_FLAGS,
             root: process.files.root(),
             masters: &self.masters,
-            originals,
+            originals: &new_originals,
             streams: self.streams,
             unnamed: self.unnamed,
             sockets: &self.sockets,
         })?;
 
-        for (access_mode, original) in originals.take() {
+        // Set each original aside in `self.originals`, under the index of a saved description.
+        for (access_mode, original) in new_originals.take() {
             // Ignore `O_NONBLOCK` and `O_APPEND`, because `fcntl` can add them later.
             let fits = |other: &Description| {
                 let open_flags = other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND);

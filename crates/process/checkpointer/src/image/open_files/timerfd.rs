@@ -55,21 +55,10 @@ impl Kind for Timerfd {
         // and then read `fdinfo` again.
         let timer = file.duplicate().context(CAPTURE)?;
         let setting = timerfd_gettime(&timer).context(CAPTURE)?;
+        let interval = duration(setting.it_interval);
         let name = format!("fdinfo/{}", timer.as_raw_fd());
         let info = procfs::read_text(std::process::id() as _, &name)?;
-        let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
-        let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
-
-        if remaining.is_zero() && ticks > 0 {
-            // The timer has expired. The kernel restarts a periodic timer only when its expirations
-            // are read, so save a full period. For a one-shot timer, that is zero.
-            remaining = interval;
-        } else if info.contains("it_value: (0, 0)") {
-            // `fdinfo` shows no remaining time, so either the timer is disarmed and `ticks` is 0,
-            // or it has expired since `timerfd_gettime`. The restored timer repeats that expiration
-            // after `remaining`, so it must not be counted in `ticks` too.
-            ticks = ticks.saturating_sub(1);
-        }
+        let (remaining, ticks) = remaining_and_ticks(duration(setting.it_value), interval, &info);
         let flags = procfs::field(&info, "settime flags", 8).unwrap_or(0) as u32;
         Ok(Self {
             clock,
@@ -131,6 +120,24 @@ impl Timerfd {
             }
         }
     }
+}
+
+/// Returns the remaining time and the number of unread expirations to save for a running timer.
+/// `remaining` and `interval` come from `timerfd_gettime`, and `fdinfo` was read after that call.
+fn remaining_and_ticks(remaining: Duration, interval: Duration, fdinfo: &str) -> (Duration, u64) {
+    let ticks = procfs::field(fdinfo, "ticks", 10).unwrap_or(0);
+    let had_expired = remaining.is_zero() && ticks > 0;
+    if had_expired {
+        // The kernel restarts a periodic timer only when its expirations are read, so save a full
+        // period. For a one-shot timer, that is zero.
+        return (interval, ticks);
+    }
+    if fdinfo.contains("it_value: (0, 0)") {
+        // The timer has expired since `timerfd_gettime`. The restored timer repeats that expiration
+        // after `remaining`, so do not count it. A disarmed timer also gets here, with no ticks.
+        return (remaining, ticks.saturating_sub(1));
+    }
+    (remaining, ticks)
 }
 
 fn duration(time: Timespec) -> Duration {

@@ -54,6 +54,15 @@ pub(crate) fn find_allocated(allocated: &[(usize, File)], index: usize) -> &File
     file
 }
 
+/// Creates an empty memfd that can be sealed and executed.
+fn create_memfd(name: &OsStr) -> rustix::io::Result<File> {
+    // With `vm.memfd_noexec=1`, only the flag `EXEC` makes a memfd executable. Kernels before 6.3
+    // reject that flag, so retry without it.
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let file = memfd_create(name, flags | MemfdFlags::EXEC);
+    file.or_else(|_| memfd_create(name, flags)).map(File::from)
+}
+
 impl Kind for Unnamed {
     fn state_is_in_inode(&self) -> bool {
         true
@@ -127,21 +136,16 @@ impl Unnamed {
     /// Re-creates this deleted file or memfd with its size, but without its contents. A deleted
     /// file becomes an `O_TMPFILE` in its former directory, or a memfd if that fails.
     pub(crate) fn allocate(&self, root: &Root) -> io::Result<File> {
-        let in_memory = |name: &OsStr| {
-            // With `vm.memfd_noexec=1`, only the flag `EXEC` makes a memfd executable. Kernels
-            // before 6.3 reject that flag, so retry without it.
-            let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-            let file = memfd_create(name, flags | MemfdFlags::EXEC);
-            file.or_else(|_| memfd_create(name, flags)).map(File::from)
-        };
-        let mut options = File::options();
-        options.read(true).write(true);
-        options.custom_flags(libc::O_TMPFILE).mode(0o600);
         let file = match &self.origin {
-            Origin::Memfd { name, .. } => in_memory(name)?,
-            Origin::Directory(directory) => options
+            Origin::Memfd { name, .. } => create_memfd(name)?,
+            // `resolve` turns the saved location into a path on this host.
+            Origin::Directory(directory) => File::options()
+                .read(true)
+                .write(true)
+                .custom_flags(libc::O_TMPFILE)
+                .mode(0o600)
                 .open(root.resolve(directory))
-                .or_else(|_| in_memory("plurix-unnamed".as_ref()))?,
+                .or_else(|_| create_memfd("plurix-unnamed".as_ref()))?,
         };
         file.set_len(self.size)?;
         Ok(file)

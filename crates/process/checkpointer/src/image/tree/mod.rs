@@ -75,6 +75,21 @@ impl SavedProcess {
             saved => restored_id(saved),
         }
     }
+
+    /// Suspends the new process `pid`, which replaces this one, if this one was suspended.
+    fn restore_stop(&self, tree: &mut ProcessTree, pid: Pid) -> Result<()> {
+        // `unreported` is the stop signal, or `None` if the parent had already waited for the stop.
+        let State::Stopped { unreported } = self.state else {
+            return Ok(());
+        };
+        stop_by_job_control(&mut tree.events, pid, unreported)?;
+        tree.tasks.get(pid).is_suspended = true;
+        if unreported.is_none() {
+            // Consume the new report, so that the parent does not get it twice.
+            wait_as_parent(&mut tree.events, self.restored_parent(), pid, WSTOPPED)?;
+        }
+        Ok(())
+    }
 }
 
 impl State {
@@ -125,20 +140,16 @@ impl Hierarchy {
             };
             let is_traced = tree.processes.by_id.contains_key(&pid);
             let state = if is_traced {
+                // All live processes of the job are traced.
                 if namespaces(pid) != job_namespaces {
                     return unsupported(format!("has started {} in another namespace", stat.comm));
                 }
                 State::of_traced(tree, &stat)?
+            } else if is_irrelevant(&stat, parent, &companion) {
+                // This is the companion's own child, or a zombie that the job cannot wait for.
+                continue;
             } else {
-                // An untraced process is either a zombie of the job, or a child that the companion
-                // has started for itself. The latter is in the companion's session, which `/proc`
-                // shows as 0 if its leader is outside the PID namespace.
-                let is_of_companion = [0, companion.session].contains(&stat.session);
-                // No process of the job can wait for an orphan, so its zombie need not be saved.
-                let is_dead_orphan = parent == INIT && stat.state == 'Z';
-                if is_of_companion || is_dead_orphan {
-                    continue;
-                }
+                // This must be a zombie that its parent has yet to wait for.
                 State::of_untraced(&stat)?
             };
 
@@ -241,21 +252,14 @@ impl Hierarchy {
         tree.processes
             .by_id
             .retain(|pid, _| by_new_pid.contains_key(pid));
-        // Drop all records of threads. `tasks.get` creates those of live threads again on demand.
+        // Drop the records of all threads, some of which have exited now. `tasks.get` creates those
+        // of live threads again on demand.
         tree.tasks.by_id.clear();
 
         // Stop processes only after all exits. An exit can orphan a process group, and the kernel
-        // would then continue its stopped members. `unreported` is the stop signal, or `None` if
-        // the parent had already waited for the stop.
+        // would then continue its stopped members.
         for (&pid, process) in &by_new_pid {
-            if let State::Stopped { unreported } = process.state {
-                stop_by_job_control(&mut tree.events, pid, unreported)?;
-                tree.tasks.get(pid).is_suspended = true;
-                if unreported.is_none() {
-                    // Consume the new report, so that the parent does not get it twice.
-                    wait_as_parent(&mut tree.events, process.restored_parent(), pid, WSTOPPED)?;
-                }
-            }
+            process.restore_stop(tree, pid)?;
         }
         Ok(())
     }
@@ -271,7 +275,6 @@ impl Hierarchy {
         action: Action,
         ids: &Permutation,
     ) -> Result<()> {
-        let mut batch = Batch::default();
         match action {
             Action::Fork(saved_child) => {
                 // A temporary helper process has no saved state, and gets the usual exit signal.
@@ -282,27 +285,45 @@ impl Hierarchy {
                 let wanted_id = ids.visible(saved_child);
                 let new_child = events.create(pid, signal, wanted_id)?;
                 on_restored(saved_child, new_child);
-                return Ok(());
+                Ok(())
             }
-            // A helper exits, with status 0 and no name. Unless its parent is the companion
-            // (`INIT`), the parent is made to reap it, so that no zombie remains.
-            Action::Exit(INIT) => return make_zombie(events, pid, 0, ""),
             Action::Exit(saved_parent) => {
+                // A helper exits, with status 0 and no name. A parent in the job is made to reap
+                // it, so that no zombie remains.
                 make_zombie(events, pid, 0, "")?;
-                return wait_as_parent(events, restored_id(saved_parent), pid, WEXITED).map(drop);
+                if saved_parent != INIT {
+                    wait_as_parent(events, restored_id(saved_parent), pid, WEXITED)?;
+                }
+                Ok(())
             }
-            // Each remaining action is one system call, which runs after the `match`.
-            Action::StartSession => batch.call(ACTION, SYS_setsid, &[]),
+            Action::StartSession => run_call(events, pid, SYS_setsid, &[]),
             Action::JoinGroup(saved_group) => {
-                batch.call(ACTION, SYS_setpgid, &[0, restored_id(saved_group) as u64])
+                let arguments = [0, restored_id(saved_group) as u64];
+                run_call(events, pid, SYS_setpgid, &arguments)
             }
             Action::SetSubreaper(is_set) => {
                 let arguments = [PR_SET_CHILD_SUBREAPER as u64, is_set.into()];
-                batch.call(ACTION, SYS_prctl, &arguments)
+                run_call(events, pid, SYS_prctl, &arguments)
             }
-        };
-        events.run(Tracee::main(pid), &mut batch)
+        }
     }
+}
+
+/// Makes the stopped process `pid` run the system call `number`, which must succeed.
+fn run_call(events: &mut Events, pid: Pid, number: c_long, arguments: &[u64]) -> Result<()> {
+    let mut batch = Batch::default();
+    batch.call(ACTION, number, arguments);
+    events.run(Tracee::main(pid), &mut batch)
+}
+
+/// Returns whether a checkpoint omits the untraced process `stat`, a child of `parent`.
+fn is_irrelevant(stat: &Stat, parent: Pid, companion: &Stat) -> bool {
+    // A child that the companion has started for itself is in the companion's session, which
+    // `/proc` shows as 0 if its leader is outside the PID namespace.
+    let is_of_companion = [0, companion.session].contains(&stat.session);
+    // No process of the job can wait for an orphan, so its zombie need not be saved.
+    let is_dead_orphan = parent == INIT && stat.state == 'Z';
+    is_of_companion || is_dead_orphan
 }
 
 /// Returns the identities of the namespaces of a process or thread.

@@ -208,23 +208,7 @@ impl Planner<'_> {
         let mut queue = VecDeque::from([self.root]);
         while let Some(pid) = queue.pop_front() {
             order.push(pid);
-            // Children that are forked before `setsid` stay in the former session.
-            let (before_setsid, after_setsid): (Vec<Pid>, Vec<Pid>) = self
-                .origins
-                .keys()
-                .filter(|child| self.origins[child].creator == pid)
-                .partition(|child| self.origins[child].is_before_setsid);
-            let fork = |child: &Pid| (pid, Action::Fork(*child));
-
-            self.actions.extend(before_setsid.iter().map(fork));
-            // A session has the id of its leader. The root has its own session from the start.
-            let starts_session =
-                pid != self.root && self.members.values().any(|member| member.session == pid);
-            if starts_session {
-                self.actions.push((pid, Action::StartSession));
-            }
-            self.actions.extend(after_setsid.iter().map(fork));
-            queue.extend(before_setsid.into_iter().chain(after_setsid));
+            queue.extend(self.fork_children(pid));
 
             let has_reached_all = order.len() == self.origins.len();
             if has_reached_all {
@@ -233,6 +217,28 @@ impl Planner<'_> {
         }
         // The remaining processes cannot be reached from the root, so they form a cycle.
         None
+    }
+
+    /// Adds the actions with which `pid` forks the processes whose creator it is, and starts its
+    /// session if it leads one. Returns those children in the order of their creation.
+    fn fork_children(&mut self, pid: Pid) -> Vec<Pid> {
+        // Children that are forked before `setsid` stay in the former session.
+        let (before_setsid, after_setsid): (Vec<Pid>, Vec<Pid>) = self
+            .origins
+            .keys()
+            .filter(|child| self.origins[child].creator == pid)
+            .partition(|child| self.origins[child].is_before_setsid);
+        let fork = |child: &Pid| (pid, Action::Fork(*child));
+
+        self.actions.extend(before_setsid.iter().map(fork));
+        // A session has the id of its leader. The root has its own session from the start.
+        let starts_session =
+            pid != self.root && self.members.values().any(|member| member.session == pid);
+        if starts_session {
+            self.actions.push((pid, Action::StartSession));
+        }
+        self.actions.extend(after_setsid.iter().map(fork));
+        [before_setsid, after_setsid].concat()
     }
 
     /// Adds the `setpgid` actions to the plan that create the process groups, and move each process

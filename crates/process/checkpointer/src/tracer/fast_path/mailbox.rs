@@ -316,10 +316,13 @@ impl Shared {
             // are not valid here. Its call is refused below.
             *cache = DirectoryCache::new(tracee).ok();
         }
-        let directories = match cache {
-            Some(directories) if !self.is_disabled.load(SeqCst) => directories,
-            _ => return state::REFUSE,
+        let Some(directories) = cache else {
+            return state::REFUSE;
         };
+        // The tracer disables the mailbox once a thread has changed its rights to files.
+        if self.is_disabled.load(SeqCst) {
+            return state::REFUSE;
+        }
 
         // A panic must not end this thread, because the caller would wait for a reply forever.
         let recorded = match catch_unwind(AssertUnwindSafe(|| self.record(directories, &call))) {
@@ -368,23 +371,35 @@ impl Shared {
             Some(request) => request,
         };
 
-        // Most files that are opened with `O_CREAT` here are new, so first record such a call as a
-        // creation, which saves a lookup. `as_creation` is `None` for all other calls.
-        if let Some(creation) = request.as_creation()
-            && let Some(outcome) = self.record_request(cache, &creation)?
-        {
-            // If the name exists, the undo log answers `Retry` without letting the call run.
-            // Letting it run would have moved the mailbox past `SERVING`.
-            let is_still_serving = || self.word(word::STATE).load(SeqCst) == state::SERVING;
-            let name_may_exist = outcome == Outcome::Retry && is_still_serving();
-            if !name_may_exist {
-                return Ok(outcome);
-            }
+        if let Some(outcome) = self.try_record_as_creation(cache, &request)? {
+            return Ok(outcome);
         }
 
         // Record the call as it is. If it changes nothing (`None`), the thread simply makes it.
         let outcome = self.record_request(cache, &request)?;
         Ok(outcome.unwrap_or(Outcome::Proceed))
+    }
+
+    /// Records an `open` with `O_CREAT` on the assumption that its file is new. That is usually
+    /// true, and saves a lookup.
+    ///
+    /// Returns `None` if the caller must still record `request` as it is: if it is another call, or
+    /// if the file may exist. The thread has not made its call in that case.
+    fn try_record_as_creation(
+        &self,
+        cache: &mut DirectoryCache,
+        request: &Request,
+    ) -> Result<Option<Outcome>> {
+        let Some(creation) = request.as_creation() else {
+            return Ok(None);
+        };
+        // The state leaves `SERVING` when the undo log lets the thread make its call.
+        let is_before_call = || self.word(word::STATE).load(SeqCst) == state::SERVING;
+        match self.record_request(cache, &creation)? {
+            // This is how the undo log answers if the file exists.
+            Some(Outcome::Retry) if is_before_call() => Ok(None),
+            outcome => Ok(outcome),
+        }
     }
 
     /// Looks up the paths of `request`, a system call of the thread that waits at the mailbox, and

@@ -99,6 +99,7 @@ fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::R
 /// Moves a thread that has stopped at `offset` in the fast path's injected handler back to the
 /// program's own `syscall` instruction: after it if the call has taken effect, and otherwise before
 /// it. Releases the locks that the thread holds in the memory that is `shared` with the tracer.
+/// `shared` is `None` until a process needs that memory.
 fn return_to_call_site(
     shared: Option<&FastPath>,
     tracee: Tracee,
@@ -123,18 +124,7 @@ fn return_to_call_site(
             .abandon(is_this_thread, Some(result_for_server));
     }
 
-    // Continue after the program's `syscall` instruction with the result, or else before it.
-    if let Some(result) = result {
-        // If the call was interrupted, the kernel restarts it at the original instruction.
-        handler::return_from_call(&mut registers, frame.site, result);
-        // Once the program's call is done, any call in progress is one of the handler's own. The
-        // kernel must not execute or restart that one at the program's call site.
-        if position == Position::AfterCall {
-            registers.cancel_syscall();
-        }
-    } else {
-        registers.jump_to_syscall(frame.site, frame.number);
-    }
+    point_to_call_site(&mut registers, &frame, position, result);
     ptrace::set_registers(tracee.tid, registers)?;
 
     // Release the lock of a grant or of the output buffer, if this thread holds it.
@@ -144,6 +134,28 @@ fn return_to_call_site(
         shared.output.release(is_this_thread);
     }
     Ok(())
+}
+
+/// Changes the `registers` of a thread that has stopped at `position` in the handler, so that it
+/// continues in the program's own code: after its `syscall` instruction with `result`, or before
+/// that instruction if there is no result.
+fn point_to_call_site(
+    registers: &mut Registers,
+    frame: &handler::Frame,
+    position: Position,
+    result: Option<i64>,
+) {
+    let Some(result) = result else {
+        registers.jump_to_syscall(frame.site, frame.number);
+        return;
+    };
+    // If the call was interrupted, the kernel restarts it at the original instruction.
+    handler::return_from_call(registers, frame.site, result);
+    // Once the program's call is done, any call in progress is one of the handler's own. The kernel
+    // must not execute or restart that one at the program's call site.
+    if position == Position::AfterCall {
+        registers.cancel_syscall();
+    }
 }
 
 /// Returns the result that the program gets for the system call that the fast path's injected

@@ -35,6 +35,8 @@ pub(crate) const STREAMS: usize = 3;
 /// The offset of the first record, which follows the [mailbox](super::mailbox).
 const START: u64 = super::mailbox::OFFSET + super::mailbox::BYTES;
 pub(crate) const BYTES: u64 = 4 << 20;
+/// The size of a record's header.
+const HEADER_BYTES: usize = size_of::<[u32; 2]>();
 /// Maximum time that output remains in the buffer.
 const PERIOD: Duration = Duration::from_millis(10);
 /// A buffer that has received this many bytes stays open, and is next drained after a shorter time.
@@ -119,13 +121,10 @@ impl OutputBuffer {
         // An error is returned only at the end, after the lock has been released.
         let delivered = self.deliver(host, writers);
 
-        // Close the buffer or keep it open, and schedule the next drain accordingly.
-        let must_close = is_congested || (is_past_deadline && !had_much_output);
-        if must_close {
-            // With a limit of zero, no record fits, so each write stops for the tracer again.
-            self.words[LIMIT].store(0, Relaxed);
-            // A thread that holds the lock may still add its record, so drain once more later.
-            self.deadline = (!has_lock).then(|| Instant::now() + PERIOD);
+        // Close the buffer or keep it open. If neither case applies, the current deadline stays.
+        let has_expired = is_past_deadline && !had_much_output;
+        if is_congested || has_expired {
+            self.close(has_lock);
         } else if had_much_output {
             self.deadline = Some(Instant::now() + BULK_PERIOD);
         }
@@ -137,6 +136,18 @@ impl OutputBuffer {
             self.words[LOCK].store(0, Release);
         }
         delivered
+    }
+
+    /// Makes each write stop for the tracer again. `has_lock` is whether the tracer holds the lock.
+    fn close(&mut self, has_lock: bool) {
+        // With a limit of zero, no record fits.
+        self.words[LIMIT].store(0, Relaxed);
+        self.deadline = if has_lock {
+            None
+        } else {
+            // The thread that holds the lock may still add its record, so drain once more later.
+            Some(Instant::now() + PERIOD)
+        };
     }
 
     fn has_much_output(&self) -> bool {
@@ -154,26 +165,32 @@ impl OutputBuffer {
         let end = self.end() as usize;
         while (self.delivered_end as usize) < end {
             let record_start = self.delivered_end as usize;
-            // If the header is incomplete, these invalid values remain and fail the check below.
-            let mut header = [u32::MAX; 2];
-            let bytes_start = record_start + size_of_val(&header);
-            let is_header_complete = bytes_start <= end;
-            if is_header_complete {
-                self.words.read(record_start, header.as_mut_bytes());
-            }
-            let [stream, length] = header.map(|it| it as usize);
-            // The program can write anywhere in the buffer, so the header cannot be trusted.
-            if stream > 1 || bytes_start + length > end {
+            let Some((stream, length)) = self.read_header(record_start, end) else {
                 return Err(io::Error::other("it has overwritten the buffer"))
                     .context("read the program's output");
-            }
+            };
 
             // Copy the bytes out of the shared memory, where the program could still change them.
+            let bytes_start = record_start + HEADER_BYTES;
             self.words.read(bytes_start, &mut self.scratch[..length]);
             self.delivered_end = (bytes_start + length) as u64;
             host.write_output(stream, &self.scratch[..length], writers)?;
         }
         Ok(())
+    }
+
+    /// Returns the stream and the length of the record at the offset `record_start`, or `None` if
+    /// the record names no valid stream or extends beyond the offset `end`. The program can write
+    /// anywhere in the buffer, so the header cannot be trusted.
+    fn read_header(&mut self, record_start: usize, end: usize) -> Option<(usize, usize)> {
+        let bytes_start = record_start + HEADER_BYTES;
+        if bytes_start > end {
+            return None;
+        }
+        let mut header = [0_u32; 2];
+        self.words.read(record_start, header.as_mut_bytes());
+        let [stream, length] = header.map(|it| it as usize);
+        (stream <= 1 && bytes_start + length <= end).then_some((stream, length))
     }
 }
 

@@ -44,7 +44,9 @@ fn is_id_argument(call: &Syscall, index: usize) -> bool {
     match call.number {
         // The first argument gives the kind of id: 1 for a process, and 2 for a process group.
         SYS_waitid | SYS_ioprio_get | SYS_ioprio_set => index == 1 && matches!(first, 1 | 2),
+        // Here too, the first argument gives the kind of id. A user id needs no translation.
         SYS_getpriority | SYS_setpriority => index == 1 && first != PRIO_USER as c_int,
+        // The command `F_SETOWN` takes the recipient of the file's SIGIO.
         SYS_fcntl => index == 2 && second == F_SETOWN,
         number => syscall_table::policy(number)
             .ids
@@ -55,7 +57,6 @@ fn is_id_argument(call: &Syscall, index: usize) -> bool {
 /// Converts the process and thread ids in a `call` that is about to start, from those that the
 /// restored job knows to the kernel's (`real`) ones.
 pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
-    let tracee = call.tracee;
     let Syscall {
         number, arguments, ..
     } = call.original;
@@ -74,13 +75,24 @@ pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
         call.real.arguments[0] = map_cpu_clock(clock, real) as u64;
     }
 
-    // These calls pass an id in memory. They get a converted copy, so that the program's own memory
-    // stays unchanged.
+    convert_id_in_memory(call)
+}
+
+/// Converts the id that a `call` passes through a pointer, if any, to the kernel's (`real`) one.
+///
+/// `point_argument_to` stores the converted value in a buffer of the tracer, and redirects the
+/// argument with the given index there. The program's own memory therefore stays unchanged.
+fn convert_id_in_memory(call: &mut Translated) -> io::Result<()> {
+    let tracee = call.tracee;
+    let arguments = call.original.arguments;
+    // The command of an `ioctl` or an `fcntl`.
     let command = arguments[1] as c_int;
-    match (number, command) {
+    match (call.original.number, command) {
+        // This sets the foreground process group of a terminal.
         (SYS_ioctl, _) if command == TIOCSPGRP as c_int => {
             call.point_argument_to(2, &real(tracee.read(arguments[2])?))
         }
+        // This sets the recipient of a file's SIGIO.
         (SYS_fcntl, F_SETOWN_EX) => {
             let FileOwner { kind, id } = tracee.read(arguments[2])?;
             call.point_argument_to(2, &FileOwner { kind, id: real(id) })

@@ -31,7 +31,7 @@ impl Recorder {
         let _parent_reservation = self.reservations.reserve(parent_id);
 
         // Without `O_EXCL`, `open` accepts a file that has appeared meanwhile, and may truncate it.
-        // Such a call is retried below, so that it is handled as the `open` of an existing file.
+        // If the name is taken, `Outcome::Retry` has it handled as the `open` of an existing file.
         let accepts_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
 
         let entry = self.examine_entry(caller, requested)?;
@@ -44,12 +44,13 @@ impl Recorder {
             });
         };
 
-        // A rollback may have left this directory in place, but hidden from the program. `mkdir`
-        // then only makes it visible again, and succeeds without a system call.
+        // A rollback may have left a directory of this name in place, but hidden from the program
+        // (`retained_directories`). A `mkdir` makes it visible again, by removing it from that set.
         let was_hidden = creation == Creation::Directory
             && self.state().retained_directories.remove(&entry.location);
         match entry.occupant {
             Some(_) if accepts_existing => Ok(Outcome::Retry),
+            // To the program, this `mkdir` has created the directory, so report success.
             Some(occupant) if was_hidden && occupant.is_directory() => Ok(Outcome::Return(0)),
             // Let the kernel fail the call with `EEXIST`.
             Some(_) => Ok(Outcome::Proceed),
@@ -94,7 +95,8 @@ impl Recorder {
         creation: Creation,
     ) -> Result<()> {
         let _reservation = self.reservations.reserve(created.id);
-        // The inode may be reused from a deleted file, whose grant must not apply to this one.
+        // The inode may be reused from a deleted file, whose grant must not apply to this one. A
+        // failure is not passed on, because the creation has happened and must be recorded.
         let revocation = self.revoke_grant(created.id);
 
         let version = match creation {

@@ -233,6 +233,7 @@ impl Recorder {
         let revoked_slot = self.revoke_grant(victim.id)?;
         let state = self.state();
         let changes = &state.changes;
+        // A rollback restores only the objects that have a node, that is, records in the undo log.
         let Some(node) = changes.get(victim.id) else {
             return Ok(None);
         };
@@ -260,17 +261,22 @@ impl Recorder {
 
         // A file needs no backup if another of its names keeps it alive for a rollback. This
         // matters to programs that publish a file with `link` and `unlink`, because a backup would
-        // raise the link count that they see. Names in scratch space can be lost with the host, and
-        // `--shared` paths are never rolled back, so neither counts.
-        let preserves_file = |other: &Location| {
-            !self.scratch_space.is_scratch(other)
-                && !self.shared_paths.contains(other)
-                && self.root.refers_to(other, victim.id.inode)
-        };
-        if !victim.is_directory() && other_names.iter().any(preserves_file) {
+        // raise the link count that they see.
+        if !victim.is_directory() && self.has_lasting_name(victim, &other_names) {
             return Ok(None);
         }
         Ok(Some(entry.backup_name(&self.state().changes, victim)))
+    }
+
+    /// Returns whether one of `names` still refers to `file`, and a rollback can rely on that name.
+    /// Names in scratch space (temporary or host-local directories) can be lost with the host, and
+    /// `--shared` paths are never rolled back, so neither counts.
+    fn has_lasting_name(&self, file: &Stat, names: &[Location]) -> bool {
+        names.iter().any(|name| {
+            !self.scratch_space.is_scratch(name)
+                && !self.shared_paths.contains(name)
+                && self.root.refers_to(name, file.id.inode)
+        })
     }
 
     /// Deletes `entry` by renaming its object `victim` to `backup` in a hidden backup
@@ -305,7 +311,8 @@ impl Recorder {
     }
 
     /// Lets the thread make a call that removes or replaces `entry`. If a `backup` is
-    /// wanted, first links or copies the entry's object to that name in a backup directory.
+    /// wanted, first links or copies the entry's object to that name in a backup directory. If
+    /// that fails and the call succeeds, gives up the ability to roll back this epoch.
     ///
     /// Returns the result of the call, or `None` if the thread has died.
     pub(super) fn execute_with_backup(
@@ -318,28 +325,14 @@ impl Recorder {
             return Ok(caller.execute());
         };
         let backup = backup.encode();
-        let device = entry.parent_stat.id.device;
-
-        // `?` passes on a failure of the undo log. `stored` is the result of the backup itself.
-        let stored = self.store_backup(&entry.location, device, |directory| {
-            entry.link_or_copy(&self.root, &victim, directory, &backup)?;
-            Ok(directory.clone())
-        })?;
-        let backup_directory = match stored {
-            Ok(directory) => Some(directory),
-            // This error makes the thread retry after a checkpoint has freed space.
-            Err(error) if is_full(&error) && self.can_free_space() => {
-                return Err(error).context("back up a file");
-            }
-            // Continue without a backup. That is harmless if the call fails too.
-            Err(_) => None,
-        };
+        let backup_directory = self.try_back_up(entry, &victim, &backup)?;
 
         // A copy can take long, so check again that the job may change files.
         self.journal.wait_before_change()?;
         let result = caller.execute();
         let is_deleted = entry.was_changed(result);
         match backup_directory {
+            // Count the disk space that the next checkpoint will free.
             Some(directory) if is_deleted => directory.account_for(&victim),
             Some(directory) => {
                 // The call has failed. If removing the backup fails too, it only wastes space.
@@ -348,9 +341,34 @@ impl Recorder {
             }
             // The object is gone without a backup, so no rollback is possible in this epoch.
             None if is_deleted => self.forfeit_until_checkpoint()?,
+            // The call has failed, so the missing backup is not needed.
             None => {}
         }
         Ok(result)
+    }
+
+    /// Links or copies `victim`, the object at `entry`, to the name `backup` in a backup directory.
+    /// Returns that directory, or `None` if no backup can be made. Fails if the undo log fails, or
+    /// if the disk is full and a checkpoint can free space, after which the thread retries.
+    fn try_back_up(
+        &self,
+        entry: &ReservedEntry<'_>,
+        victim: &Stat,
+        backup: &OsStr,
+    ) -> Result<Option<Arc<BackupDirectory>>> {
+        let device = entry.parent_stat.id.device;
+        // `?` passes on a failure of the undo log. `stored` is the result of the backup itself.
+        let stored = self.store_backup(&entry.location, device, |directory| {
+            entry.link_or_copy(&self.root, victim, directory, backup)?;
+            Ok(directory.clone())
+        })?;
+        match stored {
+            Ok(directory) => Ok(Some(directory)),
+            Err(error) if is_full(&error) && self.can_free_space() => {
+                Err(error).context("back up a file")
+            }
+            Err(_) => Ok(None),
+        }
     }
 
     /// Updates what outlasts the epoch after `victim` has lost `entry`.

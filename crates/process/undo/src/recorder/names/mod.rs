@@ -236,15 +236,18 @@ impl Recorder {
             !parent.sharing.is_contended && syncs_so_far >= listing_cost_in_syncs;
         drop(state);
 
+        if is_already_logged {
+            self.announce_entry_change(entry);
+            return Ok(());
+        }
+
         // A listing helps only while the log is lazy, and only later changes: this one still needs
         // the sync below, which makes the listing durable too.
-        if !is_already_logged && is_worth_listing && self.journal.is_lazy() {
+        if is_worth_listing && self.journal.is_lazy() {
             self.record_listing(entry)?;
         }
         self.announce_entry_change(entry);
-        if !is_already_logged {
-            self.journal.require_sync();
-        }
+        self.journal.require_sync();
         Ok(())
     }
 

@@ -4,7 +4,9 @@
 //! that a rename replaces. The *epoch* is the time since the last checkpoint. To *reserve* an
 //! object excludes other requests that change it.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use libc::{EBUSY, RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
@@ -54,7 +56,8 @@ impl Effect {
 
 impl Recorder {
     /// Records and performs `renameat2(2)` with `flags`. A call that is bound to fail, changes
-    /// nothing, or concerns only paths that are never rolled back proceeds without records.
+    /// nothing, or concerns only paths that are never rolled back proceeds without records. A call
+    /// that would move the job's `--dir` fails with `EBUSY`.
     pub(in crate::recorder) fn rename(
         &self,
         caller: &mut dyn Caller,
@@ -74,16 +77,14 @@ impl Recorder {
         };
 
         // Refuse to move the job's `--dir`, because the page servers access its files by path.
-        let protected = if self.contains_job_directory(&from) {
-            Some(&from)
-        } else if flags & RENAME_EXCHANGE != 0 && self.contains_job_directory(&to) {
-            Some(&to)
-        } else {
-            None
-        };
-        if let Some(entry) = protected {
-            self.warn_of_protection(&entry.location);
-            return Ok(Outcome::failure(EBUSY));
+        // An exchange moves the objects at both names.
+        let is_exchange = flags & RENAME_EXCHANGE != 0;
+        let moved_entries: &[_] = if is_exchange { &[&from, &to] } else { &[&from] };
+        for entry in moved_entries {
+            if self.contains_job_directory(entry) {
+                self.warn_of_protection(&entry.location);
+                return Ok(Outcome::failure(EBUSY));
+            }
         }
 
         // The paths that the user has declared with `--shared` are never rolled back.
@@ -180,15 +181,15 @@ impl Recorder {
         self.announce_new_occupant(to)?;
         self.announce_entry_change(from);
 
-        // A rollback must put back each object that predates the epoch, so the records of where it
-        // was must be durable first. For a victim, the name of its backup can record that too.
-        // The move of a directory and an exchange always need the sync, since they can change the
-        // paths of other objects.
+        // A rollback must put back each object that predates the epoch, so the record of where it
+        // was must be durable first.
+        let from_needs_record = from_occupant == Occupant::PredatesEpoch;
+        // The same holds at `to`, unless the name of the victim's backup encodes its former entry.
         let is_recorded_by_backup = victim_backup
             .as_ref()
             .is_some_and(BackupName::records_deletion);
-        let from_needs_record = from_occupant == Occupant::PredatesEpoch;
         let to_needs_record = to_occupant == Occupant::PredatesEpoch && !is_recorded_by_backup;
+        // A directory move or an exchange can change other objects' paths, so it is always synced.
         if from_needs_record || to_needs_record || effect.changes_other_paths(moved) {
             self.journal.require_sync();
         }
@@ -263,19 +264,8 @@ impl Recorder {
             );
             drop(state);
 
-            let backup_name = BackupName::without_origin(stat.id).encode();
-            let copy_into = |directory: &Arc<BackupDirectory>| {
-                // Count the disk space that a checkpoint will free.
-                directory.account_for(&stat);
-                // Prefer a copy, because programs such as `gzip` reject a file with several hard
-                // links. A file that has several already must keep sharing its inode with them.
-                if stat.links > 1 && !stat.is_directory() {
-                    fs::hard_link(&path, directory.path(&backup_name))
-                } else {
-                    duplicate(&file, &directory.path(&backup_name))
-                }
-            };
-
+            let copy_into =
+                |directory: &Arc<BackupDirectory>| copy_or_link(&file, &path, &stat, directory);
             // `?` passes on a failure of the undo log. The result of the copy itself is ignored: it
             // matters only if the object is really lost, which the rollback then reports.
             let _copy_result = self.store_backup(top, stat.id.device, copy_into)?;
@@ -284,6 +274,25 @@ impl Recorder {
             self.journal.make_room_in_ring()?;
         }
         Ok(())
+    }
+}
+
+/// Backs up one object, which is open as `file` and has `path` and `stat`, in `directory`. Also
+/// counts the disk space that a checkpoint will free there.
+fn copy_or_link(
+    file: &File,
+    path: &Path,
+    stat: &Stat,
+    directory: &BackupDirectory,
+) -> io::Result<()> {
+    let backup_name = BackupName::without_origin(stat.id).encode();
+    directory.account_for(stat);
+    // Prefer a copy, because programs such as `gzip` reject a file with several hard links. A file
+    // that has several already must keep sharing its inode with them.
+    if stat.links > 1 && !stat.is_directory() {
+        fs::hard_link(path, directory.path(&backup_name))
+    } else {
+        duplicate(file, &directory.path(&backup_name))
     }
 }
 
@@ -297,7 +306,7 @@ mod tests {
         let file = new_file();
         let mut other = new_file();
         other.id.inode = file.id.inode + 1;
-        let directory = Stat::of(fs::File::open("/").unwrap()).unwrap();
+        let directory = Stat::of(File::open("/").unwrap()).unwrap();
         let effect = |occupant, flags| Effect::of(&file, occupant, flags);
 
         assert!(matches!(effect(None, 0), Some(Effect::Move)));

@@ -13,12 +13,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::sync::Arc;
 
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
 use super::Rollback;
 use crate::access::{open, with_owner_access};
-use crate::backup::{BackupName, duplicate};
+use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::log::change_set::{NodeId, Place};
 use crate::rollback::Context;
 use crate::rollback::other_users::Users;
@@ -85,6 +86,7 @@ impl Rollback<'_> {
 
         let found = &self.scan.found[&id];
         let link_count = found.visible_names.len() + found.backups.len();
+        // A directory has no hard links, from which its old name could be re-created.
         let has_other_link = !found.stat.is_directory() && link_count > 1;
         let existed_at_checkpoint = !self.scan.changes[id].is_new();
         let new_backup = if existed_at_checkpoint && !has_other_link {
@@ -171,22 +173,23 @@ impl Rollback<'_> {
         let name = BackupName::without_origin(file_id).encode();
         let device = self.scan.found[&entry.directory].stat.id.device;
 
-        // `staging` has the rollback's own backup directories. `store` calls the closure with one
-        // after another, creating them as needed, until it does not fail with `EXDEV`. The outer
-        // error is a failure of the undo log, and `move_result` is the result of the move.
+        let move_into = |directory: &Arc<BackupDirectory>| -> io::Result<Location> {
+            match self.change_entry(entry, |path| rename(path, &directory.path(&name))) {
+                Ok(()) => Ok(directory.location.child(&name)),
+                // The object is a directory that contains this backup directory (`EINVAL`). Report
+                // `EXDEV` instead, which makes `store` try another one.
+                Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                    Err(ErrorKind::CrossesDevices.into())
+                }
+                Err(error) => Err(error),
+            }
+        };
+
+        // `store` tries the rollback's own backup directories (`staging`), and creates them as
+        // needed. `?` passes on a failure of the undo log.
         let move_result = self
             .staging
-            .store(root, journal, location, device, |directory| {
-                match self.change_entry(entry, |path| rename(path, &directory.path(&name))) {
-                    Ok(()) => Ok(directory.location.child(&name)),
-                    // The object is a directory that contains this backup directory (`EINVAL`).
-                    // Report `EXDEV` instead, which makes `store` try another one.
-                    Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                        Err(ErrorKind::CrossesDevices.into())
-                    }
-                    Err(error) => Err(error),
-                }
-            })?;
+            .store(root, journal, location, device, move_into)?;
         move_result.map_err(|error| self.failure(location, error))
     }
 
@@ -195,19 +198,7 @@ impl Rollback<'_> {
     pub(super) fn restore_entries(&mut self) -> Result<()> {
         // The walk starts at the job's working directory and at `/`. It follows the old names, and
         // so would miss the directories that keep their present names. Start at those too.
-        let has_visible_name = |id: &NodeId| {
-            self.scan
-                .found
-                .get(id)
-                .is_some_and(|found| !found.visible_names.is_empty())
-        };
-        let mut pending = Vec::from_iter(
-            self.plan
-                .keeping_name
-                .iter()
-                .copied()
-                .filter(has_visible_name),
-        );
+        let mut pending = self.objects_keeping_visible_name();
         pending.extend([NodeId::WORKING, NodeId::ROOT]);
 
         let mut visited = BTreeSet::new();
@@ -226,6 +217,16 @@ impl Rollback<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the objects that the plan leaves where they are, and that the job can see there.
+    fn objects_keeping_visible_name(&self) -> Vec<NodeId> {
+        let has_visible_name = |id: &NodeId| {
+            let found = self.scan.found.get(id);
+            found.is_some_and(|found| !found.visible_names.is_empty())
+        };
+        let staying = self.plan.keeping_name.iter().copied();
+        staying.filter(has_visible_name).collect()
     }
 
     /// Returns whether the rollback must re-create the directory entry, which referred to the

@@ -311,13 +311,13 @@ impl Rollback<'_> {
         let present_id = self.scan.found[&id].stat.id;
         let (handle, location) = self.open(id)?;
         let fail = |error| self.failure(&location, error);
-        let file = self.reopen_for_undo(id, &handle, &location)?;
+        let (file, is_readable) = self.reopen_for_undo(id, &handle, &location)?;
 
         file.set_len(old.size).map_err(fail)?;
         // If the file is the job's standard output or error, the stream's offset must not stay past
         // the new end.
         root.rewind_outputs(present_id, old.size).map_err(fail)?;
-        self.write_old_bytes(&file, &location, old_bytes)?;
+        self.write_old_bytes(&file, is_readable, &location, old_bytes)?;
         match self.plan.messages_to_append.get(&id) {
             Some(messages) => root.append_to_output(present_id, messages).map_err(fail)?,
             None => set_times(&handle, None, Some(old.modified)),
@@ -335,12 +335,20 @@ impl Rollback<'_> {
     }
 
     /// Opens the file `id` for writing through its `O_PATH` descriptor `handle`, and checks that it
-    /// is still safe to overwrite. `location` names the file in errors.
-    fn reopen_for_undo(&self, id: NodeId, handle: &File, location: &Location) -> Result<File> {
+    /// is still safe to overwrite. Returns the new descriptor, and whether it can be read too.
+    /// `location` names the file in errors.
+    fn reopen_for_undo(
+        &self,
+        id: NodeId,
+        handle: &File,
+        location: &Location,
+    ) -> Result<(File, bool)> {
         let reopen = |access| open_as_owner(&procfs::path_of(handle), access);
-        // `write_old_bytes` reads the file to compare it with the saved bytes. If there are none,
-        // the file is only truncated, for which write access suffices.
-        let file = reopen(OFlags::RDWR)
+        // Read access lets `write_old_bytes` skip unchanged pages, but the user may be permitted
+        // only to write the file.
+        let read_write = reopen(OFlags::RDWR);
+        let is_readable = read_write.is_ok();
+        let file = read_write
             .or_else(|_| reopen(OFlags::WRONLY))
             .map_err(|error| self.failure(location, error))?;
         // Opening can be slow, so check afterwards that this host may still change the job's files.
@@ -349,12 +357,19 @@ impl Rollback<'_> {
         // processes wait in `open` until `file` is closed.
         Users::of(&file);
         self.check_unchanged_since_scan(id, &file)?;
-        Ok(file)
+        Ok((file, is_readable))
     }
 
-    /// Writes `old`, the saved contents from the checkpoint, back to `file`. Pages that already
-    /// have their old contents are skipped. `location` names the file in errors.
-    fn write_old_bytes(&self, file: &File, location: &Location, old: &BeforeImage) -> Result<()> {
+    /// Writes `old`, the saved contents from the checkpoint, back to `file`. If it `is_readable`,
+    /// pages that already have their old contents are skipped. Otherwise, all saved bytes are
+    /// written without a comparison. `location` names the file in errors.
+    fn write_old_bytes(
+        &self,
+        file: &File,
+        is_readable: bool,
+        location: &Location,
+        old: &BeforeImage,
+    ) -> Result<()> {
         let Context { root, journal, .. } = *self.context;
         let fail = |error| self.failure(location, error);
         let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -369,11 +384,14 @@ impl Rollback<'_> {
                 continue;
             }
             for part in RangeSet::from(extent.range).chunks(PART_BYTES) {
-                let changed_ranges = old.differences(root, file, &part).map_err(fail)?;
+                let to_write = if is_readable {
+                    old.differences(root, file, &part).map_err(fail)?
+                } else {
+                    part
+                };
                 // Check before each part that this host may still change the job's files.
                 journal.wait_before_change()?;
-                // Copy the saved bytes of each range in which the file now differs from them.
-                for old_extent in changed_ranges.iter().flat_map(|range| old.within(range)) {
+                for old_extent in to_write.iter().flat_map(|range| old.within(range)) {
                     let bytes = reader.read(&old_extent).map_err(fail)?;
                     file.write_all_at(bytes, old_extent.range.start)
                         .map_err(fail)?;
@@ -426,11 +444,8 @@ impl Rollback<'_> {
                 first_error.get_or_insert(error);
             }
 
-            // Restore the modification time, unless `rewrite_file` has handled it, as it does for
-            // each regular file that the job has written.
-            let is_rewritten = |stat: Stat| stat.is_file() && node.access != Access::None;
-            if has_old_contents && Stat::of(&file).is_ok_and(|stat| !is_rewritten(stat)) {
-                set_times(&file, None, Some(old_state.version.modified));
+            if has_old_contents {
+                restore_time_unless_rewritten(&file, node.access, old_state.version);
             }
             unsynced.add(&root.resolve(&location));
         }
@@ -442,5 +457,15 @@ impl Rollback<'_> {
             ));
         }
         unsynced.sync()
+    }
+}
+
+/// Gives `file` the modification time of `old`, its version at the checkpoint. Skips a regular file
+/// that the job has written according to `access`, because `rewrite_file` handles its time.
+fn restore_time_unless_rewritten(file: &File, access: Access, old: Version) {
+    let Ok(stat) = Stat::of(file) else { return };
+    let is_rewritten = stat.is_file() && access != Access::None;
+    if !is_rewritten {
+        set_times(file, None, Some(old.modified));
     }
 }

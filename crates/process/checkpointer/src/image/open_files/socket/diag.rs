@@ -167,11 +167,16 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     let kind_and_flags = SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16;
     let header = [length as c_int, kind_and_flags, 0, 0];
     socket.write_all(&[header.as_bytes(), request.as_bytes()].concat())?;
+    receive_replies(&mut socket, flags == NLM_F_DUMP)
+}
 
-    // A dump ends with `NLMSG_DONE`. Any other request has one reply.
+/// Reads the replies to a netlink request from `socket`, and returns their payloads. A dump ends
+/// with `NLMSG_DONE`, and any other request has one reply.
+fn receive_replies(socket: &mut File, is_dump: bool) -> io::Result<Vec<Vec<u8>>> {
+    const HEADER: usize = size_of::<nlmsghdr>();
     let mut buffer = vec![0; 32 << 10];
     let mut replies = Vec::new();
-    while flags == NLM_F_DUMP || replies.is_empty() {
+    while is_dump || replies.is_empty() {
         let received = socket.read(&mut buffer)?;
         let mut rest = &buffer[..received];
         // Split the datagram into messages, each of which starts with its length.
@@ -182,6 +187,7 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
                 break;
             }
             let kind = word(rest, 1) as c_int & 0xffff;
+            // The payload of `NLMSG_DONE` and `NLMSG_ERROR` starts with a negated `errno`, or 0.
             let error = word(&rest[HEADER..], 0) as c_int;
             match kind {
                 NLMSG_DONE if error == 0 => return Ok(replies),

@@ -75,22 +75,7 @@ impl Restorer<'_> {
         // keeps a saved port 0 unassigned. Dropping `overrides` resets both.
         let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
         let overrides = Override::new(&socket, &enabled);
-        let start = Instant::now();
-        while let Err(error) = net::bind(&socket, &endpoint.class.address(name)) {
-            // `end_time_wait` tries to free the port from closed connections, and reports whether
-            // it had any. They can block it for minutes, and an exiting process only briefly.
-            let has_closed_connections = end_time_wait(endpoint.class, name.port());
-            let timeout = if has_closed_connections {
-                LINGER_TIMEOUT
-            } else {
-                EXIT_TIMEOUT
-            };
-            if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
-                return Err(error.into());
-            }
-            // The delay grows with the time waited, up to a few seconds.
-            std::thread::sleep((start.elapsed() / 4).min(EXIT_TIMEOUT));
-        }
+        bind_with_retries(&socket, endpoint.class, name)?;
         drop(overrides);
         Ok(socket)
     }
@@ -103,23 +88,47 @@ impl Sockets {
     pub(super) fn open_inet(&self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
         let socket = endpoint.class.open()?;
         endpoint.options.restore_before_bind(&socket)?;
-        for option in [SO_REUSEADDR, SO_REUSEPORT] {
-            let id = (SOL_SOCKET, option);
-            // A TCP listener shares its port with its restored connections.
-            let is_always_needed = endpoint.transport == Transport::Tcp && option == SO_REUSEADDR;
-            // Sockets share a port only if all of them have the option, so set it if any saved
-            // socket on this port had it. `changed` has the options that differ from the default.
-            let had_option_on_port = |(_, other): (_, &Endpoint)| {
-                other.name.inet().port() == endpoint.name.inet().port()
-                    && other.options.changed.contains_key(&id)
-            };
-            let mut sockets = self.with_transport(endpoint.transport);
-            if is_always_needed || sockets.any(had_option_on_port) {
-                options::set(&socket, id, 1)?;
-            }
+
+        // Sockets share a port only if all of them have the option. TCP always needs
+        // `SO_REUSEADDR`, because a listener shares its port with its restored connections.
+        if endpoint.transport == Transport::Tcp || self.had_option_on_port(endpoint, SO_REUSEADDR) {
+            options::set(&socket, (SOL_SOCKET, SO_REUSEADDR), 1)?;
+        }
+        if self.had_option_on_port(endpoint, SO_REUSEPORT) {
+            options::set(&socket, (SOL_SOCKET, SO_REUSEPORT), 1)?;
         }
         Ok(socket)
     }
+
+    /// Returns whether a saved socket with the transport and the port of `endpoint` had changed the
+    /// `SOL_SOCKET` `option` from its default.
+    fn had_option_on_port(&self, endpoint: &Endpoint, option: c_int) -> bool {
+        self.with_transport(endpoint.transport).any(|(_, other)| {
+            other.name.inet().port() == endpoint.name.inet().port()
+                && other.options.changed.contains_key(&(SOL_SOCKET, option))
+        })
+    }
+}
+
+/// Binds `socket` of `class` to `name`, and retries for a limited time while the port is in use.
+fn bind_with_retries(socket: &OwnedFd, class: Class, name: SocketAddr) -> io::Result<()> {
+    let start = Instant::now();
+    while let Err(error) = net::bind(socket, &class.address(name)) {
+        // `end_time_wait` tries to free the port from closed connections, and reports whether
+        // it had any. They can block it for minutes, and an exiting process only briefly.
+        let has_closed_connections = end_time_wait(class, name.port());
+        let timeout = if has_closed_connections {
+            LINGER_TIMEOUT
+        } else {
+            EXIT_TIMEOUT
+        };
+        if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
+            return Err(error.into());
+        }
+        // The delay grows with the time waited, up to a few seconds.
+        std::thread::sleep((start.elapsed() / 4).min(EXIT_TIMEOUT));
+    }
+    Ok(())
 }
 
 /// Tries to free `port`, by ending the TIME-WAIT state of its connections to other ports of this

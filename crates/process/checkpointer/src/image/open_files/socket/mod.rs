@@ -268,12 +268,36 @@ impl Sockets {
     /// restore would exceed the limit on open files.
     pub(super) fn capture(collector: &mut Collector, process: &mut Target<'_>) -> Result<Self> {
         let mut sockets = Self::default();
-        // The companion holds a descriptor for each socket until the end of the capture.
+        let handles = sockets.capture_individually(collector, process)?;
+
+        // Now that all sockets are known, find their peers and the state specific to each protocol.
+        sockets.capture_unix(&handles, process)?;
+        sockets.capture_udp(&handles)?;
+        for (inode, endpoint) in sockets.with_transport(Transport::Netlink) {
+            netlink::check_restorable(endpoint, &handles[&inode])?;
+        }
+        sockets.capture_tcp(&handles)?;
+
+        // A restore cannot reconnect to a peer outside the job, and will warn about that.
+        let endpoints = sockets.endpoints.values();
+        let outside = endpoints.filter(|it| it.state == State::Outside);
+        sockets.warnings.extend(outside.map(outside_warning));
+        Ok(sockets)
+    }
+
+    /// Saves an endpoint for each socket in `collector`, without regard to its peer, and returns
+    /// the handles of all sockets. Refuses the checkpoint if a restore would exceed the limit on
+    /// open files.
+    fn capture_individually(
+        &mut self,
+        collector: &mut Collector,
+        process: &mut Target<'_>,
+    ) -> Result<Handles> {
         let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
 
-        // Read each socket on its own. A queued message can carry further sockets, which
-        // `queue::capture` adds to `collector.sockets` during the loop.
+        // A queued message can carry further sockets, which `queue::capture` adds to
+        // `collector.sockets` during the loop.
         while let Some((inode, descriptor)) = collector.sockets.pop() {
             // A restore holds up to three descriptors for each socket: the socket, a temporary
             // peer, and the socket's file. In-flight files are counted like sockets.
@@ -291,23 +315,10 @@ impl Sockets {
                 endpoint.queue =
                     queue::capture(&socket, inode, endpoint.class, collector, process)?;
             }
-            sockets.endpoints.insert(inode, endpoint);
+            self.endpoints.insert(inode, endpoint);
             handles.insert(inode, socket);
         }
-
-        // Now that all sockets are known, find their peers and the state specific to each protocol.
-        sockets.capture_unix(&handles, process)?;
-        sockets.capture_udp(&handles)?;
-        for (inode, endpoint) in sockets.with_transport(Transport::Netlink) {
-            netlink::check_restorable(endpoint, &handles[&inode])?;
-        }
-        sockets.capture_tcp(&handles)?;
-
-        // A restore cannot reconnect to a peer outside the job, and will warn about that.
-        let endpoints = sockets.endpoints.values();
-        let outside = endpoints.filter(|it| it.state == State::Outside);
-        sockets.warnings.extend(outside.map(outside_warning));
-        Ok(sockets)
+        Ok(handles)
     }
 
     /// Iterates over the sockets of one transport.

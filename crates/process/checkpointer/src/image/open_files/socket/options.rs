@@ -129,14 +129,14 @@ impl Options {
 
         let mut warnings = Vec::new();
         for id @ (level, name) in after_bind() {
-            // An option that the program has not changed is absent from `changed`.
-            let value = match (self.changed.get(&id), id) {
-                (Some(value), _) => &value[..],
-                // The restore may have enabled these to bind the socket, so turn them off again.
-                (None, (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT)) if class.family != AF_UNIX => {
-                    &[0; 4]
-                }
-                (None, _) => continue,
+            // The restore may have enabled these two to bind the socket.
+            let is_reuse_option = matches!(id, (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT));
+            let value = match self.changed.get(&id) {
+                Some(set_by_program) => &set_by_program[..],
+                // The program had it off, so turn it off again.
+                None if is_reuse_option && class.family != AF_UNIX => &[0; 4],
+                // The option keeps this host's default.
+                None => continue,
             };
             if let Err(error) = write(socket, id, value) {
                 let text = format!("cannot restore socket option {name} at level {level}: {error}");

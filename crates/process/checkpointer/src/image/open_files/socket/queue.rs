@@ -158,26 +158,30 @@ fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
     loop {
         // The value -1 turns the offset off, which yields the first datagram even if it is empty.
         let offset = if parts.is_empty() { -1 } else { bytes_peeked };
+
         // A probe without a buffer reports the length of the datagram.
-        let part = match peek_at(socket, offset, 0) {
+        let probe = match peek_at(socket, offset, 0) {
+            Ok(probe) => probe,
             // There are no more datagrams.
             Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => {
                 return Ok(parts);
             }
-            // The end of a connection looks like an empty message, but has no sender's credentials.
-            // Every real message has them, because the caller has enabled `SO_PASSCRED`.
-            Ok(probe) if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() => {
-                return Ok(parts);
-            }
-            // Peek again, now with a buffer of the right size.
-            Ok(probe) if probe.details.length > 0 => {
-                let length = probe.details.length;
-                // Each peek duplicates the files that the datagram carries, so close these copies.
-                drop(probe);
-                peek_at(socket, offset, length)?
-            }
-            // The probe has already returned all of an empty datagram, or else it has failed.
-            empty_or_error => empty_or_error?,
+            Err(error) => return Err(error),
+        };
+        // The end of a connection looks like an empty message, but has no sender's credentials.
+        // Every real message has them, because the caller has enabled `SO_PASSCRED`.
+        if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() {
+            return Ok(parts);
+        }
+
+        // Peek again with a buffer of the right size, unless the datagram is empty.
+        let length = probe.details.length;
+        let part = if length == 0 {
+            probe
+        } else {
+            // Each peek duplicates the files that the datagram carries, so close these copies.
+            drop(probe);
+            peek_at(socket, offset, length)?
         };
         bytes_peeked += part.data.len() as c_int;
         parts.push(part);

@@ -129,42 +129,48 @@ impl Sockets {
     ) -> Result<State> {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
-        // Look for the peer among the host's sockets, and for a listener of the job at its address.
-        // `diag::inet` lists all sockets on a port, even closed and unaccepted ones.
+        // `diag::inet` lists all of the host's sockets on a port, even closed and unaccepted ones.
         let peer = diag::inet(IPPROTO_TCP, peer_name.port())?
             .into_iter()
             .find(|other| other.name == peer_name && other.peer_name == name);
-        let listener = self
+
+        // A socket has an inode only while it is open, here in a process outside the job.
+        if peer.as_ref().is_some_and(|peer| peer.inode != 0) {
+            return Ok(State::Outside);
+        }
+
+        // The peer is closed, and its FIN has arrived.
+        if matches!(info.state, CLOSE_WAIT | CLOSING | LAST_ACK) {
+            return Ok(State::Closed);
+        }
+        // The peer is closed, but its FIN waits behind data that does not fit into the receive
+        // queue. `pull` enlarges that queue and waits for the FIN, so all data can be captured.
+        if peer
+            .as_ref()
+            .is_some_and(|peer| peer.shutdown == FULL_SHUTDOWN)
+        {
+            tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
+            return Ok(State::Closed);
+        }
+
+        // What remains is a connection that the server has not accepted yet.
+        let listener_in_job = self
             .with_transport(Transport::Tcp)
             .find(|(_, other)| other.is_listening() && receives_at(&other.name, peer_name));
-        match (peer, listener) {
-            // A socket has an inode only while it is open, here in a process outside the job.
-            (Some(peer), _) if peer.inode != 0 => Ok(State::Outside),
-            // The peer's FIN has arrived.
-            _ if matches!(info.state, CLOSE_WAIT | CLOSING | LAST_ACK) => Ok(State::Closed),
-            // The peer is closed, but its FIN waits behind data that does not fit into the receive
-            // queue. `pull` enlarges that queue and waits for the FIN, so all data can be captured.
-            (Some(peer), _) if peer.shutdown == FULL_SHUTDOWN => {
-                tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
-                Ok(State::Closed)
-            }
-            // The job has not accepted the connection yet. Without data, a restore can simply
-            // connect again. The order of the accept queue is unknown, so all positions are 0.
-            (Some(peer), Some((listener, _)))
-                if is_unaccepted(&peer)
-                    && peer.unread == 0
-                    && unsent(socket).is_ok_and(|it| it == 0) =>
-            {
-                Ok(State::Unaccepted {
-                    listener,
-                    position: 0,
-                })
-            }
-            // Data in an unaccepted connection cannot be read without accepting it.
-            (_, Some(_)) => refuse_unaccepted(&endpoint.peer_name),
-            // No listener of the job has the address, so the server is outside the job.
-            (_, None) => Ok(State::Outside),
+        let Some((listener, _)) = listener_in_job else {
+            return Ok(State::Outside);
+        };
+        // Data in it cannot be read without accepting it. If it is empty, a restore connects again.
+        let is_known_empty = peer.is_some_and(|peer| is_unaccepted(&peer) && peer.unread == 0)
+            && unsent(socket).is_ok_and(|bytes| bytes == 0);
+        if !is_known_empty {
+            return refuse_unaccepted(&endpoint.peer_name);
         }
+        // The order of the accept queue is unknown, so all positions are 0.
+        Ok(State::Unaccepted {
+            listener,
+            position: 0,
+        })
     }
 
     /// Returns whether the accept queue of `listener` has connections from outside the job, which a
@@ -203,20 +209,21 @@ fn is_unaccepted(status: &InetStatus) -> bool {
 /// not yet read, and with the shutdowns that a restore must repeat. `handles` has the companion's
 /// descriptors of the job's sockets.
 fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
-    // An upper layer protocol, such as kernel TLS, cannot be restored. That is acceptable only for
-    // a connection that a restore resets anyway. The option is removed from the saved ones, so that
-    // a restore does not set it.
-    let has_upper_layer = endpoint
-        .options
-        .changed
-        .remove(&(SOL_TCP, TCP_ULP))
-        .is_some();
+    // A restore cannot set an upper layer protocol, such as kernel TLS, so do not save that option.
+    let upper_layer = endpoint.options.changed.remove(&(SOL_TCP, TCP_ULP));
+    if matches!(endpoint.state, State::Unconnected | State::Listening { .. }) {
+        // Without a connection, there is no data and no shutdown.
+        return Ok(());
+    }
+    if upper_layer.is_some() {
+        return match endpoint.state {
+            // A restore resets this connection anyway, so it is saved without its data.
+            State::Outside | State::Reset => Ok(()),
+            _ => unsupported("uses kernel TLS on a socket"),
+        };
+    }
 
     let data = match endpoint.state {
-        State::Unconnected | State::Listening { .. } => return Ok(()),
-        // The connection will be reset, and is saved without its data.
-        State::Outside | State::Reset if has_upper_layer => return Ok(()),
-        _ if has_upper_layer => return unsupported("uses kernel TLS on a socket"),
         State::Connected(_) if endpoint.name == endpoint.peer_name => {
             return unsupported("has a TCP socket that is connected to itself");
         }
@@ -323,25 +330,31 @@ impl Restorer<'_> {
         Ok(())
     }
 
+    /// Creates a connection on this host to replace that of `endpoint`, between the former
+    /// addresses if possible. Returns the socket for `endpoint`, and the other end.
+    fn connect_like(&self, endpoint: &Endpoint) -> io::Result<(OwnedFd, OwnedFd)> {
+        let name = endpoint.name.inet();
+        let former_peer_name = endpoint.peer_name.inet();
+        let any_port = SocketAddr::new(name.ip(), 0);
+        let (peer_class, peer_name) = match endpoint.state {
+            // The peer is in the job, and gets its former address.
+            State::Connected(peer) => (self.saved.endpoints[&peer].class, former_peer_name),
+            // The peer was closed, so a stand-in can take its address, if that is known.
+            State::Closed if former_peer_name.port() != 0 => (endpoint.class, former_peer_name),
+            // A peer outside the job may still be using its address, so the stand-in avoids it.
+            _ => (endpoint.class, any_port),
+        };
+
+        // If those addresses cannot be connected, let the kernel choose both ports.
+        connect_pair(endpoint.class, name, peer_class, peer_name)
+            .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))
+    }
+
     /// Restores the TCP socket `inode` as one end of a new connection on this host, and queues its
     /// unread data. If the peer belongs to the job, it is restored too. Otherwise, a temporary
     /// stand-in sends the data and is closed on return, which ends or resets the connection.
     fn restore_connection(&mut self, inode: Inode, endpoint: &Endpoint) -> io::Result<()> {
-        let name = endpoint.name.inet();
-        let former_peer_name = endpoint.peer_name.inet();
-        let any_port = SocketAddr::new(name.ip(), 0);
-        // Choose the address of the other end. A peer in the job gets its former one. A stand-in
-        // tries to get the peer's address only if the peer had closed the connection, because a
-        // peer outside the job may still be using it.
-        let (peer_class, peer_name) = match endpoint.state {
-            State::Connected(peer) => (self.saved.endpoints[&peer].class, former_peer_name),
-            State::Closed if former_peer_name.port() != 0 => (endpoint.class, former_peer_name),
-            _ => (endpoint.class, any_port),
-        };
-
-        // If the former addresses cannot be connected, let the kernel choose both ports.
-        let (socket, peer_socket) = connect_pair(endpoint.class, name, peer_class, peer_name)
-            .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))?;
+        let (socket, peer_socket) = self.connect_like(endpoint)?;
 
         // Each end sends the data that the other end had not yet read.
         let resend_queue = |sender, receiver, saved: &Endpoint| {
@@ -353,6 +366,7 @@ impl Restorer<'_> {
             State::Connected(peer) => {
                 let saved_peer = &self.saved.endpoints[&peer];
                 resend_queue(&socket, &peer_socket, saved_peer)?;
+                // Warn about each end that did not get its former address.
                 self.warnings.extend(endpoint.new_address_warning(&socket)?);
                 self.warnings
                     .extend(saved_peer.new_address_warning(&peer_socket)?);
@@ -363,7 +377,8 @@ impl Restorer<'_> {
                 // Deliver as much as possible before the close. Failure is acceptable: a FIN
                 // follows the remaining data, and a reset may discard it.
                 let _ = tcp_queue::flush(&peer_socket, &socket);
-                // A linger time of zero makes the close send a reset instead of a FIN.
+                // A peer that had closed the connection ends it with a FIN. In all other cases, a
+                // linger time of zero makes the close send a reset.
                 let linger = (state != State::Closed).then_some(Duration::ZERO);
                 sockopt::set_socket_linger(&peer_socket, linger)?;
             }

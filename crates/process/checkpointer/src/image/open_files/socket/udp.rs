@@ -25,8 +25,9 @@ use crate::sys::socket::{option, unsent};
 impl Sockets {
     /// Completes the saved state of each UDP socket with its shutdown state and, if it is
     /// connected, with its peer inside or outside the job. Refuses the checkpoint for a multicast
-    /// membership or an unsent datagram.
+    /// membership or an unsent datagram, and records a warning for a pending error.
     pub(super) fn capture_udp(&mut self, handles: &Handles) -> Result<()> {
+        // Copy the names for the search for peers, because the loop borrows the endpoints mutably.
         let sockets = self.with_transport(Transport::Udp);
         let names = Vec::from_iter(sockets.map(|(inode, it)| (inode, it.name.clone())));
         for (inode, endpoint) in &mut self.endpoints {
@@ -34,12 +35,8 @@ impl Sockets {
                 continue;
             }
             let socket = &handles[inode];
-            if has_joined_multicast_group(socket, endpoint).context(CAPTURE)? {
-                return unsupported("has a socket in a multicast group");
-            }
-            if unsent(socket).context(CAPTURE)? > 0 {
-                return unsupported("has an unsent UDP datagram");
-            }
+            check_restorable(socket, endpoint)?;
+
             // A pending error is not saved. The restore prints this warning instead.
             if is_ready(socket, PollFlags::ERR) {
                 let name = &endpoint.name;
@@ -53,7 +50,8 @@ impl Sockets {
                 endpoint.shutdown |= status.shutdown;
             }
 
-            // The peer is in the job if one of the job's sockets receives at the peer's address.
+            // Only a connected socket has a peer address. The peer is in the job if one of the
+            // job's sockets receives at that address.
             if let Address::Inet(peer_name) = endpoint.peer_name {
                 endpoint.state = match names.iter().find(|(_, name)| receives_at(name, peer_name)) {
                     Some((peer, _)) => State::Connected(*peer),
@@ -63,6 +61,18 @@ impl Sockets {
         }
         Ok(())
     }
+}
+
+/// Refuses the checkpoint if the UDP `socket` has state that cannot be read: a multicast
+/// membership or an unsent datagram.
+fn check_restorable(socket: &OwnedFd, endpoint: &Endpoint) -> Result<()> {
+    if has_joined_multicast_group(socket, endpoint).context(CAPTURE)? {
+        return unsupported("has a socket in a multicast group");
+    }
+    if unsent(socket).context(CAPTURE)? > 0 {
+        return unsupported("has an unsent UDP datagram");
+    }
+    Ok(())
 }
 
 /// Returns whether the UDP `socket`, which is saved as `endpoint`, is in a multicast group.

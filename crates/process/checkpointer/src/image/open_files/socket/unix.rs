@@ -59,24 +59,12 @@ impl Sockets {
                 continue;
             };
             endpoint.state = classify(*inode, endpoint, &handles[inode], &statuses)?;
-            endpoint.shutdown = status.shutdown;
-
-            // An accepted socket reports the file of its listener, and must not create that file
-            // too. So connected stream sockets are saved without a file.
-            let may_own_file = endpoint.class.kind == SOCK_DGRAM || status.peer.is_none();
-            if may_own_file && let Some(file_inode) = status.file {
-                endpoint.file = SocketFile::find(&endpoint.name, file_inode, process);
-            }
+            apply_status(endpoint, status, process);
 
             // `clients` is a listener's accept queue.
             let is_outside_job = |client: &Inode| !statuses.contains_key(client);
             if status.clients.iter().any(is_outside_job) {
                 self.warnings.insert(super::unaccepted_warning(endpoint));
-            }
-            if endpoint.state == State::Outside && endpoint.class.kind == SOCK_SEQPACKET {
-                // A restore resets this connection, and the program would receive the reset before
-                // these messages, so they are not saved.
-                endpoint.queue.clear();
             }
         }
 
@@ -96,27 +84,55 @@ impl Sockets {
         if endpoint.class.kind != SOCK_DGRAM {
             return true;
         }
+
         // Unless the socket is restored as one end of a pair, its messages are sent to its name.
-        let has_name_or_no_messages =
-            endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
-        // A sender that had no name may have been the peer.
+        let can_refill_by_name = endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
+        if endpoint.state == State::Unconnected {
+            return can_refill_by_name;
+        }
+
+        // Once connected, the socket accepts messages only from its peer. A sender that had no name
+        // may have been the peer.
         let is_from_peer = |message: &Message| {
             message.sender == endpoint.peer_name || message.sender == Address::Unnamed
         };
-        match endpoint.state {
-            State::Unconnected => has_name_or_no_messages,
-            // A connected socket accepts messages only from its peer.
-            _ if !endpoint.queue.iter().all(is_from_peer) => false,
-            // The peer is not connected back to this socket. To be connected to, the peer must have
-            // a name, and must not be connected to a third socket.
-            State::Connected(peer) if peer != inode && !self.is_created_as_pair(inode) => {
-                has_name_or_no_messages
-                    && endpoint.peer_name != Address::Unnamed
-                    && self.endpoints[&peer].state == State::Unconnected
-            }
-            // The socket is connected to itself, or is paired with its peer or a stand-in.
-            _ => true,
+        if !endpoint.queue.iter().all(is_from_peer) {
+            return false;
         }
+
+        let State::Connected(peer) = endpoint.state else {
+            // The peer is closed or outside the job, so the socket is paired with a stand-in.
+            return true;
+        };
+        // A socket that is its own peer, or whose peer is connected back to it, needs nothing more.
+        if peer == inode || self.is_created_as_pair(inode) {
+            return true;
+        }
+
+        // The connection is one-way, and is restored with `connect`. For that, the peer must have a
+        // name, and must not be connected to a third socket.
+        let can_connect = endpoint.peer_name != Address::Unnamed
+            && self.endpoints[&peer].state == State::Unconnected;
+        can_refill_by_name && can_connect
+    }
+}
+
+/// Completes the classified `endpoint` with the shutdown state and the file that its `sock_diag(7)`
+/// `status` reports. Drops queued messages that the restored program could not receive in order.
+fn apply_status(endpoint: &mut Endpoint, status: &UnixStatus, process: &mut Target<'_>) {
+    endpoint.shutdown = status.shutdown;
+
+    // An accepted socket reports the file of its listener, and must not create that file too. So
+    // connected stream sockets are saved without a file.
+    let may_own_file = endpoint.class.kind == SOCK_DGRAM || status.peer.is_none();
+    if may_own_file && let Some(file_inode) = status.file {
+        endpoint.file = SocketFile::find(&endpoint.name, file_inode, process);
+    }
+
+    // A restore resets a connection to the outside. With `SOCK_SEQPACKET`, the program would
+    // receive that reset before the messages.
+    if endpoint.state == State::Outside && endpoint.class.kind == SOCK_SEQPACKET {
+        endpoint.queue.clear();
     }
 }
 
@@ -132,37 +148,53 @@ fn classify(
     const NO_INODE: Inode = 0;
 
     let status = &statuses[&inode];
-    let find_in_accept_queue = |(&listener, other): (_, &UnixStatus)| {
-        let position = other.clients.iter().position(|client| *client == inode)?;
-        Some(State::Unaccepted { listener, position })
-    };
-    Ok(match status.peer {
-        // There is no peer, so this is a listener or an unconnected socket. A closed client in a
-        // listener's accept queue may have left data, which cannot be read.
-        None if status.clients.contains(&NO_INODE) => {
+    let Some(peer) = status.peer else {
+        // A closed client in a listener's accept queue may have left data, which cannot be read.
+        if status.clients.contains(&NO_INODE) {
             return super::refuse_unaccepted(&endpoint.name);
         }
-        None if status.state == state::LISTEN => State::Listening {
-            backlog: status.backlog,
-        },
-        None => State::Unconnected,
-        // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
-        Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
-        Some(NO_INODE) => match statuses.iter().find_map(find_in_accept_queue) {
-            // A listener of the job has yet to accept the connection. That can be saved only if
-            // this socket has sent nothing, because the data cannot be read.
-            Some(unaccepted) if unsent(socket).is_ok_and(|bytes| bytes == 0) => unaccepted,
-            Some(_) => return super::refuse_unaccepted(&endpoint.peer_name),
-            // No listener of the job has the connection. A peer that closes shuts this socket down,
-            // and leaves an error if it had unread data. Otherwise, the listener is outside.
-            None if is_ready(socket, PollFlags::ERR) => State::Reset,
-            None if status.shutdown == FULL_SHUTDOWN => State::Closed,
-            None => State::Outside,
-        },
-        // The peer is open, in the job or outside it.
-        Some(peer) if statuses.contains_key(&peer) => State::Connected(peer),
-        Some(_) => State::Outside,
-    })
+        if status.state == state::LISTEN {
+            let backlog = status.backlog;
+            return Ok(State::Listening { backlog });
+        }
+        return Ok(State::Unconnected);
+    };
+
+    // The peer is open, in the job or outside it.
+    if peer != NO_INODE {
+        return Ok(if statuses.contains_key(&peer) {
+            State::Connected(peer)
+        } else {
+            State::Outside
+        });
+    }
+
+    // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
+    if endpoint.class.kind == SOCK_DGRAM {
+        return Ok(State::Closed);
+    }
+
+    // Look for this socket in the accept queues (`clients`) of the job's listeners.
+    for (&listener, other) in statuses {
+        if let Some(position) = other.clients.iter().position(|client| *client == inode) {
+            // Data that this socket has sent cannot be read before the connection is accepted.
+            if unsent(socket).is_ok_and(|bytes| bytes == 0) {
+                return Ok(State::Unaccepted { listener, position });
+            }
+            return super::refuse_unaccepted(&endpoint.peer_name);
+        }
+    }
+
+    if is_ready(socket, PollFlags::ERR) {
+        // A peer that closes with unread data leaves an error.
+        Ok(State::Reset)
+    } else if status.shutdown == FULL_SHUTDOWN {
+        // A peer that closes normally only shuts this socket down.
+        Ok(State::Closed)
+    } else {
+        // The peer is not closed, so it waits in the accept queue of a listener outside the job.
+        Ok(State::Outside)
+    }
 }
 
 impl<'a> Restorer<'a> {
@@ -174,8 +206,8 @@ impl<'a> Restorer<'a> {
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
-        // Create the single sockets. Those that must connect to another one are noted as clients,
-        // each with its position in the accept queue (0 for datagrams) and its server.
+        // Create the single sockets. Those that must connect to another one are noted as
+        // `(position in the accept queue, client, server)`, because the server may not exist yet.
         let mut clients = Vec::new();
         for (inode, endpoint) in single {
             self.handles
@@ -189,12 +221,14 @@ impl<'a> Restorer<'a> {
                 State::Unaccepted { listener, position } => {
                     clients.push((position, inode, listener))
                 }
+                // This is a datagram socket with a one-way connection, and without an accept queue.
                 State::Connected(peer) => clients.push((0, inode, peer)),
                 _ => {}
             }
         }
 
-        // Create the pairs. Some are accepted from a listener, so its queue must still be empty.
+        // Create the pairs. One with an abstract name is accepted from a listener, which works only
+        // while no client waits in that listener's queue.
         let listeners = self.abstract_listeners()?;
         self.create_unix_pairs(paired, &listeners, process)?;
 
@@ -272,6 +306,8 @@ impl<'a> Restorer<'a> {
         let (listening, others): (Vec<_>, Vec<_>) = sockets
             .filter(|(_, endpoint)| matches!(endpoint.name, Address::Abstract(_)))
             .partition(|(_, endpoint)| endpoint.is_listening());
+
+        // The job's own listeners have been restored already.
         let mut listeners = Listeners::new();
         for (inode, endpoint) in listening {
             let listener = self.handles[&inode].try_clone().context(RESTORE)?;
@@ -283,7 +319,8 @@ impl<'a> Restorer<'a> {
         let mut seen = BTreeSet::new();
         for (_, endpoint) in others {
             let key = (endpoint.class.kind, &endpoint.name);
-            if !seen.insert(key) && !listeners.contains_key(&key) {
+            let is_repeated = !seen.insert(key);
+            if is_repeated && !listeners.contains_key(&key) {
                 let stand_in = endpoint.class.open().context(RESTORE)?;
                 bind_without_file(&stand_in, &endpoint.name)
                     .map_err(|error| endpoint.cannot_bind(error))?;
@@ -297,10 +334,8 @@ impl<'a> Restorer<'a> {
     /// Puts the saved messages back into the queue of the Unix socket `inode`, by sending them
     /// again. `files` has the files that they carry.
     ///
-    /// If the former peer was closed or outside the job, a temporary stand-in sends the messages.
-    /// It is then closed, so that the program sees the connection end. If the peer was outside the
-    /// job or had reset the connection, that close is made a reset. A datagram socket is instead
-    /// connected to its outside peer again.
+    /// If the former peer was closed or outside the job, a temporary stand-in sends the messages,
+    /// and is then closed. The program sees that as the end of the connection, or as a reset.
     pub(super) fn fill_unix(
         &mut self,
         inode: Inode,
@@ -314,30 +349,48 @@ impl<'a> Restorer<'a> {
             let _ = bind_without_file(peer, &endpoint.peer_name);
         }
 
-        // Send the messages. The sender needs an address, unless it is the other end of a pair.
+        self.resend_unix_queue(inode, endpoint, stand_in.as_ref(), files)?;
+
+        // End the connection to the stand-in, which is closed on return at the latest.
+        match endpoint.state {
+            State::Outside if endpoint.class.kind == SOCK_DGRAM => {
+                // A datagram socket can be connected to its real peer again. Close the stand-in
+                // first, because it may have taken that peer's name.
+                drop(stand_in);
+                reconnect_outside(socket, &endpoint.peer_name)?;
+            }
+            // Send a byte to the stand-in. Closing it with unread data resets the connection.
+            State::Outside | State::Reset => {
+                net::send(socket, &[0], SendFlags::DONTWAIT)?;
+            }
+            // A plain close is right for `Closed`, and the other states have no stand-in.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Sends the saved messages of the Unix socket `inode` to it again: from its peer in the job,
+    /// or else from its `stand_in`. `files` has the files that they carry.
+    fn resend_unix_queue(
+        &self,
+        inode: Inode,
+        endpoint: &Endpoint,
+        stand_in: Option<&OwnedFd>,
+        files: &BTreeMap<usize, OwnedFd>,
+    ) -> io::Result<()> {
+        // The sender needs an address, unless it is the other end of a pair.
         let destination = match self.routes.get(&inode) {
             Some(route) if !self.saved.is_created_as_pair(inode) => Some(&route.address),
             _ => None,
         };
         for message in &endpoint.queue {
-            let sender = match (endpoint.state, &stand_in) {
+            let sender = match (endpoint.state, stand_in) {
                 (State::Connected(peer), _) => &self.handles[&peer],
                 (_, Some(stand_in)) => stand_in,
                 // An unconnected datagram socket may have a different sender for each message.
                 _ => &self.unix_sender(endpoint, &message.sender)?,
             };
             send(sender, destination, message, files)?;
-        }
-
-        match endpoint.state {
-            State::Outside if endpoint.class.kind == SOCK_DGRAM => {
-                // Close the stand-in first, so that the connection cannot reach it by its name.
-                drop(stand_in);
-                reconnect_outside(socket, &endpoint.peer_name)?;
-            }
-            // Send a byte to the stand-in. Closing it with unread data resets the connection.
-            State::Outside | State::Reset => drop(net::send(socket, &[0], SendFlags::DONTWAIT)?),
-            _ => {}
         }
         Ok(())
     }

@@ -100,17 +100,9 @@ impl SocketFile {
             .filter(|entry| entry.ino() as u32 == inode)
             .map(|entry| entry.path());
         for path in original.chain(renamed) {
-            // A deleted file can still have an entry, as a hidden backup or after NFS has renamed
-            // it. `is_unlinked` recognizes those names.
-            if let Ok(metadata) = path.symlink_metadata()
-                && metadata.file_type().is_socket()
-                && metadata.ino() as u32 == inode
-                && !is_unlinked(&path)
-            {
-                return Some(Self {
-                    location: root.locate(&path),
-                    mode: metadata.mode(),
-                });
+            if let Some(mode) = mode_if_socket_file(&path, inode) {
+                let location = root.locate(&path);
+                return Some(Self { location, mode });
             }
         }
         None
@@ -150,6 +142,16 @@ impl SocketFile {
     }
 }
 
+/// Returns the mode of the file at `path`, if that is the socket file with `inode` as the low 32
+/// bits of its number, and the program has not deleted it.
+fn mode_if_socket_file(path: &Path, inode: u32) -> Option<u32> {
+    let metadata = path.symlink_metadata().ok()?;
+    let is_same_file = metadata.file_type().is_socket() && metadata.ino() as u32 == inode;
+    // A deleted file can still have an entry, as a hidden backup or after NFS has renamed it.
+    // `is_unlinked` recognizes those names.
+    (is_same_file && !is_unlinked(path)).then(|| metadata.mode())
+}
+
 /// The name of a socket's file in its temporary directory.
 const SOCKET_FILE_NAME: &str = ".plurix-socket";
 
@@ -181,30 +183,7 @@ fn bind_in_temporary_directory(
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
 
-    // Create the temporary directory.
-    let is_isolated = sys::namespaces::is_isolated();
-    let directory = match nearest_existing(path) {
-        // Without namespaces, the file is created at its real path. It can be renamed from there
-        // only within one file system, so the directory must be nearby.
-        Some(ancestor) if !is_isolated && path.is_absolute() => {
-            TemporaryDirectory::in_any(&[ancestor.to_owned()])?
-        }
-        _ => TemporaryDirectory::in_any(parents)?,
-    };
-
-    // Bind the socket to `path`, and move its file to `target`.
-    let target = std::path::absolute(directory.0.join(SOCKET_FILE_NAME))?;
-    if is_isolated {
-        // `in_root` runs the closure in a `chroot` to the directory, where every path is available.
-        // There, `target` is simply `SOCKET_FILE_NAME`.
-        sys::socket::in_root(&directory.0, || {
-            bind_and_move(socket, path, SOCKET_FILE_NAME.as_ref())
-        })?;
-    } else if path.is_absolute() {
-        bind_at_real_path(socket, path, &target, &directory)?;
-    } else {
-        bind_at_relative_path(socket, path, &target, &directory)?;
-    }
+    let directory = bind_and_hide_file(parents, socket, path)?;
 
     // The route is the file's `/proc` descriptor link, which remains valid when the file is moved.
     let file = open_path(&directory.0.join(SOCKET_FILE_NAME))?;
@@ -212,6 +191,38 @@ fn bind_in_temporary_directory(
         address: SocketAddrUnix::new(procfs::path_of(&file))?,
         file: Some((file, directory)),
     })
+}
+
+/// Binds `socket` to `path`, and moves its file to `SOCKET_FILE_NAME` in a new temporary directory,
+/// which is returned. That is normally below the first writable one of `parents`.
+fn bind_and_hide_file(
+    parents: &[PathBuf],
+    socket: &OwnedFd,
+    path: &Path,
+) -> io::Result<TemporaryDirectory> {
+    // An absolute path can be redirected only with `chroot`, which needs the job's namespaces.
+    let can_chroot = sys::namespaces::is_isolated();
+    let needs_real_path = path.is_absolute() && !can_chroot;
+
+    let directory = match nearest_existing(path) {
+        // The file can be moved from its real path only within one file system, so stay nearby.
+        Some(ancestor) if needs_real_path => TemporaryDirectory::in_any(&[ancestor.to_owned()])?,
+        _ => TemporaryDirectory::in_any(parents)?,
+    };
+
+    let target = std::path::absolute(directory.0.join(SOCKET_FILE_NAME))?;
+    if needs_real_path {
+        bind_at_real_path(socket, path, &target, &directory)?;
+    } else if can_chroot {
+        // `in_root` runs the closure in a `chroot` to the directory, where every path is available.
+        // There, `target` is simply `SOCKET_FILE_NAME`.
+        sys::socket::in_root(&directory.0, || {
+            bind_and_move(socket, path, SOCKET_FILE_NAME.as_ref())
+        })?;
+    } else {
+        bind_at_relative_path(socket, path, &target, &directory)?;
+    }
+    Ok(directory)
 }
 
 /// Returns the innermost directory above `path` that exists.
