@@ -161,7 +161,7 @@ impl Network {
 impl Host {
     /// A command that runs `program` on this host. `arguments` are separated by spaces.
     pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
         let mut command = self.namespace.command("unshare", "--mount sh -ec");
         command.arg(ENTER_HOST).arg(&self.disk).arg(Scratch::base());
         command.args([repository, Path::new(PLURIX).parent()].map(Option::unwrap));

@@ -28,6 +28,9 @@ pub(crate) const EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Interval at which a checkpoint request is repeated, because a team that restarts loses it.
 pub(crate) const REQUEST_PERIOD: Duration = Duration::from_secs(1);
+/// Replaces [`REQUEST_PERIOD`] while no station has started or restarted since the request. It has
+/// then almost certainly arrived, and a repetition would cause a second checkpoint.
+const STABLE_REQUEST_PERIOD: Duration = Duration::from_secs(20);
 
 /// Why a requested checkpoint does not exist.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +93,8 @@ pub(crate) fn take(
 ) -> Result<(), CheckpointError> {
     let start = Instant::now();
     let mut station = join_as_observer(cluster)?;
+    let (recipients, _) = computing_stations(&cluster.status().unwrap_or_default());
+    let mut request_period = STABLE_REQUEST_PERIOD;
     let first_request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
     let mut timeout = start_timeout;
@@ -129,7 +134,10 @@ pub(crate) fn take(
 
         // A team that restarts ignores earlier requests, so repeat the request. A repetition has a
         // higher number, so its checkpoint also serves `first_request`.
-        if requested_at.elapsed() >= REQUEST_PERIOD {
+        if recipients.is_empty() || incarnations != recipients {
+            request_period = REQUEST_PERIOD;
+        }
+        if requested_at.elapsed() >= request_period {
             station.transaction(send_request)?;
             requested_at = Instant::now();
         }

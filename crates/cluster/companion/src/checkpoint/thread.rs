@@ -296,8 +296,7 @@ impl CheckpointThread {
 
         // If a command wants to stop the job, this checkpoint is final, and the program stays
         // paused after it.
-        let stop_request = self.latest_stop_request()?;
-        let is_final = stop_request > self.handled_stop_request;
+        let is_final = self.latest_stop_request()? > self.handled_stop_request;
         let outcome = if is_final {
             self.checkpointer.final_checkpoint(resident_pages)
         } else {
@@ -306,9 +305,9 @@ impl CheckpointThread {
 
         if is_final && outcome.is_ok() {
             self.await_stop()?;
-            // The command has not killed this process after all, so the job continues. The next
-            // checkpoint is final only if another request has arrived meanwhile.
-            self.handled_stop_request = stop_request;
+            // The command has not killed this process after all, so the job continues. That
+            // command may have repeated its request, so mark all requests so far as handled.
+            self.handled_stop_request = self.latest_stop_request()?;
         }
         if due.is_output_commit {
             // Output commits may take only a share of the time.
