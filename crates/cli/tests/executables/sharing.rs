@@ -51,6 +51,43 @@ fn a_directory_that_stays_for_other_entries_is_absent_until_the_job_creates_it()
         .assert_prints("finished listing source copy/d/a copy/d/mine new/a/b new/a/mine\n");
 }
 
+/// Runs a job that makes `first` changes after its checkpoint, waits for the user's `interference`,
+/// and makes its `last` changes. Kills it there, and lets it finish without repeating those.
+fn kill_after_interference(sandbox: &Sandbox, first: &str, interference: &str, last: &str) {
+    let changes = format!("{first}; hold 2; [ -e ../once ] || {{ {last}; }}; hold 3");
+    let mut run = start(sandbox, ":", "", &changes);
+    sandbox.run(&format!("{interference}; touch ../2"));
+    run.wait_for_log("point 3");
+    sandbox.run("touch ../once");
+    assert!(run.kill_program());
+    sandbox.run("touch ../3");
+    run.finish().assert_fails(0, RESTORED);
+}
+
+#[test]
+fn a_users_file_in_a_new_directory_returns_after_the_job_has_consumed_it() {
+    for last in ["gzip in/x", "mv in/x y; gzip y", "echo job >y; mv y in/x"] {
+        let sandbox = Sandbox::new();
+        kill_after_interference(&sandbox, "mkdir in", "echo user >in/x", last);
+        sandbox.run("cat in/x").assert_prints("user\n");
+    }
+}
+
+#[test]
+fn a_users_data_is_copied_if_the_job_has_consumed_it_and_it_has_no_place() {
+    for (first, interference, last) in [
+        ("echo job >>x", "echo user >>x", "gzip x"),
+        ("echo job >>x", "echo user >>x", "sed -i s/j/J/ x"),
+        ("mkdir in", "echo user >in/x", "gzip <in/x >y; rm -r in"),
+    ] {
+        let sandbox = Sandbox::new();
+        kill_after_interference(&sandbox, first, interference, last);
+        sandbox
+            .run("tail -n 1 ../heap/plurix-unattributed-*/x")
+            .assert_prints("user\n");
+    }
+}
+
 #[test]
 fn a_directory_with_other_entries_is_a_conflict_if_its_name_is_needed() {
     let sandbox = Sandbox::new();

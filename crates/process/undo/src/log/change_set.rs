@@ -65,6 +65,8 @@ pub(crate) struct ChangeSet {
     by_id: FxHashMap<FileId, NodeId>,
     claimed: Vec<NodeId>,
     pub(crate) backup_directories: Vec<NodeId>,
+    /// The latest name that the job has taken from each new file with data of another process.
+    last_locations: FxHashMap<NodeId, Location>,
     /// For each device with a server, the bounds of the difference between its clock and ours.
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
     pub(crate) lease: Option<Lease>,
@@ -88,6 +90,7 @@ impl Default for ChangeSet {
             by_id: FxHashMap::default(),
             claimed: Vec::new(),
             backup_directories: Vec::new(),
+            last_locations: FxHashMap::default(),
             clocks: BTreeMap::new(),
             lease: None,
             changed_under_lease: FxHashSet::default(),
@@ -113,6 +116,17 @@ impl ChangeSet {
     pub(crate) fn find(&self, id: FileId) -> Option<NodeId> {
         let exists = |it: &NodeId| !self[*it].is_new() || !self[*it].names.is_empty();
         self.by_id.get(&id).copied().filter(exists)
+    }
+
+    /// Returns the last name of the file `id`, even if the job has deleted it, provided that the
+    /// job has created it and another process has written it.
+    pub(crate) fn last_location_of_foreign_data(&self, id: FileId) -> Option<Location> {
+        let node = *self.by_id.get(&id)?;
+        if !self[node].is_new_with_foreign_data() {
+            return None;
+        }
+        self.location(node)
+            .or_else(|| self.last_locations.get(&node).cloned())
     }
 
     pub(crate) fn get(&self, id: FileId) -> Option<&Node> {
@@ -447,6 +461,14 @@ impl ChangeSet {
             if has_other_occupant && self[node].is_new() {
                 self.nodes[node.0].creation = Some(Creation::Other);
             }
+        }
+
+        if let Some(node) = previous
+            && has_other_occupant
+            && self[node].is_new_with_foreign_data()
+            && let Some(location) = self.location_of(&entry)
+        {
+            self.last_locations.insert(node, location);
         }
 
         let state = self.set_occupant(entry, occupant);

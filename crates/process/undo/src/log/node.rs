@@ -105,6 +105,11 @@ impl Node {
         self.creation.is_some()
     }
 
+    /// Returns whether this is a file that the job has created, and another process has written.
+    pub(crate) fn is_new_with_foreign_data(&self) -> bool {
+        self.is_new() && self.kind == libc::S_IFREG && self.has_foreign_changes
+    }
+
     pub(crate) fn is_directory(&self) -> bool {
         self.kind == libc::S_IFDIR
     }

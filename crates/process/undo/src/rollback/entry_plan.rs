@@ -166,6 +166,7 @@ impl Planner<'_> {
                 }
                 self.keep_parent_if_entry_stays(entry);
             }
+            self.keep_parents_of_returning_objects();
             self.keep_objects_without_way_back();
             if kept_count(&self.plan) == count_before {
                 return;
@@ -198,6 +199,19 @@ impl Planner<'_> {
             let is_newly_kept = self.plan.keeping_name.insert(parent);
             if is_newly_kept {
                 self.plan_undeletable_directory(parent);
+            }
+        }
+    }
+
+    /// Keeps each new directory to which the rollback will return an object. Another process has
+    /// put that object there, and the job has then moved or deleted it.
+    fn keep_parents_of_returning_objects(&mut self) {
+        let scan = self.scan;
+        for id in scan.found.keys() {
+            if let Some(old_entry) = &scan.changes[*id].old_name
+                && scan.found.contains_key(&old_entry.directory)
+            {
+                self.keep_parent_if_entry_stays(old_entry);
             }
         }
     }

@@ -54,6 +54,13 @@ struct FoundBackup {
     stat: Stat,
 }
 
+/// A file that did not exist at the checkpoint, and is among the backups.
+#[derive(Debug)]
+pub(super) struct DeletedFile {
+    pub(super) last_name: Location,
+    pub(super) backup: Location,
+}
+
 /// What has become of the object that had a certain name at the checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Whereabouts {
@@ -72,6 +79,8 @@ pub(crate) struct Scan {
     pub(super) entries: Vec<(Place, Occupant)>,
     /// The records with which a later attempt reaches the same conclusions.
     pub(super) inferred_records: Vec<Record>,
+    /// The new files that the job has deleted after another process had written them.
+    pub(super) deleted_foreign_data: Vec<DeletedFile>,
     by_inode: FxHashMap<u64, Vec<NodeId>>,
     /// Whether the user has copied the job's directory, so that only names identify its files.
     pub(super) is_working_directory_copy: bool,
@@ -95,6 +104,7 @@ impl Scan {
             found: BTreeMap::new(),
             entries: Vec::new(),
             inferred_records: Vec::new(),
+            deleted_foreign_data: Vec::new(),
             by_inode: FxHashMap::default(),
             is_working_directory_copy: false,
             unvisited: Vec::new(),
@@ -365,6 +375,13 @@ impl Scan {
                         node,
                         location,
                         stat,
+                    });
+                } else if let Some(last_name) =
+                    self.changes.last_location_of_foreign_data(backup.id)
+                {
+                    self.deleted_foreign_data.push(DeletedFile {
+                        last_name,
+                        backup: location,
                     });
                 }
             }

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use super::{Occupant, ReservedEntry};
 use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
-use crate::log::change_set::ChangeSet;
+use crate::log::change_set::{ChangeSet, Node};
 use crate::mutant::Mutant;
 use crate::recorder::{Recorder, is_full};
 use crate::{Caller, Entry, Location, Outcome, Result, Root, Stat};
@@ -238,10 +238,13 @@ impl Recorder {
             return Ok(None);
         };
 
-        // A rollback deletes a newly created file anyway. An epoch that is forfeited, for lack of
-        // disk space, has no rollback.
-        if node.is_new() || changes.is_forfeited {
+        // An epoch that is forfeited, for lack of disk space, has no rollback.
+        if changes.is_forfeited {
             return Ok(None);
+        }
+        if node.is_new() {
+            drop(state);
+            return Ok(self.prepare_deletion_of_new(entry, victim));
         }
 
         // Collect the victim's other known hard links while the state is locked.
@@ -266,6 +269,40 @@ impl Recorder {
             return Ok(None);
         }
         Ok(Some(entry.backup_name(&self.state().changes, victim)))
+    }
+
+    /// Returns the name for a backup of `victim`, a new object at `entry`, if it has data of
+    /// another process. The job may have copied that data, as `gzip` does, and a rollback would
+    /// delete the copy. The job's own data needs no backup, because the job writes it again.
+    fn prepare_deletion_of_new<'a>(
+        &self,
+        entry: &ReservedEntry<'a>,
+        victim: &Stat,
+    ) -> Option<BackupName<'a>> {
+        if !victim.is_file() || victim.is_empty() {
+            return None;
+        }
+        // `victim` may predate the last fast-path writes, so confirm a difference with a new stat.
+        let is_unexplained = |node: &Node| !node.is_explained_by_job(victim.version);
+        let may_have_other_writer = self
+            .state()
+            .changes
+            .get(victim.id)
+            .is_some_and(is_unexplained);
+        if may_have_other_writer && let Some(current) = entry.look_up() {
+            self.check_for_other_writers(&current);
+        }
+        if !self
+            .state()
+            .changes
+            .get(victim.id)?
+            .is_new_with_foreign_data()
+        {
+            return None;
+        }
+        // A rollback recognizes the backup only by the records of the file and its other writer.
+        self.journal.require_sync();
+        Some(BackupName::without_origin(victim.id))
     }
 
     /// Returns whether one of `names` still refers to `file`, and a rollback can rely on that name.

@@ -106,6 +106,7 @@ impl Rollback<'_> {
     fn run(&mut self) -> Result<()> {
         // Before any change, copy the data that may belong to other processes, and log the intent.
         self.salvage_discarded_data()?;
+        self.salvage_deleted_files()?;
         self.copy_conflicting_files()?;
         let objects_to_restore = self.log_objects_to_restore()?;
 
@@ -175,10 +176,38 @@ impl Rollback<'_> {
                 let size = self.scan.found[&id].stat.version.size;
                 unattributed_bytes(root, &self.scan.changes[id], &file, size)
             };
-            // The copy is named after the file's path at the checkpoint, if it had one.
-            let name = self.scan.changes.old_location(id).unwrap_or(location);
+            let name = self.name_for_copy(id, location);
             let result = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
             result.context(format_args!("preserve {}", root.describe(&name)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the name for a copy of the object `id`, which is now at `location`: its path at the
+    /// checkpoint, or else the visible name under which the job has found it.
+    fn name_for_copy(&self, id: NodeId, location: Location) -> Location {
+        let changes = &self.scan.changes;
+        match (changes.old_location(id), &changes[id].old_name) {
+            (Some(old_location), _) => old_location,
+            // The job has created the object's directory, and may have deleted it again.
+            (None, Some(entry)) if location.is_hidden() => Location::default().child(&entry.name),
+            (None, _) => location,
+        }
+    }
+
+    /// Copies the files that the job has created and deleted, but another process has written in
+    /// between, to a directory where the user can find them.
+    fn salvage_deleted_files(&mut self) -> Result<()> {
+        let root = self.context.root;
+        let whole_file = RangeSet::from(0..u64::MAX);
+        for deleted in &self.scan.deleted_foreign_data {
+            let name = &deleted.last_name;
+            open(
+                &root.resolve(&deleted.backup),
+                OFlags::PATH | OFlags::NOFOLLOW,
+            )
+            .and_then(|file| self.copies.salvage(&file, name, &whole_file))
+            .context(format_args!("preserve {}", root.describe(name)))?;
         }
         Ok(())
     }
