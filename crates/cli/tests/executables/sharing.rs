@@ -79,6 +79,7 @@ fn a_users_data_is_copied_if_the_job_has_consumed_it_and_it_has_no_place() {
         ("echo job >>x", "echo user >>x", "gzip x"),
         ("echo job >>x", "echo user >>x", "sed -i s/j/J/ x"),
         ("mkdir in", "echo user >in/x", "gzip <in/x >y; rm -r in"),
+        ("mkdir in", "mkdir in/d; echo user >in/d/x", "rm -r in"),
     ] {
         let sandbox = Sandbox::new();
         kill_after_interference(&sandbox, first, interference, last);

@@ -253,6 +253,15 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns whether `directory` exists, and the plan does not leave it among the backups.
+    fn will_be_visible(&self, directory: NodeId) -> bool {
+        let Some(found) = self.scan.found.get(&directory) else {
+            return false;
+        };
+        let is_only_a_backup = found.visible_names.is_empty() && !found.backups.is_empty();
+        !(is_only_a_backup && self.plan.keeping_name.contains(&directory))
+    }
+
     /// Makes each object from the checkpoint stay where it is if it cannot return to its old name.
     /// The exception is a file whose loss the restore can cope with, as by re-creating it.
     fn keep_objects_without_way_back(&mut self) {
@@ -263,11 +272,11 @@ impl Planner<'_> {
                 continue;
             }
 
-            // The return needs a known old name, whose directory still exists, and which the plan
-            // does not keep as it is.
+            // The return needs a known old name, whose directory will be visible, and which the
+            // plan does not keep as it is.
             let can_return = node.old_name.as_ref().is_some_and(|old_entry| {
-                let parent_exists = scan.found.contains_key(&old_entry.directory);
-                parent_exists && !self.plan.kept_entries.contains(old_entry)
+                self.will_be_visible(old_entry.directory)
+                    && !self.plan.kept_entries.contains(old_entry)
             });
             if can_return {
                 continue;
