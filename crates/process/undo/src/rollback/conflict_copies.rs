@@ -108,6 +108,8 @@ impl<'a> ConflictCopies<'a> {
 /// Returns the byte ranges to copy for the user before `file` is rolled back, because another
 /// process may have written them. `node` is what the undo log records about the file, and `size` is
 /// its present size.
+///
+/// Timestamps do not show which bytes have changed, so these are all that the rollback discards.
 pub(super) fn unattributed_bytes(
     root: &Root,
     node: &Node,
@@ -115,46 +117,22 @@ pub(super) fn unattributed_bytes(
     size: u64,
 ) -> io::Result<RangeSet> {
     let whole_file = RangeSet::from(0..size);
-    let size_after_last_recorded_write = node.size();
-    let unrecorded_tail = size_after_last_recorded_write..size;
-    // A file that is written under locks is usually a database, of which a part is useless.
-    let is_database = node.sharing.is_locked;
-
     let Some(old_state) = &node.claim else {
         // The file did not exist at the checkpoint, and will be deleted.
-        let is_creator_unknown = node.is_unattributed;
-        if is_creator_unknown || is_database {
-            return Ok(whole_file);
-        }
-        // Unexpected growth explains the doubt. Without it, any byte may have been overwritten.
-        if unrecorded_tail.is_empty() {
-            return Ok(whole_file);
-        }
-        return Ok(unrecorded_tail.into());
+        return Ok(whole_file);
     };
 
-    // The file existed at the checkpoint. Find the pages that the rollback will overwrite. `file`
-    // is an `O_PATH` descriptor, so it must be reopened for that.
-    let reader = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
-    let overwritten = old_state.contents.differences(root, &reader, &whole_file)?;
-
-    // Copy a database whole, unless it is mapped. The author of a mapped one can be unknown even in
-    // an ordinary rollback, because stores to a mapping are not recorded.
-    let is_mapped = node.access == Access::Mapped;
-    if is_database && !is_mapped {
+    // A file that is written under locks is usually a database, of which a part is useless. A
+    // mapped one is not copied whole, because its author can be unknown in an ordinary rollback.
+    if node.sharing.is_locked && node.access != Access::Mapped {
         return Ok(whole_file);
     }
 
-    // The rollback also truncates the file. If the unrecorded tail is the only unexplained change,
-    // that tail suffices. Otherwise, all bytes added since the checkpoint are in doubt.
-    let has_only_grown = overwritten.is_empty() && !unrecorded_tail.is_empty();
-    let truncated = if has_only_grown {
-        unrecorded_tail
-    } else {
-        old_state.version.size..size
-    };
-    let mut ranges = overwritten;
-    ranges.insert(truncated);
+    // Find the pages that the rollback will overwrite, and add those that it will truncate. `file`
+    // is an `O_PATH` descriptor, so it must be reopened.
+    let reader = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
+    let mut ranges = old_state.contents.differences(root, &reader, &whole_file)?;
+    ranges.insert(old_state.version.size..size);
     Ok(ranges)
 }
 
