@@ -60,7 +60,7 @@ impl ChangeSet {
     }
 
     /// Converts a `period` of the job's clock to the timestamps that files on `device` get in it.
-    fn timestamps(&self, device: u64, period: &Range<Time>) -> Range<Time> {
+    pub(super) fn timestamps(&self, device: u64, period: &Range<Time>) -> Range<Time> {
         let skew = self.clocks.get(&device).unwrap_or(&(-TIMESTAMP_LAG..0));
         period.start.saturating_add(skew.start)..period.end.saturating_add(skew.end)
     }
@@ -83,12 +83,17 @@ impl ChangeSet {
     /// another process may have overwritten it and set its modification time back, as `tar` does.
     pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
         let time = now.version.changed;
+        let is_during_call = time <= node.renamed_until || self.is_during_change(node, time);
+        // If the record of a call's end is lost with the host, the call has no upper bound in time
+        // but the end of the lease, so it explains nothing.
+        let is_end_lost = node.may_have_lost_rename_result
+            || (node.may_have_lost_result && node.unfinished_change.is_some());
         // A change to any other name of the file advances that time too.
         now.is_empty()
             || now.links > 1
             || self.is_rolling_back
-            || time <= node.version.changed.max(node.renamed_until)
-            || self.is_during_change(node, time)
+            || time <= node.version.changed
+            || (is_during_call && !is_end_lost)
     }
 }
 

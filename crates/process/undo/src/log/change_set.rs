@@ -65,7 +65,7 @@ pub(crate) struct ChangeSet {
     by_id: FxHashMap<FileId, NodeId>,
     claimed: Vec<NodeId>,
     pub(crate) backup_directories: Vec<NodeId>,
-    /// The latest name that the job has taken from each new file with data of another process.
+    /// The latest name that the job has taken from each object with foreign data and no old name.
     last_locations: FxHashMap<NodeId, Location>,
     /// For each device with a server, the bounds of the difference between its clock and ours.
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
@@ -118,15 +118,21 @@ impl ChangeSet {
         self.by_id.get(&id).copied().filter(exists)
     }
 
-    /// Returns the last name of the file `id`, even if the job has deleted it, provided that the
-    /// job has created it and another process has written it.
+    /// Returns the last name of `node`, which has data of another process but had no name at the
+    /// checkpoint, even if the job has deleted it.
+    pub(crate) fn last_location(&self, node: NodeId) -> Option<Location> {
+        self.location(node)
+            .or_else(|| self.last_locations.get(&node).cloned())
+    }
+
+    /// Returns the [last name](Self::last_location) of the file `id`, provided that the job has
+    /// created it and another process has written it.
     pub(crate) fn last_location_of_foreign_data(&self, id: FileId) -> Option<Location> {
         let node = *self.by_id.get(&id)?;
         if !self[node].is_new_with_foreign_data() {
             return None;
         }
-        self.location(node)
-            .or_else(|| self.last_locations.get(&node).cloned())
+        self.last_location(node)
     }
 
     pub(crate) fn get(&self, id: FileId) -> Option<&Node> {
@@ -266,6 +272,12 @@ impl ChangeSet {
             let node = &mut self.nodes[id.0];
             node.deadline = Some(deadline);
             node.may_have_lost_result |= has_host_failed;
+        }
+        for Renaming { object, .. } in &self.renamings {
+            let latest = self.timestamps(self[*object].device(), &(0..deadline)).end;
+            let node = &mut self.nodes[object.0];
+            node.renamed_until = node.renamed_until.min(latest);
+            node.may_have_lost_rename_result |= has_host_failed;
         }
     }
 
@@ -465,7 +477,7 @@ impl ChangeSet {
 
         if let Some(node) = previous
             && has_other_occupant
-            && self[node].is_new_with_foreign_data()
+            && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
             && let Some(location) = self.location_of(&entry)
         {
             self.last_locations.insert(node, location);

@@ -74,6 +74,8 @@ pub(crate) struct Node {
     pub(super) may_have_lost_result: bool,
     /// The latest status change time that the job's changes to the object's names can have caused.
     pub(super) renamed_until: Time,
+    /// Whether the record that dates the latest of these changes may have been lost with the host.
+    pub(super) may_have_lost_rename_result: bool,
     pub(crate) access: Access,
     pub(crate) has_new_attributes: bool,
     /// The bytes by which the job has extended the file.
@@ -108,6 +110,12 @@ impl Node {
     /// Returns whether this is a file that the job has created, and another process has written.
     pub(crate) fn is_new_with_foreign_data(&self) -> bool {
         self.is_new() && self.kind == libc::S_IFREG && self.has_foreign_changes
+    }
+
+    /// Returns whether the job has not created this object, and it had no name at the checkpoint
+    /// either, so that it comes from another process.
+    pub(crate) fn is_created_by_other(&self) -> bool {
+        !self.is_new() && self.old_name.is_none()
     }
 
     pub(crate) fn is_directory(&self) -> bool {

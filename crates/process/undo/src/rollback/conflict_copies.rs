@@ -14,19 +14,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 
 use super::Context;
 use crate::access::open_as_owner;
 use crate::backup::copy_sparse;
 use crate::error::Context as _;
-use crate::log::change_set::{Access, Node};
+use crate::log::change_set::{Access, Claim, Node};
 use crate::mutant::Mutant;
 use crate::shared_paths::summarize;
-use crate::{Location, RangeSet, Result, Root, procfs, random};
+use crate::{Location, RangeSet, Result, Root, Stat, procfs, random};
 
 /// Maximum length of a file name to which the suffix of a conflict copy is added.
 const STEM_BYTES_MAX: usize = 230;
+/// Maximum size of a file that is salvaged whole, which is more useful than its discarded bytes.
+const WHOLE_COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// The copies that one attempt of a rollback makes.
 pub(super) struct ConflictCopies<'a> {
@@ -47,9 +49,7 @@ impl<'a> ConflictCopies<'a> {
     }
 
     /// Copies `ranges` of `file`, which the rollback is about to discard although another process
-    /// may have written them, into a directory for the user. The copy has the file's own path
-    /// `name` below that directory. If that path is taken or cannot be created, the copy is placed
-    /// directly in the directory, with a random suffix.
+    /// may have written them, into a directory for the user. `name` is the file's own path.
     pub(super) fn salvage(
         &mut self,
         file: &File,
@@ -60,6 +60,38 @@ impl<'a> ConflictCopies<'a> {
         if ranges.is_empty() || Mutant::NoSalvage.is_active() {
             return Ok(());
         }
+        copy_sparse(file, ranges, &self.salvage_path(name)?)
+    }
+
+    /// Preserves all of `file`, which the rollback is about to delete without changing it. A hard
+    /// link needs no time and no disk space, so the file is copied only if it cannot be linked, as
+    /// from another file system.
+    pub(super) fn salvage_before_deletion(
+        &mut self,
+        file: &File,
+        name: &Location,
+    ) -> io::Result<()> {
+        if Stat::of(file)?.is_empty() || Mutant::NoSalvage.is_active() {
+            return Ok(());
+        }
+        let path = self.salvage_path(name)?;
+        match linkat(
+            CWD,
+            procfs::path_of(file),
+            CWD,
+            &path,
+            AtFlags::SYMLINK_FOLLOW,
+        ) {
+            // The file system commits the link before the deletion (see the crate's invariants).
+            Ok(()) => Ok(()),
+            Err(_) => copy_sparse(file, &RangeSet::from(0..u64::MAX), &path),
+        }
+    }
+
+    /// Returns an unused path for salvaged data of the file `name`, which is that name below the
+    /// salvage directory. If that path is taken or cannot be created, returns one directly in the
+    /// directory, with a random suffix.
+    fn salvage_path(&mut self, name: &Location) -> io::Result<PathBuf> {
         let directory = match &self.salvage_directory {
             Some(directory) => directory,
             None => self
@@ -68,14 +100,12 @@ impl<'a> ConflictCopies<'a> {
         };
 
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
-        let mut path = directory.join(relative);
-        let parent_directory = path.with_file_name("");
-        let is_available = !path.exists() && fs::create_dir_all(parent_directory).is_ok();
-        if !is_available {
-            let unique_name = conflict_name(name);
-            path = directory.join(unique_name.path().file_name().unwrap_or_default());
+        let path = directory.join(relative);
+        if !path.exists() && fs::create_dir_all(path.with_file_name("")).is_ok() {
+            return Ok(path);
         }
-        copy_sparse(file, ranges, &path)
+        let unique_name = conflict_name(name);
+        Ok(directory.join(unique_name.path().file_name().unwrap_or_default()))
     }
 
     /// Preserves another process's data at `location` as `NAME.conflict-ID` in the same directory.
@@ -106,21 +136,18 @@ impl<'a> ConflictCopies<'a> {
 }
 
 /// Returns the byte ranges to copy for the user before `file` is rolled back, because another
-/// process may have written them. `node` is what the undo log records about the file, and `size` is
-/// its present size.
+/// process may have written them. `node` is what the undo log records about the file, `old_state` is
+/// its claim, and `size` is its present size.
 ///
 /// Timestamps do not show which bytes have changed, so these are all that the rollback discards.
 pub(super) fn unattributed_bytes(
     root: &Root,
     node: &Node,
+    old_state: &Claim,
     file: &File,
     size: u64,
 ) -> io::Result<RangeSet> {
     let whole_file = RangeSet::from(0..size);
-    let Some(old_state) = &node.claim else {
-        // The file did not exist at the checkpoint, and will be deleted.
-        return Ok(whole_file);
-    };
 
     // A file that is written under locks is usually a database, of which a part is useless. A
     // mapped one is not copied whole, because its author can be unknown in an ordinary rollback.
@@ -133,6 +160,9 @@ pub(super) fn unattributed_bytes(
     let reader = open_as_owner(&procfs::path_of(file), OFlags::RDONLY)?;
     let mut ranges = old_state.contents.differences(root, &reader, &whole_file)?;
     ranges.insert(old_state.version.size..size);
+    if !ranges.is_empty() && size <= WHOLE_COPY_BYTES_MAX {
+        return Ok(whole_file);
+    }
     Ok(ranges)
 }
 

@@ -150,10 +150,8 @@ impl Planner<'_> {
         let Some(found) = scan.found.get(&id).filter(|found| found.stat.is_file()) else {
             return Ok(());
         };
-        // A file that the job has not created, but that had no name at the checkpoint either, comes
-        // from another process. It has no old contents to restore.
-        let is_created_by_other = !node.is_new() && node.old_name.is_none();
-        if self.exempt_paths.contains(location) || is_created_by_other {
+        // A file that another process has created since has no old contents to restore.
+        if self.exempt_paths.contains(location) || node.is_created_by_other() {
             self.plan.keeping_contents.insert(id);
             return Ok(());
         }

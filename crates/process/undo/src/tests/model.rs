@@ -5,9 +5,10 @@
 //! - A job that is alone sees what it would see without the undo log, and each rollback returns
 //!   exactly to the tree of its checkpoint, including times and extended attributes.
 //! - Everything that the second writer can read of its own data before a rollback still exists
-//!   afterwards. A refusal changes nothing. A shared path is not rolled back.
+//!   afterwards. So does its data in files that the job has deleted since the checkpoint. A refusal
+//!   changes nothing. A shared path is not rolled back.
 //!
-//! `PROPTEST_CASES` sets the number of jobs.
+//! `PROPTEST_CASES` sets the number of jobs, and `PROPTEST_RNG_SEED` selects other ones.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -16,6 +17,7 @@ use std::panic::catch_unwind;
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
+use proptest::sample::select;
 
 use super::calls::{Call, Name, call, name};
 use super::disk::{FAILS_NEXT_SYNC, Volatile};
@@ -74,17 +76,12 @@ struct Scenario {
     executions: Vec<Execution>,
 }
 
-fn scenario() -> impl Strategy<Value = Scenario> {
-    let event = (0..100, call(), name()).prop_map(|(kind, call, name)| match kind {
+fn event() -> impl Strategy<Value = Event> {
+    (0..100, call(), foreign_event()).prop_map(|(kind, call, foreign)| match kind {
         0..60 => Event::Call(call, Rights::Same),
         60..72 => Event::Call(call, Rights::Container),
         72..76 if !call.needs_file() => Event::Call(call, Rights::ReadOnly),
-        76..78 => Event::Foreign(Foreign::Append, name),
-        78 => Event::Foreign(Foreign::Overwrite, name),
-        79 => Event::Foreign(Foreign::HiddenOverwrite, name),
-        80 => Event::Foreign(Foreign::Replace, name),
-        81 => Event::Foreign(Foreign::LinkToArchive, name),
-        82 => Event::Foreign(Foreign::MoveToArchive, name),
+        76..83 => foreign,
         83..85 => Event::Flush,
         85 => Event::WriteShared,
         86 => Event::DeleteBackups,
@@ -94,20 +91,43 @@ fn scenario() -> impl Strategy<Value = Scenario> {
         },
         94 => Event::FailedCommit,
         _ => Event::BecomeLazy,
-    });
+    })
+}
+
+fn foreign_event() -> impl Strategy<Value = Event> {
+    use Foreign::*;
+    let actions = &[
+        Append,
+        Append,
+        Overwrite,
+        HiddenOverwrite,
+        Replace,
+        LinkToArchive,
+        MoveToArchive,
+    ];
+    (select(actions), name()).prop_map(|(action, name)| Event::Foreign(action, name))
+}
+
+/// Generates jobs with up to `events_max` of `event` in each execution. A share of
+/// `second_writer_probability` of them has a second writer.
+fn scenario(
+    event: impl Strategy<Value = Event>,
+    events_max: usize,
+    second_writer_probability: f64,
+) -> impl Strategy<Value = Scenario> {
     let crash = |probability, points| {
         (weighted(probability, 0..points), weighted(0.4, 0..6_usize))
             .prop_map(|(after, lost)| Crash { after, lost })
     };
     let execution = (
-        vec(event, 0..40),
-        crash(0.5, 120_u32),
+        vec(event, 0..events_max),
+        crash(0.5, 3 * events_max as u32),
         vec(crash(0.99, 25), 0..3),
     );
     // The old contents of a large file are saved in a backup instead of the log.
     let size = prop_oneof![9 => Just(20), 1 => Just(200_000)];
     let resolution = weighted(
-        0.4,
+        second_writer_probability,
         prop_oneof![Just(OnConflict::Keep), Just(OnConflict::RollBack)],
     );
     (size, resolution, vec(execution, 1..4)).prop_map(|(size, resolution, executions)| Scenario {
@@ -129,6 +149,8 @@ struct Model<'a> {
     volatile: Vec<Volatile>,
     /// The unique strings that the second writer has written.
     tokens: Vec<String>,
+    /// The tokens whose files the job has deleted or replaced since the checkpoint.
+    deleted_tokens: Vec<String>,
 }
 
 fn without_times(mut tree: Tree) -> Tree {
@@ -139,6 +161,12 @@ fn without_times(mut tree: Tree) -> Tree {
 impl Model<'_> {
     fn is_alone(&self) -> bool {
         self.scenario.resolution.is_none()
+    }
+
+    fn readable_tokens(&self) -> Vec<String> {
+        let mut tokens = self.tokens.clone();
+        tokens.retain(|it| contains(self.job.top.path(), it.as_bytes()));
+        tokens
     }
 
     fn private_tree(&self) -> Tree {
@@ -180,7 +208,14 @@ impl Model<'_> {
                     &self.job.work,
                     self.job.open.as_ref(),
                 ));
-                self.job.call(call, rights)?;
+                let mut tokens = match call {
+                    Call::Unlink(_) | Call::Rename(..) => self.readable_tokens(),
+                    _ => Vec::new(),
+                };
+                let result = self.job.call(call, rights);
+                tokens.retain(|it| !contains(self.job.top.path(), it.as_bytes()));
+                self.deleted_tokens.extend(tokens);
+                result?;
                 self.calls
                     .extend((rights != Rights::ReadOnly).then_some(Some(call)));
             }
@@ -270,6 +305,7 @@ impl Model<'_> {
         }
         self.calls.push(None);
         self.volatile.clear();
+        self.deleted_tokens.clear();
         (self.job.snapshot, self.checkpoint) =
             (Some(snapshot), (self.private_tree(), self.calls.len()));
         Ok(())
@@ -329,13 +365,14 @@ fn check(scenario: &Scenario) {
         is_checkpoint_pending: false,
         volatile: Vec::new(),
         tokens: Vec::new(),
+        deleted_tokens: Vec::new(),
     };
     model.checkpoint.0 = model.private_tree();
     let mut has_lost_host = false;
     for (events, crash, later_crashes) in &scenario.executions {
         model.crash_in(*crash, |it| it.run(events));
-        let mut readable = model.tokens.clone();
-        readable.retain(|it| contains(&top, it.as_bytes()));
+        let mut readable = model.readable_tokens();
+        readable.append(&mut model.deleted_tokens);
         for crash in later_crashes {
             model.crash_in(*crash, Model::roll_back);
         }
@@ -417,6 +454,39 @@ fn rare_sequences_are_rolled_back() {
     }
 }
 
+/// Sequences with a second writer that have once lost its data.
+#[test]
+fn rare_sequences_preserve_the_data_of_the_second_writer() {
+    use Foreign::{Append, HiddenOverwrite, Replace};
+    let call = |call| Event::Call(call, Rights::Same);
+    let foreign = Event::Foreign;
+    let (create, write) = (
+        call(Call::Open("c", libc::O_CREAT)),
+        call(Call::Write(Some(0), 20, 0)),
+    );
+    let unlink = call(Call::Unlink("a"));
+    let failed_rename = Event::Call(Call::Rename("c", "b", 0), Rights::ReadOnly);
+    for events in [
+        vec![
+            call(Call::Link("a", "c")),
+            foreign(Replace, "a"),
+            foreign(Append, "c"),
+        ],
+        vec![unlink, foreign(Append, "a"), unlink],
+        vec![create, write, failed_rename, foreign(HiddenOverwrite, "c")],
+    ] {
+        for lost in [None, Some(0)] {
+            for resolution in [OnConflict::Keep, OnConflict::RollBack] {
+                check(&Scenario {
+                    size: 20,
+                    resolution: Some(resolution),
+                    executions: vec![(events.clone(), Crash { after: None, lost }, vec![])],
+                });
+            }
+        }
+    }
+}
+
 #[test]
 fn the_oracles_detect_a_violation_of_each_invariant() {
     use Event::{BecomeLazy, DeleteBackups, FailedCommit, WriteShared};
@@ -492,7 +562,15 @@ fn the_oracles_detect_a_violation_of_each_invariant() {
 
 proptest! {
     #[test]
-    fn files_match_the_model_after_any_crashes(scenario in scenario()) {
+    fn files_match_the_model_after_any_crashes(scenario in scenario(event(), 40, 0.4)) {
+        check(&scenario);
+    }
+
+    /// Short jobs are more likely to end while the second writer's data is still at risk.
+    #[test]
+    fn data_of_a_busy_second_writer_survives(
+        scenario in scenario(prop_oneof![4 => event(), 1 => foreign_event()], 14, 0.999),
+    ) {
         check(&scenario);
     }
 }

@@ -24,7 +24,7 @@ use crate::log::change_set::{NodeId, Place};
 use crate::rollback::Context;
 use crate::rollback::other_users::Users;
 use crate::rollback::scan::Occupant;
-use crate::{Error, Location, Result, procfs};
+use crate::{Error, Location, Result, Stat, procfs};
 
 impl Rollback<'_> {
     /// Calls `change` with the path of the directory entry. If the program has made the parent
@@ -119,6 +119,8 @@ impl Rollback<'_> {
             if stat.is_file() && !self.plan.keeping_contents.contains(&id) {
                 self.check_safe_to_delete(id, location)?;
             }
+        } else if stat.is_file() {
+            self.salvage_if_last_link(id, location)?;
         }
 
         let delete = |path: &Path| {
@@ -134,6 +136,21 @@ impl Rollback<'_> {
                 ErrorKind::NotFound => {}
                 _ => return Err(self.failure(location, error)),
             }
+        }
+        Ok(())
+    }
+
+    /// Preserves the file `id`, which existed at the checkpoint, if `location` is its last link.
+    /// That happens if the job has made this link, and another process has then replaced the file
+    /// under its old name. The scan takes the replacement for a copy, but its contents can differ.
+    fn salvage_if_last_link(&mut self, id: NodeId, location: &Location) -> Result<()> {
+        let path = self.context.root.resolve(location);
+        let logged_inode = self.scan.changes[id].id.unwrap_or_default().inode;
+        if let Ok(file) = open(&path, OFlags::PATH | OFlags::NOFOLLOW)
+            && Stat::of(&file).is_ok_and(|it| it.links == 1 && it.id.inode == logged_inode)
+        {
+            let result = self.copies.salvage_before_deletion(&file, location);
+            result.map_err(|error| self.failure(location, error))?;
         }
         Ok(())
     }

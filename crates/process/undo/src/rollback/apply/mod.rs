@@ -168,16 +168,21 @@ impl Rollback<'_> {
 
         for &id in doubtful_files.union(&nameless_files) {
             let (file, location) = self.open(id)?;
-            let ranges = if nameless_files.contains(&id) {
-                let whole_file = RangeSet::from(0..u64::MAX);
-                Ok(whole_file)
-            } else {
-                // Copy only the bytes that the job is not known to have written.
-                let size = self.scan.found[&id].stat.version.size;
-                unattributed_bytes(root, &self.scan.changes[id], &file, size)
-            };
             let name = self.name_for_copy(id, location);
-            let result = ranges.and_then(|ranges| self.copies.salvage(&file, &name, &ranges));
+            let node = &self.scan.changes[id];
+            let result = match &node.claim {
+                // Without old contents to restore, the rollback only deletes the file.
+                None => self.copies.salvage_before_deletion(&file, &name),
+                Some(_) if nameless_files.contains(&id) => {
+                    let whole_file = RangeSet::from(0..u64::MAX);
+                    self.copies.salvage(&file, &name, &whole_file)
+                }
+                Some(old_state) => {
+                    let size = self.scan.found[&id].stat.version.size;
+                    unattributed_bytes(root, node, old_state, &file, size)
+                        .and_then(|ranges| self.copies.salvage(&file, &name, &ranges))
+                }
+            };
             result.context(format_args!("preserve {}", root.describe(&name)))?;
         }
         Ok(())
@@ -191,6 +196,7 @@ impl Rollback<'_> {
             (Some(old_location), _) => old_location,
             // The job has created the object's directory, and may have deleted it again.
             (None, Some(entry)) if location.is_hidden() => Location::default().child(&entry.name),
+            (None, None) if location.is_hidden() => changes.last_location(id).unwrap_or(location),
             (None, _) => location,
         }
     }
@@ -199,14 +205,13 @@ impl Rollback<'_> {
     /// between, to a directory where the user can find them.
     fn salvage_deleted_files(&mut self) -> Result<()> {
         let root = self.context.root;
-        let whole_file = RangeSet::from(0..u64::MAX);
         for deleted in &self.scan.deleted_foreign_data {
             let name = &deleted.last_name;
             open(
                 &root.resolve(&deleted.backup),
                 OFlags::PATH | OFlags::NOFOLLOW,
             )
-            .and_then(|file| self.copies.salvage(&file, name, &whole_file))
+            .and_then(|file| self.copies.salvage_before_deletion(&file, name))
             .context(format_args!("preserve {}", root.describe(name)))?;
         }
         Ok(())
