@@ -193,7 +193,7 @@ fn a_job_without_an_adapter_resumes_once_a_driver_is_installed() {
         run
     };
     let output = run("--stations 2").output().unwrap();
-    assert_fails(&output, 1, &["no host can run the job: no Vulkan adapter"]);
+    assert_fails(&output, 1, &["the job cannot continue: no Vulkan adapter"]);
     std::os::unix::fs::symlink("/usr/share/vulkan/icd.d", &drivers).unwrap();
     assert_succeeds(&mut run(""));
     let image = fs::read(out.join("heat.png")).unwrap();

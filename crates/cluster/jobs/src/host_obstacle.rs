@@ -33,7 +33,7 @@ impl Obstacle {
     pub fn describe(self, reason: &str) -> String {
         match self {
             Self::UnsuitableHost => format!("this host cannot run the program: {reason}"),
-            Self::NoHost => format!("no host can run the job: {reason}"),
+            Self::NoHost => format!("the job cannot continue: {reason}"),
             Self::Excluded | Self::CheckpointUnavailable => reason.to_owned(),
         }
     }

@@ -41,6 +41,20 @@ pub(super) enum Coverage {
     Saved(Vec<Range<u64>>),
 }
 
+/// The latest two files that have got a grant at their creation.
+#[derive(Debug, Default)]
+pub(super) struct NewFiles {
+    latest: Option<FileId>,
+    /// Most programs have finished a file when they create the next.
+    previous: Option<FileId>,
+}
+
+impl NewFiles {
+    pub(super) fn push(&mut self, id: FileId) {
+        self.previous = self.latest.replace(id);
+    }
+}
+
 /// The facts that decide about the grant for a file.
 #[derive(Debug, Clone, Copy)]
 struct Candidate<'a> {
@@ -373,6 +387,30 @@ impl Recorder {
             // The grant has no unrecorded writes.
             Err(_) => Ok(()),
         }
+    }
+
+    /// Records the writes and the version of a new file that the job has probably finished.
+    ///
+    /// A periodic flush would do the same later, but takes a processor from the job for it. A
+    /// thread that polls for requests calls this after its reply, when it would otherwise be idle.
+    ///
+    /// # Errors
+    /// After any error, the program must not continue.
+    pub fn collect_finished_file(&self) -> Result<()> {
+        let Ok(_housekeeping) = self.housekeeping.try_lock() else {
+            return Ok(());
+        };
+        let finished = self.state().new_files.previous.take();
+        if let Some(id) = finished
+            && let Some(_reservation) = self.reservations.try_reserve(id)
+            && let Some(grant) = self.journal.table.slots_of(id).next()
+            && let Some(guard) = grant.lock(Duration::ZERO)
+            && grant.file() == id
+            && grant.is_used()
+        {
+            self.record_writes_and_version(&guard)?;
+        }
+        Ok(())
     }
 
     /// Records how far the fast path has written the file `id` under `grant`, without blocking the

@@ -84,6 +84,7 @@ pub(crate) struct State {
     pub(crate) other_writers: other_writers::OtherWriters,
     /// The kind of file system on each device.
     file_systems: BTreeMap<u64, FileSystem>,
+    new_files: grants::NewFiles,
     saved: FxHashMap<FileId, old_contents::SavedFile>,
     /// Descriptors that will report whether a file server has accepted the granted writes.
     error_descriptors: FxHashMap<FileId, Arc<File>>,

@@ -241,6 +241,7 @@ impl Shared {
                 state.store(state::SERVING, SeqCst);
                 let reply = self.serve(&mut cache);
                 self.reply(reply);
+                self.run_recorder(|| Ok(self.recorder.collect_finished_file()?));
                 last_call_at = Instant::now();
             }
 
@@ -324,20 +325,25 @@ impl Shared {
             return state::REFUSE;
         }
 
-        // A panic must not end this thread, because the caller would wait for a reply forever.
-        let recorded = match catch_unwind(AssertUnwindSafe(|| self.record(directories, &call))) {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_panic) => Err("an assertion of the undo log has failed".to_owned()),
-        };
-        match recorded {
-            Ok(outcome) => self.prepare_reply(outcome),
-            Err(failure) => {
-                // This thread cannot report an error. Make the undo log fail all further changes,
-                // so that the tracer gets the error when the call is repeated with a stop.
-                self.recorder.fail(failure);
-                state::REFUSE
-            }
+        match self.run_recorder(|| self.record(directories, &call)) {
+            Some(outcome) => self.prepare_reply(outcome),
+            None => state::REFUSE,
         }
+    }
+
+    /// Returns the result of `action`, which uses the undo log, or `None` if it fails or panics.
+    ///
+    /// This thread cannot report an error, and must not end while a caller may wait for its reply.
+    /// It makes the undo log fail all further changes, so that the tracer gets the error when a
+    /// call is repeated with a stop.
+    fn run_recorder<T>(&self, action: impl FnOnce() -> Result<T>) -> Option<T> {
+        let failure = match catch_unwind(AssertUnwindSafe(action)) {
+            Ok(Ok(value)) => return Some(value),
+            Ok(Err(error)) => error.to_string(),
+            Err(_panic) => "an assertion of the undo log has failed".to_owned(),
+        };
+        self.recorder.fail(failure);
+        None
     }
 
     /// Converts the `outcome` of recording a call to the reply for the thread that waits at the

@@ -153,6 +153,7 @@ impl Recorder {
         if open_flags & O_APPEND != 0 {
             flags |= slot::APPENDS;
         }
+        self.state().new_files.push(created.id);
         self.issue_grant(revoked_slot, created, flags, &Coverage::New)
     }
 
