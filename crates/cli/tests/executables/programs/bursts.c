@@ -1,6 +1,7 @@
 /* Changes files in bursts, which run without stops, and with the calls that copy between
  * descriptors. Repeating a step without a rollback gives another result. */
 #include "steps.h"
+#include <errno.h>
 #include <linux/openat2.h>
 #include <pthread.h>
 #include <sys/sendfile.h>
@@ -75,6 +76,21 @@ static void create_until_killed(void) {
     }
 }
 
+/* Passes paths around the length that fits into the mailbox, in both positions, and invalid ones. */
+static void use_long_paths(int step) {
+    char first[256], second[256];
+    for (int length = 240; length < 256; length++) {
+        sprintf(first, "tree/%0*d", length - 5, step);
+        sprintf(second, "tree/x%0*d", 489 - length, step);
+        create(first);
+        CHECK(length % 2 ? link(first, second) == 0 : linkat(AT_FDCWD, first, AT_FDCWD, second, 0) == 0);
+        CHECK(length % 2 ? unlink(first) == 0 : unlinkat(AT_FDCWD, first, 0) == 0);
+        CHECK(length % 2 ? rename(second, first) == 0 : renameat(AT_FDCWD, second, AT_FDCWD, first) == 0);
+    }
+    char *volatile unmapped = (char *)8;
+    CHECK(unlink(unmapped) == -1 && errno == EFAULT && rename(first, unmapped) == -1 && errno == EFAULT);
+}
+
 static void copy(int step) {
     char name[32];
     int ends[2];
@@ -107,6 +123,7 @@ int main(void) {
         CHECK(pthread_join(other, NULL) == 0);
         increment(step * 200 % BLOCKS);
         copy(step);
+        use_long_paths(step);
         append_and_overwrite(step % 3);
         extend_and_switch(step % 3);
         for (int i = 0; i < 20; i++) {

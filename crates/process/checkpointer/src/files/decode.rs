@@ -3,11 +3,12 @@
 //! The *undo log* records how to revert a change to a file before the program makes it. A call is
 //! first decoded to a `Request`, whose paths are then resolved to give an `Operation`.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use libc::*;
 use plurix_undo::{Creation, Entry, Operation, Stat, Write};
@@ -60,24 +61,43 @@ impl PathArgument {
     }
 }
 
+/// A path argument that the calling thread has copied, which saves reading its memory.
+pub(crate) struct CopiedPath {
+    pub(crate) address: u64,
+    pub(crate) path: PathBuf,
+}
+
 /// Resolves the path arguments of one call.
 struct Paths<'a> {
     tracee: Tracee,
     cache: Option<&'a mut DirectoryCache>,
+    copies: &'a [CopiedPath],
 }
 
-impl Paths<'_> {
+impl<'a> Paths<'a> {
+    fn read(&self, address: u64) -> io::Result<Cow<'a, Path>> {
+        Ok(match self.copies.iter().find(|it| it.address == address) {
+            Some(copy) => Cow::Borrowed(&copy.path),
+            None => Cow::Owned(self.tracee.read_path(address)?),
+        })
+    }
+
     /// Returns the directory entry that `argument` names, which need not exist.
     fn entry(&mut self, argument: PathArgument) -> io::Result<Entry> {
+        let path = self.read(argument.address)?;
         let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
-        resolver.entry(&self.tracee.read_path(argument.address)?)
+        resolver.entry(&path)
     }
 
     fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
+        let path = match argument.address {
+            0 => None,
+            address => Some(self.read(address)?),
+        };
         let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
-        match argument.address {
-            0 => resolver.open_start().map(Resolved::Existing),
-            address => resolver.resolve(&self.tracee.read_path(address)?, argument.final_link),
+        match path {
+            None => resolver.open_start().map(Resolved::Existing),
+            Some(path) => resolver.resolve(&path, argument.final_link),
         }
     }
 
@@ -237,8 +257,13 @@ impl Request {
         &self,
         tracee: Tracee,
         cache: Option<&mut DirectoryCache>,
+        copies: &[CopiedPath],
     ) -> Result<Option<Operation>> {
-        match self.look_up(Paths { tracee, cache }) {
+        match self.look_up(Paths {
+            tracee,
+            cache,
+            copies,
+        }) {
             // This process lacks resources, so the program's own lookup may still succeed.
             Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
                 Err(error).context("look up a file of the program")

@@ -37,7 +37,7 @@ use crate::sys::{Pid, namespaces};
 use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
-pub(crate) use decode::{Request, decode_write, open_if_writable, reachable_path};
+pub(crate) use decode::{CopiedPath, Request, decode_write, open_if_writable, reachable_path};
 pub(crate) use directory_streams::SavedListing;
 pub(crate) use mapped_descriptions::MappedDescriptions;
 pub(crate) use resolve::DirectoryCache;

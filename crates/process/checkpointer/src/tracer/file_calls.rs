@@ -86,7 +86,7 @@ impl ProcessTree {
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {
             // Look up the paths, without a cache. No operation results if the call will fail or
             // change nothing.
-            let Some(operation) = request.resolve(tracee, None)? else {
+            let Some(operation) = request.resolve(tracee, None, &[])? else {
                 return Ok(Outcome::Proceed);
             };
             // In the job's user namespace, a `chown` to a supplementary group fails. If the file

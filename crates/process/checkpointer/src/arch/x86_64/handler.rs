@@ -22,7 +22,7 @@ pub(crate) const SAVED: u64 = 352;
 pub(crate) const FRAME: u64 = 200;
 /// At the first of these offsets, and from the second on, the call has been made.
 pub(crate) const BUFFERED: u64 = DONE - 4;
-pub(crate) const DONE: u64 = 2496;
+pub(crate) const DONE: u64 = 2560;
 /// Distance below the stack pointer of the call's result, which is saved at [`DONE`]. The number of
 /// bytes to write follows it.
 pub(crate) const RESULT: u64 = FRAME + 16;
@@ -147,6 +147,8 @@ std::arch::global_asm!(
     mail_is_sleeping = const 8 * word::IS_SLEEPING,
     mail_result = const 8 * word::RESULT,
     mail_call = const 8 * word::CALL,
+    mail_paths = const 8 * word::PATHS,
+    mail_path_bytes = const 8 * word::PATH_WORDS,
     state_idle = const state::IDLE,
     state_posted = const state::POSTED,
     state_executed = const state::EXECUTED,

@@ -147,6 +147,19 @@
     .endr
 .endm
 
+# Copies the address in rsi, and as much of its string as fits, to a path of the mailbox at r9.
+.macro plurix_post_path displacement
+    mov [r9 + \displacement], rsi
+    lea rdi, [r9 + \displacement + 8]
+    mov ecx, {mail_path_bytes} - 8
+2:  mov al, [rsi]
+    mov [rdi], al
+    inc rsi
+    inc rdi
+    test al, al
+    loopnz 2b
+.endm
+
 # Sets the state of the mailbox at r9, waits for the server's reply, and returns that in rdx.
 .macro plurix_exchange state
     mov qword ptr [r9 + {mail_state}], \state
@@ -315,6 +328,22 @@ plurix_handler:
     mov rax, [rsp - .Lfile + \offset]
     mov [r9 + {mail_call} + 24 + \offset], rax
     .endr
+
+    # A descriptor precedes each path, except in unlink, rename and link.
+    mov rsi, [rsp - .Lsecond]
+    mov rdx, [rsp - .Lfourth]
+    cmp dword ptr [rsp - .Lnumber], .LUNLINK
+    cmovbe rdx, rsi
+    cmovbe rsi, [rsp - .Lfile]
+    plurix_post_path {mail_paths}
+    mov qword ptr [r9 + {mail_paths} + {mail_path_bytes}], 0
+    .irp call, .LOPENAT, .LUNLINK, .LUNLINKAT
+    cmp dword ptr [rsp - .Lnumber], \call
+    je .Lawait_reply
+    .endr
+    mov rsi, rdx
+    plurix_post_path ({mail_paths}+{mail_path_bytes})
+.Lawait_reply:
     plurix_exchange {state_posted}
     cmp edx, {state_execute}
     je .Lexecute

@@ -18,8 +18,10 @@
 //! server then agree on whether the call has taken effect. Any process of the job can write to the
 //! mailbox, so it stays closed once one of them has changed its rights.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStringExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -29,14 +31,14 @@ use std::time::{Duration, Instant};
 use plurix_undo::{Recorder, SharedWords};
 
 use crate::error::Result;
-use crate::files::{DirectoryCache, Outcome, Request, Thread};
+use crate::files::{CopiedPath, DirectoryCache, Outcome, Request, Thread};
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{TIME_SLICE, Tracee};
 
 /// The offset of the mailbox in the file of the output buffer, and its size.
 pub(crate) const OFFSET: u64 = 64;
-pub(super) const BYTES: u64 = 128;
+pub(super) const BYTES: u64 = 8 * (word::PATHS + 2 * word::PATH_WORDS) as u64;
 
 /// The indexes of the mailbox's words.
 pub(crate) mod word {
@@ -48,6 +50,9 @@ pub(crate) mod word {
     pub(crate) const RESULT: usize = 3;
     /// The ids of the process and the thread, the number of the call, and its six arguments.
     pub(crate) const CALL: usize = 4;
+    /// Two paths of the call. Each is its address, or zero, followed by its first bytes.
+    pub(crate) const PATHS: usize = 16;
+    pub(crate) const PATH_WORDS: usize = 32;
 }
 
 /// The values of [`word::STATE`]. The handler waits for one from [`EXECUTE`](state::EXECUTE) on.
@@ -416,7 +421,7 @@ impl Shared {
         request: &Request,
     ) -> Result<Option<Outcome>> {
         let tracee = cache.tracee;
-        let Some(operation) = request.resolve(tracee, Some(cache))? else {
+        let Some(operation) = request.resolve(tracee, Some(cache), &self.posted_paths())? else {
             return Ok(None);
         };
 
@@ -434,6 +439,21 @@ impl Shared {
             execute: &mut || self.execute(),
         };
         Ok(Some(self.recorder.perform(&mut thread, &operation)?))
+    }
+
+    /// Returns the paths that the calling thread has copied to the mailbox, unless they are too long.
+    fn posted_paths(&self) -> Vec<CopiedPath> {
+        let read_path = |start: usize| {
+            let load = |index: usize| self.word(start + index).load(SeqCst);
+            let address = Some(load(0)).filter(|address| *address != 0)?;
+            let words = (1..word::PATH_WORDS).flat_map(|index| load(index).to_ne_bytes());
+            let bytes = Vec::from_iter(words.take_while(|byte| *byte != 0));
+            let is_complete = bytes.len() < 8 * (word::PATH_WORDS - 1);
+            let path = OsString::from_vec(bytes).into();
+            is_complete.then_some(CopiedPath { address, path })
+        };
+        let starts = [word::PATHS, word::PATHS + word::PATH_WORDS];
+        starts.into_iter().filter_map(read_path).collect()
     }
 
     /// Asks the thread that waits at the mailbox to make its system call now, and waits for the
