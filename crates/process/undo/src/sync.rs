@@ -127,7 +127,7 @@ impl Unsynced {
         }
         // Start all writes before waiting for the first, so that they overlap.
         for file in &files {
-            sys::start_writeback(file);
+            sys::start_writeback(file, 0..i64::MAX as u64);
         }
         for file in &files {
             sync_file(file)?;

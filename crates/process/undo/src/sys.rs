@@ -183,8 +183,16 @@ pub(crate) fn lock_whole(file: &File) -> io::Result<()> {
     }
 }
 
-/// Starts to write the modified pages of `file` to disk, without waiting.
-pub(crate) fn start_writeback(file: &File) {
+/// Starts to write the modified pages in `range` of `file` to disk, without waiting.
+pub(crate) fn start_writeback(file: &File, range: Range<u64>) {
+    let (offset, length) = (range.start as i64, (range.end - range.start) as i64);
     // SAFETY: the call takes no pointers. A failure is reported by a later `fsync`.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    unsafe {
+        libc::sync_file_range(
+            file.as_raw_fd(),
+            offset,
+            length,
+            libc::SYNC_FILE_RANGE_WRITE,
+        )
+    };
 }

@@ -130,6 +130,7 @@ impl CheckpointThread {
             let now = Instant::now();
             self.measure_memory(now);
             self.publish_status()?;
+            self.checkpointer.recorder.write_behind();
 
             let shared = &self.checkpointer.shared;
             // If the program's threads run on several hosts, its modified pages are cached there,

@@ -259,6 +259,7 @@ impl Recorder {
         state.other_writers.end_epoch(&changes);
         state.space.end_epoch(self.journal.len());
         state.saved.clear();
+        state.growing_files = Default::default();
         state.load.has_mappings = false;
         let file_systems = state.file_systems.clone();
         let forgotten_devices = std::mem::take(&mut state.space.forgotten_devices);

@@ -421,6 +421,10 @@ impl Recorder {
             return Ok(());
         }
         self.record_event(id, Event::Changing(grant.change()));
+        if !grant.has_flag(slot::MAY_SEEK) {
+            let size = grant.get(slot::SIZE);
+            self.state().growing_files.on_extended(id, size);
+        }
 
         // The grant has this descriptor only if a file server may still reject the writes.
         let error_descriptor = self.state().error_descriptors.get(&id).cloned();

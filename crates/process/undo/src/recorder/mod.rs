@@ -17,6 +17,7 @@ mod other_writers;
 mod reservations;
 mod shared_logs;
 mod write;
+mod write_behind;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -85,6 +86,7 @@ pub(crate) struct State {
     /// The kind of file system on each device.
     file_systems: BTreeMap<u64, FileSystem>,
     new_files: grants::NewFiles,
+    growing_files: write_behind::GrowingFiles,
     saved: FxHashMap<FileId, old_contents::SavedFile>,
     /// Descriptors that will report whether a file server has accepted the granted writes.
     error_descriptors: FxHashMap<FileId, Arc<File>>,

@@ -218,6 +218,11 @@ impl Recorder {
             }
         }
 
+        if !is_overwrite {
+            let Stat { id, version, .. } = target.stat;
+            self.state().growing_files.on_extended(id, version.size);
+        }
+
         // An overwrite under an `fcntl` lock is a database transaction, and other processes may
         // write next. Only the timestamp after each write separates their changes from the job's,
         // and the fast path does not read it from a file server.

@@ -1,0 +1,102 @@
+//! Write-behind: starts to write growing files to disk while the job computes.
+//!
+//! Each checkpoint, and the end of the job, waits until the job's files are on disk. The kernel
+//! begins to write them only after 30 seconds, or when they fill a tenth of the memory. Bytes that
+//! extend a large file are rarely written again, so writing them earlier shortens that wait without
+//! adding I/O.
+
+use std::ops::Range;
+
+use rustc_hash::FxHashMap;
+use rustix::fs::OFlags;
+
+use super::Recorder;
+use crate::access::open;
+use crate::nfs::FileSystem;
+use crate::{FileId, Stat, sys};
+
+/// Files are written in multiples of this size. The incomplete last chunk is left to the program,
+/// whose writes could otherwise have to wait for the disk.
+const CHUNK_BYTES: u64 = 32 << 20;
+
+/// The large files that the job has extended since the last checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct GrowingFiles {
+    /// For each file, the complete chunks whose writeback has not been started.
+    unwritten: FxHashMap<FileId, Range<u64>>,
+}
+
+impl GrowingFiles {
+    /// Notes that the job has extended the file `id` to `size` bytes.
+    pub(super) fn on_extended(&mut self, id: FileId, size: u64) {
+        let end = size - size % CHUNK_BYTES;
+        if end > 0 {
+            let range = self.unwritten.entry(id).or_default();
+            // The file may have been truncated in between.
+            *range = range.start.min(end)..end;
+        }
+    }
+
+    /// Returns the chunks that have been completed since the previous call.
+    fn take_chunks(&mut self) -> Vec<(FileId, Range<u64>)> {
+        let mut chunks = Vec::new();
+        for (id, range) in &mut self.unwritten {
+            if !range.is_empty() {
+                chunks.push((*id, range.clone()));
+                range.start = range.end;
+            }
+        }
+        chunks
+    }
+}
+
+impl Recorder {
+    /// Starts the writeback of the bytes by which the job has extended large files. This blocks
+    /// while the disk's queue is full. A write error is reported by the next checkpoint's sync.
+    pub fn write_behind(&self) {
+        let chunks = self.state().growing_files.take_chunks();
+        for (id, range) in chunks {
+            let state = self.state();
+            let file_system = state.file_systems.get(&id.device).copied();
+            let location = state.changes.location_of_file(id);
+            drop(state);
+
+            // The client of a file server has its own write-behind. A temporary file is usually
+            // deleted before it needs a sync.
+            if file_system == Some(FileSystem::Local)
+                && self.needs_sync(file_system)
+                && let Some(location) = location
+                && !self.scratch_space.is_temporary(&location)
+                && let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK
+                && let Ok(file) = open(&self.root.resolve(&location), flags)
+                && Stat::identify(&file).is_ok_and(|stat| stat.id == id)
+            {
+                sys::start_writeback(&file, range);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_complete_chunk_is_written_once() {
+        let id = FileId::default();
+        let mut files = GrowingFiles::default();
+        for (size, chunks) in [
+            (CHUNK_BYTES - 1, None),
+            (2 * CHUNK_BYTES + 1, Some(0..2)),
+            (3 * CHUNK_BYTES - 1, None),
+            (3 * CHUNK_BYTES, Some(2..3)),
+            // The job has truncated the file.
+            (CHUNK_BYTES, None),
+            (2 * CHUNK_BYTES, Some(1..2)),
+        ] {
+            files.on_extended(id, size);
+            let expected = chunks.map(|it| (id, it.start * CHUNK_BYTES..it.end * CHUNK_BYTES));
+            assert_eq!(files.take_chunks(), Vec::from_iter(expected), "{size}");
+        }
+    }
+}
