@@ -90,6 +90,21 @@ fn a_users_data_is_copied_if_the_job_has_consumed_it_and_it_has_no_place() {
 }
 
 #[test]
+fn a_name_that_the_repeated_work_would_overwrite_is_a_conflict() {
+    for work in ["echo job >x; mv x y", "echo job >t; mv t x; rm x"] {
+        let sandbox = Sandbox::new();
+        let run = start(&sandbox, ":", "", work);
+        sandbox.run("echo user >x");
+        assert!(run.kill_program());
+        run.finish()
+            .assert_fails(1, "job/x: another file has taken");
+        let resume = "touch ../2; $PLURIX resume ../heap --on-conflict roll-back";
+        let resumed = sandbox.run(&format!("{resume} && cat x.conflict-*"));
+        resumed.assert_prints("user\n");
+    }
+}
+
+#[test]
 fn a_directory_with_other_entries_is_a_conflict_if_its_name_is_needed() {
     let sandbox = Sandbox::new();
     let run = start(&sandbox, ":", "", "seq 2 >result; rm result; mkdir result");

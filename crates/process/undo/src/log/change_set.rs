@@ -13,7 +13,7 @@
 //! *lease* is a logged period in which the job may change files.
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::ops::{Index, Range};
 use std::path::Component;
 
@@ -22,13 +22,11 @@ use rustc_hash::{FxHashMap, FxHashSet};
 pub(crate) use super::authorship::Author;
 use super::authorship::TIMESTAMP_LAG;
 pub(crate) use super::node::{Access, Claim, EntryState, Node};
+pub(crate) use super::place::{Place, location_by};
 use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
 use crate::{Creation, FileId, Location};
-
-/// No path has more components. Renames by other processes can make the known names cyclic.
-const DEPTH_MAX: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeId(usize);
@@ -37,19 +35,6 @@ impl NodeId {
     /// The job's working directory, and the root of the file system.
     pub(crate) const WORKING: Self = Self(0);
     pub(crate) const ROOT: Self = Self(1);
-}
-
-/// An entry of a directory in the change set.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
-    pub(crate) directory: NodeId,
-    pub(crate) name: OsString,
-}
-
-impl Place {
-    pub(crate) fn new(directory: NodeId, name: OsString) -> Self {
-        Self { directory, name }
-    }
 }
 
 /// An `object` that is gaining or losing a name in `directory`.
@@ -65,8 +50,8 @@ pub(crate) struct ChangeSet {
     by_id: FxHashMap<FileId, NodeId>,
     claimed: Vec<NodeId>,
     pub(crate) backup_directories: Vec<NodeId>,
-    /// The latest name that the job has taken from each object with foreign data and no old name.
-    last_locations: FxHashMap<NodeId, Location>,
+    /// The first name that the job has taken from each object with foreign data and no old name.
+    taken_names: FxHashMap<NodeId, Location>,
     /// For each device with a server, the bounds of the difference between its clock and ours.
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
     pub(crate) lease: Option<Lease>,
@@ -90,7 +75,7 @@ impl Default for ChangeSet {
             by_id: FxHashMap::default(),
             claimed: Vec::new(),
             backup_directories: Vec::new(),
-            last_locations: FxHashMap::default(),
+            taken_names: FxHashMap::default(),
             clocks: BTreeMap::new(),
             lease: None,
             changed_under_lease: FxHashSet::default(),
@@ -118,21 +103,21 @@ impl ChangeSet {
         self.by_id.get(&id).copied().filter(exists)
     }
 
-    /// Returns the last name of `node`, which has data of another process but had no name at the
-    /// checkpoint, even if the job has deleted it.
-    pub(crate) fn last_location(&self, node: NodeId) -> Option<Location> {
-        self.location(node)
-            .or_else(|| self.last_locations.get(&node).cloned())
+    /// Returns the name at which the job has found the data of another process in `node`, provided
+    /// that the object had no name at the checkpoint, and that the job has moved or deleted it.
+    pub(crate) fn taken_name(&self, node: NodeId) -> Option<&Location> {
+        self.taken_names.get(&node)
     }
 
-    /// Returns the [last name](Self::last_location) of the file `id`, provided that the job has
+    /// Returns a name of the file `id`, even if the job has deleted it, provided that the job has
     /// created it and another process has written it.
-    pub(crate) fn last_location_of_foreign_data(&self, id: FileId) -> Option<Location> {
+    pub(crate) fn location_of_foreign_data(&self, id: FileId) -> Option<Location> {
         let node = *self.by_id.get(&id)?;
         if !self[node].is_new_with_foreign_data() {
             return None;
         }
-        self.last_location(node)
+        self.location(node)
+            .or_else(|| self.taken_name(node).cloned())
     }
 
     pub(crate) fn get(&self, id: FileId) -> Option<&Node> {
@@ -420,6 +405,12 @@ impl ChangeSet {
             // another process.
             self.expect_status_change(directory, occupant);
         }
+        if let Some(node) = occupant
+            && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
+            && let Some(location) = self.location_of(&entry)
+        {
+            self.taken_names.entry(node).or_insert(location);
+        }
         // Remember the occupant, so that a rollback can put it back.
         let state = self.note_found_occupant(entry, occupant);
         state.is_changed = true;
@@ -460,6 +451,8 @@ impl ChangeSet {
         let previous = self.entry_state_at(&entry).current;
         let has_other_occupant = occupant != previous;
 
+        let would_overwrite = has_other_occupant && occupant.is_some_and(|it| self.overwrites(it));
+
         // An object that has a name already is being renamed or linked, rather than created.
         if let Some(node) = occupant
             && !self[node].names.is_empty()
@@ -475,18 +468,23 @@ impl ChangeSet {
             }
         }
 
-        if let Some(node) = previous
-            && has_other_occupant
-            && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
-            && let Some(location) = self.location_of(&entry)
-        {
-            self.last_locations.insert(node, location);
-        }
-
         let state = self.set_occupant(entry, occupant);
         // A rollback may reuse a new directory only if no other object has had its name before.
         state.has_lost_occupant |= previous.is_some() && has_other_occupant;
+        state.is_overwritten_again |= would_overwrite && state.old.is_none();
         state.is_pending = false;
+    }
+
+    /// Returns whether the call that is giving `node` a name would destroy a file with that name.
+    fn overwrites(&self, node: NodeId) -> bool {
+        let node = &self[node];
+        let truncates = |flags| flags & (libc::O_TRUNC | libc::O_EXCL) == libc::O_TRUNC;
+        let is_created_by_truncation = node.names.is_empty()
+            && matches!(node.creation, Some(Creation::Open(flags)) if truncates(flags));
+        // The result for the target of a rename is recorded while the source is still pending.
+        let is_pending = |name| self.entry_state_at(name).is_pending;
+        let is_renamed = !node.is_directory() && node.names.iter().any(is_pending);
+        is_created_by_truncation || is_renamed
     }
 
     /// Notes that the directory entry `entry` was seen to refer to `occupant`, without the job
@@ -572,29 +570,4 @@ impl ChangeSet {
         self.nodes[node.0].id = Some(id);
         self.by_id.insert(id, node);
     }
-}
-
-/// Builds the path of `node` by walking up its parents. `place_of` returns an object's parent
-/// directory and its name there, so the caller chooses between current and former names.
-///
-/// Returns `None` if the object or a directory above it has no name, or if the names form a cycle.
-pub(crate) fn location_by<'a>(
-    mut node: NodeId,
-    place_of: impl Fn(NodeId) -> Option<&'a Place>,
-) -> Option<Location> {
-    let mut names = Vec::new();
-    // Paths start at the job's working directory, or at `/`.
-    while node != NodeId::WORKING && node != NodeId::ROOT {
-        let Place { directory, name } = place_of(node)?;
-        let is_cyclic = names.len() >= DEPTH_MAX;
-        if is_cyclic {
-            return None;
-        }
-        names.push(name.as_os_str());
-        node = *directory;
-    }
-    if node == NodeId::ROOT {
-        names.push("/".as_ref());
-    }
-    Some(Location::new(names.into_iter().rev().collect()))
 }

@@ -6,4 +6,5 @@ pub(crate) mod change_set;
 pub(crate) mod grant_table;
 pub(crate) mod journal;
 mod node;
+mod place;
 pub(crate) mod record;

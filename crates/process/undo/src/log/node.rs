@@ -28,6 +28,9 @@ pub(crate) struct EntryState {
     pub(crate) is_changed: bool,
     /// Whether the job has taken the name from an object.
     pub(crate) has_lost_occupant: bool,
+    /// Whether the job has filled the free entry with a call whose repetition would destroy a file
+    /// that another process has put there since: a rename, or an `open` with `O_TRUNC`.
+    pub(crate) is_overwritten_again: bool,
     /// Whether the result of the latest call is unknown.
     pub(crate) is_pending: bool,
 }

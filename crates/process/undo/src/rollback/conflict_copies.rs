@@ -99,6 +99,9 @@ impl<'a> ConflictCopies<'a> {
                 .insert(create_salvage_directory(self.context)?),
         };
 
+        // A backup's own name would hide the data from the user.
+        let unnamed = Location::new("unnamed".into());
+        let name = if name.is_hidden() { &unnamed } else { name };
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
         let path = directory.join(relative);
         if !path.exists() && fs::create_dir_all(path.with_file_name("")).is_ok() {

@@ -94,6 +94,7 @@ impl Plan {
         // Decide about names: those that other processes have taken, those of `--shared` or
         // conflicting paths, and finally those that must stay as a consequence.
         planner.plan_foreign_entries();
+        planner.plan_consumed_files();
         planner.keep_exempt_paths();
         planner.propagate_kept_entries();
         Ok(planner.plan)

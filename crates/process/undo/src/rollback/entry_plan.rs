@@ -79,10 +79,49 @@ impl Planner<'_> {
         // The rollback, or the program's repeated call, would replace the other process's object.
         let job_needs_name =
             logged.is_changed && (object_at_checkpoint.is_some() || object_of_job.is_some());
-        if job_needs_name && !self.is_exempt(entry) {
+        let is_name_reused = logged.is_overwritten_again && kind == libc::S_IFREG;
+        if (job_needs_name || is_name_reused) && !self.is_exempt(entry) {
+            // A name that the job has freed may be a temporary one, which the other process frees
+            // too.
+            self.plan.has_file_in_use |= !job_needs_name;
             self.report_name_conflict(entry, "another file has taken its name");
         } else {
             self.plan.kept_entries.insert(entry.clone());
+        }
+    }
+
+    /// Reports a conflict for each file that another process has supplied after the checkpoint, if
+    /// the job has moved or deleted it and the repeated work would not find it again.
+    pub(super) fn plan_consumed_files(&mut self) {
+        let scan = self.scan;
+        for (&id, found) in &scan.found {
+            let node = &scan.changes[id];
+            if node.is_new() || found.stat.is_empty() {
+                continue;
+            }
+            let Some(entry) = &node.old_name else {
+                // An older file returns to the name, so this one has no place.
+                if let Some(name) = scan.changes.taken_name(id) {
+                    self.report_conflict(name, "another process has replaced it in between");
+                }
+                continue;
+            };
+            if scan.changes.entry_state_at(entry).is_overwritten_again {
+                let name = scan.entry_location(entry).unwrap_or_default();
+                self.report_conflict(&name, "another file has taken its name");
+                if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {
+                    self.plan.forced_rollbacks.insert(id);
+                }
+            }
+            let has_no_directory = scan.changes[entry.directory].is_new()
+                && !scan.found.contains_key(&entry.directory);
+            if has_no_directory
+                && let Some(name) = scan.object_location(id)
+                && !name.is_hidden()
+            {
+                let problem = "another process has put it into a directory that no longer exists";
+                self.report_conflict(&name, problem);
+            }
         }
     }
 

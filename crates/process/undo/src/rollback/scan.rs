@@ -376,9 +376,7 @@ impl Scan {
                         location,
                         stat,
                     });
-                } else if let Some(last_name) =
-                    self.changes.last_location_of_foreign_data(backup.id)
-                {
+                } else if let Some(last_name) = self.changes.location_of_foreign_data(backup.id) {
                     self.deleted_foreign_data.push(DeletedFile {
                         last_name,
                         backup: location,

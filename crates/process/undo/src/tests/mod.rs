@@ -46,6 +46,44 @@ fn records_and_markers_of_another_version_are_refused() {
 }
 
 #[test]
+fn a_consumed_file_that_the_repeated_work_would_miss_is_a_conflict() {
+    use Call::{Mkdir, Open, Rename, Rmdir, Unlink};
+    let create = Open("c", O_CREAT | libc::O_TRUNC);
+    for (before, supplied, after) in [
+        (vec![create, Unlink("c")], "c", vec![Rename("c", "d/b", 0)]),
+        (vec![Unlink("a")], "a", vec![Unlink("a")]),
+        (
+            vec![Mkdir("c")],
+            "c/a",
+            vec![Rename("c/a", "d/b", 0), Rmdir("c")],
+        ),
+    ] {
+        let mut job = Job::start(0);
+        job.run(before);
+        append_foreign(job.work.join(supplied));
+        job.run(after);
+        assert!(
+            matches!(job.roll_back(), Err(Error::Incompatible(_))),
+            "{supplied}"
+        );
+        job.policy.on_conflict = OnConflict::RollBack;
+        job.roll_back().unwrap();
+        assert!(contains(job.top.path(), b"foreign"), "{supplied}");
+    }
+}
+
+#[test]
+fn a_lock_file_or_journal_of_another_process_is_no_conflict() {
+    for flags in [O_CREAT, O_CREAT | libc::O_EXCL | libc::O_TRUNC] {
+        let mut job = Job::start(0);
+        job.run([Call::Open("c", flags), Call::Unlink("c")]);
+        append_foreign(job.work.join("c"));
+        job.roll_back().unwrap();
+        assert_eq!(fs::read(job.work.join("c")).unwrap(), b"foreign");
+    }
+}
+
+#[test]
 fn a_file_that_is_published_with_a_link_has_one_name() {
     let mut job = Job::start(0);
     let before = tree(&job.work);

@@ -473,6 +473,12 @@ fn rare_sequences_preserve_the_data_of_the_second_writer() {
             foreign(Append, "c"),
         ],
         vec![unlink, foreign(Append, "a"), unlink],
+        vec![
+            call(Call::Link("a", "c")),
+            foreign(Append, "a"),
+            foreign(Replace, "a"),
+            call(Call::Chmod("a", 0o700)),
+        ],
         vec![create, write, failed_rename, foreign(HiddenOverwrite, "c")],
     ] {
         for lost in [None, Some(0)] {

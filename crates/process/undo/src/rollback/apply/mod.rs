@@ -117,6 +117,7 @@ impl Rollback<'_> {
         // swapped names.
         self.remove_wrong_entries()?;
         self.restore_entries()?;
+        self.salvage_remaining_backups()?;
         self.restore_metadata(&objects_to_restore)
     }
 
@@ -196,7 +197,9 @@ impl Rollback<'_> {
             (Some(old_location), _) => old_location,
             // The job has created the object's directory, and may have deleted it again.
             (None, Some(entry)) if location.is_hidden() => Location::default().child(&entry.name),
-            (None, None) if location.is_hidden() => changes.last_location(id).unwrap_or(location),
+            (None, None) if location.is_hidden() => {
+                changes.taken_name(id).cloned().unwrap_or(location)
+            }
             (None, _) => location,
         }
     }
@@ -213,6 +216,28 @@ impl Rollback<'_> {
             )
             .and_then(|file| self.copies.salvage_before_deletion(&file, name))
             .context(format_args!("preserve {}", root.describe(name)))?;
+        }
+        Ok(())
+    }
+
+    /// Preserves each old file that has not got a name back, and would be deleted with the backups.
+    /// That happens if another process has replaced it under its name from the checkpoint.
+    fn salvage_remaining_backups(&mut self) -> Result<()> {
+        let mut remaining = Vec::from_iter(self.scan.found.keys().copied());
+        // `salvage_discarded_data` has preserved those that the plan keeps from returning.
+        remaining.retain(|id| {
+            self.scan.is_file_without_visible_name(*id)
+                && !self.scan.found[id].backups.is_empty()
+                && !self.plan.keeping_name.contains(id)
+        });
+        for id in remaining {
+            let (file, location) = self.open(id)?;
+            let name = self.name_for_copy(id, location);
+            let result = self.copies.salvage_before_deletion(&file, &name);
+            result.context(format_args!(
+                "preserve {}",
+                self.context.root.describe(&name)
+            ))?;
         }
         Ok(())
     }
