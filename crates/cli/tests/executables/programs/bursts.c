@@ -76,7 +76,7 @@ static void create_until_killed(void) {
     }
 }
 
-/* Passes paths around the length that fits into the mailbox, in both positions, and invalid ones. */
+/* Passes paths that barely fit into the mailbox, longer ones, and invalid ones. */
 static void use_long_paths(int step) {
     char first[256], second[256];
     for (int length = 240; length < 256; length++) {

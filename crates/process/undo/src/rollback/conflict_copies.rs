@@ -139,8 +139,8 @@ impl<'a> ConflictCopies<'a> {
 }
 
 /// Returns the byte ranges to copy for the user before `file` is rolled back, because another
-/// process may have written them. `node` is what the undo log records about the file, `old_state` is
-/// its claim, and `size` is its present size.
+/// process may have written them. `node` is what the undo log records about the file, `old_state`
+/// is its claim, and `size` is its present size.
 ///
 /// Timestamps do not show which bytes have changed, so these are all that the rollback discards.
 pub(super) fn unattributed_bytes(

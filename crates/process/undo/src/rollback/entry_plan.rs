@@ -106,7 +106,8 @@ impl Planner<'_> {
                 }
                 continue;
             };
-            if scan.changes.entry_state_at(entry).is_overwritten_again {
+            let logged = scan.changes.entry_state_at(entry);
+            if logged.old == Some(id) && logged.is_overwritten_again {
                 let name = scan.entry_location(entry).unwrap_or_default();
                 self.report_conflict(&name, "another file has taken its name");
                 if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {

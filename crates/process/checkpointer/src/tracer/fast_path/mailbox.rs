@@ -441,7 +441,7 @@ impl Shared {
         Ok(Some(self.recorder.perform(&mut thread, &operation)?))
     }
 
-    /// Returns the paths that the calling thread has copied to the mailbox, unless they are too long.
+    /// Returns the paths that the calling thread has copied to the mailbox in full.
     fn posted_paths(&self) -> Vec<CopiedPath> {
         let read_path = |start: usize| {
             let load = |index: usize| self.word(start + index).load(SeqCst);
