@@ -5,7 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use plurix_sys::DeferredFree;
 
@@ -20,8 +20,9 @@ use crate::{Files, GrantTable, Location, Result, Root, Unsynced, backup, nfs};
 const LARGE_BYTES: u64 = 1 << 20;
 /// Number of a directory's backups that are checked for that size.
 const SIZED_BACKUPS_MAX: usize = 256;
-/// Time that an NFS client gets to remove the deleted files that the program has just closed.
-const SILLY_DELETE_DELAY: Duration = Duration::from_millis(500);
+/// Maximum time for an NFS client to remove the deleted files that the program has just closed.
+const SILLY_DELETE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Files {
     /// Deletes backups durably. Failures are ignored, because they only waste space.
@@ -76,20 +77,20 @@ impl Files {
         let _deferred = DeferredFree::new(large_files(&backups));
         Self::delete_backups(backups.clone());
         backups.retain(|path| path.exists());
-        if !backups.is_empty() {
-            // An NFS client needs a moment to remove the `.nfsXXXX` names of files that were just
-            // closed.
-            std::thread::sleep(SILLY_DELETE_DELAY);
+        // An NFS client removes the `.nfsXXXX` names of closed files asynchronously.
+        let start = Instant::now();
+        while backups.iter().any(|path| !nfs::is_local(path))
+            && start.elapsed() < SILLY_DELETE_TIMEOUT
+        {
+            std::thread::sleep(RETRY_PAUSE);
             Self::delete_backups(backups.clone());
+            backups.retain(|path| path.exists());
         }
 
         // A restore may have mounted substitutes for temporary directories. Remove the empty ones.
         remove_mounted_directories(root);
 
-        backups
-            .iter()
-            .find(|path| path.exists())
-            .map(|path| describe_remaining(path))
+        backups.first().map(|path| describe_remaining(path))
     }
 }
 
