@@ -60,3 +60,28 @@ fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
         assert_eq!(map(&open())[0].load(Relaxed), 7, "{change}");
     }
 }
+
+#[test]
+fn only_the_discarded_bytes_of_a_large_file_are_salvaged() {
+    const SIZE: u64 = 4 << 20;
+    let mut job = Job::start(SIZE as usize);
+    let path = job.work.join("d/a");
+    let old = fs::read(&path).unwrap();
+    job.become_lazy();
+    job.run([Call::Open("d/a", 0), Call::Write(Some(0), 100, 0)]);
+    let file = File::options().write(true).open(&path).unwrap();
+    file.write_all_at(b"overwritten", 50).unwrap();
+    file.write_all_at(b"appended", SIZE).unwrap();
+    drop(file);
+    let discarded = fs::read(&path).unwrap();
+    job.lose_host();
+    job.roll_back().unwrap();
+
+    assert!(fs::read(&path).unwrap() == old);
+    let copy = super::job::walk(&job.top.path().join("state"))
+        .pop()
+        .unwrap();
+    let mut expected = discarded;
+    expected[PAGE_BYTES as usize..SIZE as usize].fill(0);
+    assert!(fs::read(copy).unwrap() == expected);
+}
