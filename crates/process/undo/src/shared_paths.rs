@@ -11,6 +11,8 @@ use crate::{Error, FileId, Location, Root};
 
 /// Maximum number of files that a message names.
 const NAMED_MAX: usize = 10;
+/// The suffixes that databases add to their own name for their journals and lock files.
+const JOURNAL_SUFFIXES: [&[u8]; 5] = [b"-journal", b"-wal", b"-shm", b".wal", b"-lock"];
 
 /// What a rollback does with a file that another process has changed or is using.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,8 +161,12 @@ impl JobDirectory {
 /// of the two would corrupt the database.
 pub(crate) fn is_journal_of(file: &Path, database: &Path) -> bool {
     let [file, database] = [file, database].map(|it| it.as_os_str().as_bytes());
-    matches!(
-        file.strip_prefix(database),
-        Some(b"-journal" | b"-wal" | b"-shm" | b".wal" | b"-lock")
-    )
+    file.strip_prefix(database)
+        .is_some_and(|suffix| JOURNAL_SUFFIXES.contains(&suffix))
+}
+
+/// Returns whether `file` is named like the journal of an SQLite, DuckDB or LMDB database.
+pub(crate) fn has_journal_suffix(file: &Path) -> bool {
+    let name = file.as_os_str().as_bytes();
+    JOURNAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }

@@ -21,7 +21,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 pub(crate) use super::authorship::Author;
 use super::authorship::TIMESTAMP_LAG;
-pub(crate) use super::node::{Access, Claim, EntryState, Node};
+pub(crate) use super::node::{Access, Claim, EntryState, IfNameTaken, Node};
 pub(crate) use super::place::{Place, location_by};
 use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
@@ -451,7 +451,10 @@ impl ChangeSet {
         let previous = self.entry_state_at(&entry).current;
         let has_other_occupant = occupant != previous;
 
-        let would_overwrite = has_other_occupant && occupant.is_some_and(|it| self.overwrites(it));
+        let if_name_taken = match occupant {
+            Some(node) if has_other_occupant => self.classify_naming_call(node),
+            _ => IfNameTaken::Fails,
+        };
 
         // An object that has a name already is being renamed or linked, rather than created.
         if let Some(node) = occupant
@@ -471,20 +474,30 @@ impl ChangeSet {
         let state = self.set_occupant(entry, occupant);
         // A rollback may reuse a new directory only if no other object has had its name before.
         state.has_lost_occupant |= previous.is_some() && has_other_occupant;
-        state.is_overwritten_again |= would_overwrite && state.old.is_none();
+        if state.old.is_none() {
+            state.if_name_taken = state.if_name_taken.max(if_name_taken);
+        }
         state.is_pending = false;
     }
 
-    /// Returns whether the call that is giving `node` a name would destroy a file with that name.
-    fn overwrites(&self, node: NodeId) -> bool {
+    /// Returns what the call that is giving `node` a name would do to a file with that name.
+    fn classify_naming_call(&self, node: NodeId) -> IfNameTaken {
         let node = &self[node];
-        let truncates = |flags| flags & (libc::O_TRUNC | libc::O_EXCL) == libc::O_TRUNC;
-        let is_created_by_truncation = node.names.is_empty()
-            && matches!(node.creation, Some(Creation::Open(flags)) if truncates(flags));
         // The result for the target of a rename is recorded while the source is still pending.
         let is_pending = |name| self.entry_state_at(name).is_pending;
-        let is_renamed = !node.is_directory() && node.names.iter().any(is_pending);
-        is_created_by_truncation || is_renamed
+        let is_renamed_file = !node.is_directory() && node.names.iter().any(is_pending);
+        let is_first_name = node.names.is_empty();
+        match node.creation {
+            _ if is_renamed_file => IfNameTaken::Overwrites,
+            Some(Creation::Open(flags)) if is_first_name && flags & libc::O_EXCL == 0 => {
+                if flags & libc::O_TRUNC == 0 {
+                    IfNameTaken::Opens
+                } else {
+                    IfNameTaken::Overwrites
+                }
+            }
+            _ => IfNameTaken::Fails,
+        }
     }
 
     /// Notes that the directory entry `entry` was seen to refer to `occupant`, without the job

@@ -28,11 +28,23 @@ pub(crate) struct EntryState {
     pub(crate) is_changed: bool,
     /// Whether the job has taken the name from an object.
     pub(crate) has_lost_occupant: bool,
-    /// Whether the job has filled the free entry with a call whose repetition would destroy a file
-    /// that another process has put there since: a rename, or an `open` with `O_TRUNC`.
-    pub(crate) is_overwritten_again: bool,
+    /// The most destructive of the calls with which the job has filled the entry when it was free.
+    pub(crate) if_name_taken: IfNameTaken,
     /// Whether the result of the latest call is unknown.
     pub(crate) is_pending: bool,
+}
+
+/// What a call that has filled a free directory entry does when the job repeats it after a
+/// rollback, if another process has put a file there in between.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum IfNameTaken {
+    /// It fails with `EEXIST`, like `link` or an `open` with `O_EXCL`.
+    #[default]
+    Fails,
+    /// It opens that file, which the job then writes or deletes as if it were its own.
+    Opens,
+    /// It destroys that file, like `rename` or an `open` with `O_TRUNC`.
+    Overwrites,
 }
 
 /// The state of an old object before the job's first change.

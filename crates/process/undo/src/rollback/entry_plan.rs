@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 
 use super::conflict_plan::{Plan, Planner};
 use super::scan::Occupant;
-use crate::log::change_set::{NodeId, Place};
+use crate::log::change_set::{IfNameTaken, NodeId, Place};
+use crate::shared_paths::has_journal_suffix;
 use crate::{Creation, Location, nfs};
 
 impl Planner<'_> {
@@ -79,7 +80,7 @@ impl Planner<'_> {
         // The rollback, or the program's repeated call, would replace the other process's object.
         let job_needs_name =
             logged.is_changed && (object_at_checkpoint.is_some() || object_of_job.is_some());
-        let is_name_reused = logged.is_overwritten_again && kind == libc::S_IFREG;
+        let is_name_reused = kind == libc::S_IFREG && self.is_endangered_by_repetition(entry);
         if (job_needs_name || is_name_reused) && !self.is_exempt(entry) {
             // A name that the job has freed may be a temporary one, which the other process frees
             // too.
@@ -87,6 +88,22 @@ impl Planner<'_> {
             self.report_name_conflict(entry, "another file has taken its name");
         } else {
             self.plan.kept_entries.insert(entry.clone());
+        }
+    }
+
+    /// Returns whether the job's repeated work would harm a file that another process has put at
+    /// `entry`, a name that the job has used and freed again.
+    fn is_endangered_by_repetition(&self, entry: &Place) -> bool {
+        match self.scan.changes.entry_state_at(entry).if_name_taken {
+            IfNameTaken::Fails => false,
+            IfNameTaken::Overwrites => true,
+            // Processes are meant to share empty lock files and the journals of a database.
+            IfNameTaken::Opens => {
+                let location = self.scan.entry_location(entry).unwrap_or_default();
+                let stat = self.context.root.stat(&location);
+                let is_empty = matches!(stat, Ok(Some(stat)) if stat.is_empty());
+                !is_empty && !has_journal_suffix(location.path())
+            }
         }
     }
 
@@ -107,7 +124,7 @@ impl Planner<'_> {
                 continue;
             };
             let logged = scan.changes.entry_state_at(entry);
-            if logged.old == Some(id) && logged.is_overwritten_again {
+            if logged.old == Some(id) && self.is_endangered_by_repetition(entry) {
                 let name = scan.entry_location(entry).unwrap_or_default();
                 self.report_conflict(&name, "another file has taken its name");
                 if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {

@@ -74,12 +74,31 @@ fn a_consumed_file_that_the_repeated_work_would_miss_is_a_conflict() {
 
 #[test]
 fn a_lock_file_or_journal_of_another_process_is_no_conflict() {
-    for flags in [O_CREAT, O_CREAT | libc::O_EXCL | libc::O_TRUNC] {
+    for (name, flags, contents) in [
+        ("b-journal", O_CREAT, "foreign"),
+        ("c", O_CREAT, ""),
+        ("c", O_CREAT | libc::O_EXCL | libc::O_TRUNC, "foreign"),
+    ] {
         let mut job = Job::start(0);
-        job.run([Call::Open("c", flags), Call::Unlink("c")]);
-        append_foreign(job.work.join("c"));
+        job.run([Call::Open(name, flags), Call::Unlink(name)]);
+        fs::write(job.work.join(name), contents).unwrap();
         job.roll_back().unwrap();
-        assert_eq!(fs::read(job.work.join("c")).unwrap(), b"foreign");
+        assert_eq!(fs::read_to_string(job.work.join(name)).unwrap(), contents);
+    }
+}
+
+#[test]
+fn a_file_that_the_repeated_work_would_open_and_delete_is_a_conflict() {
+    for flags in [O_CREAT, O_CREAT | O_APPEND, O_CREAT | libc::O_TRUNC] {
+        let mut job = Job::start(0);
+        let calls = [Call::Open("c", flags), Call::Unlink("c")];
+        job.run(calls);
+        append_foreign(job.work.join("c"));
+        assert!(matches!(job.roll_back(), Err(Error::Incompatible(_))));
+        job.policy.on_conflict = OnConflict::RollBack;
+        job.roll_back().unwrap();
+        job.run(calls);
+        assert!(contains(&job.work, b"foreign"));
     }
 }
 
