@@ -30,20 +30,6 @@ pub(super) struct Images {
     pub(super) programs: PathBuf,
 }
 
-/// Builds the images in `dir`. `root` is the repository, and `plurix` the executable to test. The
-/// `packages` are placed next to it.
-pub(super) fn build(
-    root: &Path,
-    dir: &Path,
-    plurix: &Path,
-    packages: &[PathBuf],
-) -> Result<Images> {
-    Ok(Images {
-        system: build_system(root, dir)?,
-        programs: build_programs(root, dir, plurix, packages)?,
-    })
-}
-
 /// Installs the missing tools with `apt-get`.
 pub(super) fn install_tools() -> Result<()> {
     let is_root = rustix::process::geteuid().is_root();
@@ -63,7 +49,10 @@ pub(super) fn install_tools() -> Result<()> {
 }
 
 /// Runs `build.sh`, unless the same script has already built the system.
-fn build_system(root: &Path, dir: &Path) -> Result<PathBuf> {
+pub(super) fn build_system(root: &Path, dir: &Path) -> Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let lock = fs::File::create(dir.join("lock"))?;
+    lock.lock()?;
     let (script, system) = (root.join(GUEST_FILES).join("build.sh"), dir.join("system"));
     let stamp = system.join("build.sh");
     if fs::read(&stamp).ok() != Some(fs::read(&script)?) {
@@ -75,7 +64,14 @@ fn build_system(root: &Path, dir: &Path) -> Result<PathBuf> {
     Ok(system)
 }
 
-fn build_programs(root: &Path, dir: &Path, plurix: &Path, packages: &[PathBuf]) -> Result<PathBuf> {
+/// Builds the disk of programs in `dir`. `root` is the repository, and `plurix` the executable to
+/// test. The `packages` are placed next to it.
+pub(super) fn build_programs(
+    root: &Path,
+    dir: &Path,
+    plurix: &Path,
+    packages: &[PathBuf],
+) -> Result<PathBuf> {
     let (contents, disk) = (dir.join("programs"), dir.join("programs.img"));
     create_empty_dir(&contents)?;
     let mut strip = Command::new("strip");

@@ -47,7 +47,12 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     let plurix = options.plurix.clone().or(binary);
     let plurix = plurix.map_or_else(|| build_plurix(root), Ok)?;
     let packages = packages.unwrap_or_default();
-    let images = image::build(root, &target.join("vm"), &plurix, &packages)?;
+    // Another run may test another executable concurrently, so each has its own disk of programs.
+    let programs_dir = tempfile::TempDir::with_prefix("plurix-programs-")?;
+    let images = image::Images {
+        system: image::build_system(root, &target.join("vm"))?,
+        programs: image::build_programs(root, programs_dir.path(), &plurix, &packages)?,
+    };
     if !guest::has_kvm() {
         println!("KVM is not available, so the guests are emulated");
     }
