@@ -225,7 +225,7 @@ impl Files {
         // of each open SQLite database, and report the path of the job's directory if it has moved.
         let prepared = self
             .save_mapped(mapped, &changes, &unchanged)
-            .and_then(|()| self.retain_write_ahead_logs(&snapshot.catalog))
+            .and_then(|()| snapshot.catalog.retain_write_ahead_logs(&self.recorder))
             .and_then(|()| self.publish_root());
         // Without the old contents of mapped files, the program's next stores could not be undone.
         // `WritesLost` makes the job roll back instead of continuing.
@@ -247,9 +247,9 @@ impl Files {
             log_position,
             hidden: self.hidden.clone(),
             has_protected_mapping: self.has_protected_mapping,
-            replays: state.shared_logs.capture(),
+            replays: self.recorder.shared_logs.capture(),
             anchors: state.hard_links.anchors.values().cloned().collect(),
-            retained_directories: state.retained_directories.clone(),
+            retained_directories: self.recorder.hidden_files.retained_directories().clone(),
             paths: paths.map(Into::into).collect(),
             catalog,
             has_marker: self.recorder.marker.exists(),
@@ -305,7 +305,7 @@ impl Files {
     pub fn finish(&mut self) -> Result<Unsynced> {
         // After a rollback, a filter drops the lines that the program appends to a shared log file
         // for the second time. Write the unterminated last lines that those filters still hold.
-        self.recorder.finish_shared_logs()?;
+        self.recorder.shared_logs.finish()?;
         // Remove the symbolic links that have stood in for the old paths of a moved job directory.
         for path in &self.former_paths {
             former_paths::remove_link(path);

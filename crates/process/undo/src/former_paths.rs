@@ -22,29 +22,41 @@ impl Files {
     /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
     pub fn checks_paths(&self) -> bool {
         !self.former_paths.is_empty()
-            || self.recorder.has_retained_directories()
+            || self.recorder.hidden_files.has_retained_directories()
             || !self.recorder.state().lost_staged_files.is_empty()
     }
 
     /// Returns whether `path` is or leads through a directory that a rollback could not delete, and
     /// that the program has yet to create again. Its lookup must then fail.
     pub fn is_absent(&self, path: &Path) -> bool {
-        self.recorder.has_retained_directories()
-            && resolution_steps(path).any(|(entry, _)| self.recorder.is_retained(&entry))
+        self.recorder.hidden_files.has_retained_directories()
+            && resolution_steps(path)
+                .any(|(entry, _)| self.recorder.hidden_files.is_retained(&entry))
     }
 
     /// Like [`is_absent`](Self::is_absent), but ignores the last component, which `mkdir` creates.
     pub fn is_parent_absent(&self, path: &Path) -> bool {
         let is_last = |rest: &Path| rest.as_os_str().is_empty();
-        self.recorder.has_retained_directories()
-            && resolution_steps(path)
-                .any(|(entry, rest)| !is_last(&rest) && self.recorder.is_retained(&entry))
+        self.recorder.hidden_files.has_retained_directories()
+            && resolution_steps(path).any(|(entry, rest)| {
+                !is_last(&rest) && self.recorder.hidden_files.is_retained(&entry)
+            })
     }
 
     /// Prepares the program's use of `path`, which must not proceed after an error.
     pub fn check_path(&self, path: &Path) -> Result<()> {
         self.link_former_paths(path)?;
-        resolution_steps(path).try_for_each(|(entry, _)| self.check_staged(&entry))
+        for (entry, _) in resolution_steps(path) {
+            let lost = &self.recorder.state().lost_staged_files;
+            lost.check_lookup(&self.root, &entry)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the program must not list `directory`, because a restore has lost inputs in it.
+    pub fn check_listing(&self, directory: &Path) -> Result<()> {
+        let lost = &self.recorder.state().lost_staged_files;
+        lost.check_listing(&self.root, directory)
     }
 
     /// Keeps `path`, which the program is about to use, valid after the job's directory has moved:

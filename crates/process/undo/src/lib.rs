@@ -72,6 +72,7 @@ mod warnings;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use arch::PAGE_BYTES;
 pub use checkpoint_files::{Files, Snapshot};
 pub use error::{Error, Result};
 pub use host::{Durability, Host};
@@ -83,7 +84,7 @@ pub use log::grant_table::{GrantTable, slot};
 pub use mapped_files::{Epoch, Survey};
 pub use operation::{Caller, Creation, Entry, Lock, Operation, Outcome, Write};
 pub use output_files::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
-pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
+pub use pages::{LoadPages, NAMED_FILES, data_pages, whole_pages};
 pub use procfs::strip_deleted;
 pub use range_set::RangeSet;
 pub use recorder::{Reclaim, Recorder};

@@ -80,7 +80,11 @@ pub(super) fn revalidate(path: &Path) {
 /// open (a *silly rename*).
 pub(super) fn silly_renamed_inode(path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_prefix(".nfs")?;
-    u64::from_str_radix(digits.get(..16).filter(|_| digits.len() == 24)?, 16).ok()
+    // The inode number has 16 hexadecimal digits, and a counter has 8 more.
+    if digits.len() != 24 {
+        return None;
+    }
+    u64::from_str_radix(digits.get(..16)?, 16).ok()
 }
 
 /// Deletes the silly-renamed files in `directory` whose inode numbers `is_own` accepts. A client

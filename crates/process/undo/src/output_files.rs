@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::access::open;
-use crate::{Error, FileId, Location, Recorder, Result, Root, Stat, is_unlinked, procfs};
+use crate::log::journal::Journal;
+use crate::{Error, FileId, Host, Location, Result, Root, Stat, is_unlinked, procfs};
 
 /// Maximum size of an output file that checkpoints contain, in bytes.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
@@ -45,6 +46,43 @@ impl Output {
     pub(crate) fn location(&self, root: &Root) -> Option<Location> {
         let path = procfs::path_of(&self.file).read_link().ok()?;
         (!is_unlinked(&path)).then(|| root.locate(&path))
+    }
+
+    /// Detects whether another process has truncated this file. Fails with `WritesLost` if a
+    /// rollback can write the lost output again, and otherwise only warns.
+    pub(crate) fn check_not_truncated(
+        &self,
+        root: &Root,
+        host: &dyn Host,
+        journal: &Journal,
+    ) -> Result<()> {
+        // An unknown size counts as not truncated.
+        let size = Stat::of(&self.file).map_or(u64::MAX, |stat| stat.version.size);
+        // `fetch_min` also lowers the expected size, so that each truncation is reported only once.
+        let expected_size = self.least_size.fetch_min(size, Relaxed);
+        if size >= expected_size {
+            return Ok(());
+        }
+        // The warning may go to this very file, so move the offset back to its end. If that fails,
+        // the warning merely follows a hole.
+        let _ = root.rewind_outputs(self.id, size);
+        let name = root.describe(&self.location(root).unwrap_or_default());
+        // Only warn in two cases. Truncating a file in append mode is deliberate log rotation, and
+        // the checkpoints of a job that is not resumable do not contain the lost output.
+        let is_rotated = fcntl_getfl(&self.file).is_ok_and(|flags| flags.contains(OFlags::APPEND));
+        if is_rotated || !host.is_resumable() {
+            host.warn(format!(
+                "{name} was truncated, and lacks earlier output of the job"
+            ));
+            return Ok(());
+        }
+        host.warn(format!(
+            "{name} was truncated; rolling back to write it again"
+        ));
+        let error = Error::WritesLost(format!("another process has truncated {name}"));
+        // Make all further changes and checkpoints fail, so that the job must roll back.
+        journal.fail(&error);
+        Err(error)
     }
 
     /// Notes the size that the job has given the file.
@@ -83,53 +121,6 @@ impl Root {
             }
         }
         Ok(())
-    }
-}
-
-impl Recorder {
-    /// Detects whether another process has truncated the file `id`, if it is on the job's standard
-    /// output or standard error. Fails with `WritesLost` if a rollback can write the lost output
-    /// again, and otherwise only warns.
-    pub(crate) fn check_output(&self, id: FileId) -> Result<()> {
-        let Some(output) = self.root.output(id) else {
-            return Ok(());
-        };
-        // An unknown size counts as not truncated.
-        let size = Stat::of(&output.file).map_or(u64::MAX, |stat| stat.version.size);
-        // `fetch_min` also lowers the expected size, so that each truncation is reported only once.
-        let expected_size = output.least_size.fetch_min(size, Relaxed);
-        if size >= expected_size {
-            return Ok(());
-        }
-        // The warning may go to this very file, so move the offset back to its end. If that fails,
-        // the warning merely follows a hole.
-        let _ = self.root.rewind_outputs(id, size);
-        let name = self
-            .root
-            .describe(&output.location(&self.root).unwrap_or_default());
-        // Only warn in two cases. Truncating a file in append mode is deliberate log rotation, and
-        // the checkpoints of a job that is not resumable do not contain the lost output.
-        let is_rotated =
-            fcntl_getfl(&output.file).is_ok_and(|flags| flags.contains(OFlags::APPEND));
-        if is_rotated || !self.host.is_resumable() {
-            self.warn(format!(
-                "{name} was truncated, and lacks earlier output of the job"
-            ));
-            return Ok(());
-        }
-        self.warn(format!(
-            "{name} was truncated; rolling back to write it again"
-        ));
-        let error = Error::WritesLost(format!("another process has truncated {name}"));
-        // Make all further changes and checkpoints fail, so that the job must roll back.
-        self.journal.fail(&error);
-        Err(error)
-    }
-
-    /// Like [`check_output`](Self::check_output), for a job that is paused or has ended.
-    pub(crate) fn check_outputs(&self) -> Result<()> {
-        let mut outputs = self.root.outputs.iter().flatten();
-        outputs.try_for_each(|it| self.check_output(it.id))
     }
 }
 

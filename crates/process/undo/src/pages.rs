@@ -2,10 +2,8 @@
 
 use std::ops::Range;
 
-use crate::{RangeSet, Result};
+use crate::{PAGE_BYTES, RangeSet, Result};
 
-/// Size of a page in bytes.
-pub const PAGE_BYTES: u64 = 4096;
 /// The first address of the contents of named files.
 pub const NAMED_FILES: u64 = 1 << 62;
 

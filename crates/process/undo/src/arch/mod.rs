@@ -2,4 +2,5 @@
 
 mod x86_64;
 
+pub use x86_64::PAGE_BYTES;
 pub(crate) use x86_64::{CYCLES_PER_MILLISECOND, cycles};

@@ -1,5 +1,7 @@
-//! The instructions of x86-64 that the undo log uses.
+//! The page size and the instructions of x86-64 that the undo log uses.
 
+/// Size of a page in bytes.
+pub const PAGE_BYTES: u64 = 4096;
 /// A typical rate of [`cycles`].
 pub(crate) const CYCLES_PER_MILLISECOND: u64 = 2_500_000;
 

@@ -16,7 +16,7 @@ use super::{Catalog, Entry, Inventory, Recovery, Role, Status, Usage, is_own};
 use crate::access::readable_entries;
 use crate::error::{Error, Result};
 use crate::log::record::{Note, Record};
-use crate::{Files, Host, Location, Root, location::has_name_prefix};
+use crate::{Host, Location, Recorder, Root, location::has_name_prefix};
 
 /// Maximum number and total size of the staged files that checkpoints contain.
 const FILES_MAX: usize = 1000;
@@ -45,6 +45,27 @@ fn parent(file: &Location) -> Location {
 }
 
 impl Names {
+    /// Fails if the path `entry`, which the program looks up, is one of these lost files and is
+    /// still missing. The program would otherwise continue without one of its inputs.
+    pub(crate) fn check_lookup(&self, root: &Root, entry: &Path) -> Result<()> {
+        let directory = parent(&root.locate(entry));
+        let was_lost = self.contains(&directory, entry);
+        if was_lost && Status::at(entry).is_none() {
+            return Err(refusal(entry, "is missing"));
+        }
+        Ok(())
+    }
+
+    /// Fails if `directory`, which the program lists, had any of these lost files. The program
+    /// would otherwise skip these inputs silently.
+    pub(crate) fn check_listing(&self, root: &Root, directory: &Path) -> Result<()> {
+        let location = root.locate(directory);
+        if self.has_files_in(&location) {
+            return Err(refusal(directory, "is incomplete"));
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -97,53 +118,6 @@ impl Names {
     }
 }
 
-impl Files {
-    /// Adds the staged files to the catalog, so that they move with the job. Called whenever the
-    /// program starts from its beginning, without a checkpoint. Also writes their names to the undo
-    /// log, unless an earlier start has done so, so that a restart notices if they are lost.
-    pub(crate) fn add_staged(&mut self) -> Result<()> {
-        let mut inventory = self.inventory.lock();
-        let lost = self.recorder.state().lost_staged_files.clone();
-        // So far, `unlisted` has the names that an earlier start has logged, if any. Only the lost
-        // ones must stay in it, because the scan below finds the existing ones again.
-        let logged_earlier = replace(&mut inventory.catalog.unlisted, lost);
-        let names = inventory.scan_staged_files(&*self.recorder.host);
-        drop(inventory);
-
-        if logged_earlier.is_empty() && !names.is_empty() {
-            self.recorder
-                .journal
-                .append(&Record::Note(Note::Staged(names)));
-            self.recorder.journal.sync()?;
-        }
-        Ok(())
-    }
-
-    /// Called when the program looks up the path `entry`. Fails if that file was in `TMPDIR` at the
-    /// job's start, was lost in a restore, and is still missing. The program would otherwise
-    /// continue without one of its inputs.
-    pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
-        let state = self.recorder.state();
-        let directory = parent(&self.root.locate(entry));
-        let was_lost = state.lost_staged_files.contains(&directory, entry);
-        if was_lost && Status::at(entry).is_none() {
-            return Err(refusal(entry, "is missing"));
-        }
-        Ok(())
-    }
-
-    /// Called when the program lists `directory`. Fails if a restore has lost files that were in it
-    /// at the job's start, because the program would silently skip these inputs.
-    pub fn check_listing(&self, directory: &Path) -> Result<()> {
-        let state = self.recorder.state();
-        let location = self.root.locate(directory);
-        if state.lost_staged_files.has_files_in(&location) {
-            return Err(refusal(directory, "is incomplete"));
-        }
-        Ok(())
-    }
-}
-
 /// Returns the error for a lost staged file at `path`, or for its directory.
 fn refusal(path: &Path, problem: &str) -> Error {
     Error::Incompatible(format!(
@@ -167,6 +141,23 @@ fn belongs_to_plurix(file: &Path) -> bool {
 }
 
 impl Inventory {
+    /// Adds the staged files to the catalog, so that they move with the job. Called whenever the
+    /// program starts from its beginning, without a checkpoint. Also writes their names to the undo
+    /// log, unless an earlier start has done so, so that a restart notices if they are lost.
+    pub(crate) fn add_staged(&mut self, recorder: &Recorder) -> Result<()> {
+        let lost = recorder.state().lost_staged_files.clone();
+        // So far, `unlisted` has the names that an earlier start has logged, if any. Only the lost
+        // ones must stay in it, because the scan below finds the existing ones again.
+        let logged_earlier = replace(&mut self.catalog.unlisted, lost);
+        let names = self.scan_staged_files(&*recorder.host);
+
+        if logged_earlier.is_empty() && !names.is_empty() {
+            recorder.journal.append(&Record::Note(Note::Staged(names)));
+            recorder.journal.sync()?;
+        }
+        Ok(())
+    }
+
     /// Walks the user's own `TMPDIR` at the job's start, and adds the user's files in it to the
     /// catalog: as listed files up to `FILES_MAX`, and then as unlisted ones. Returns the names of
     /// both kinds. Warns if the files are too many or too large for checkpoints to store.
@@ -209,22 +200,20 @@ impl Inventory {
             }
         }
 
-        self.warn_if_over_limits(host, has_omitted);
-        names
-    }
-
-    /// Warns if checkpoints cannot store all staged files, because the listed ones are too large or
-    /// because the scan has left some unlisted (`has_omitted`).
-    fn warn_if_over_limits(&self, host: &dyn Host, has_omitted: bool) {
-        let sizes = self.catalog.entries.values().map(|entry| entry.status.size);
-        let total_bytes = sizes.fold(0, u64::saturating_add);
-        if has_omitted || total_bytes > BYTES_MAX {
+        if has_omitted || self.listed_bytes() > BYTES_MAX {
             host.warn(format!(
                 "TMPDIR has more than {FILES_MAX} files or {} MiB, and checkpoints omit the rest; \
                  keep such inputs on a file system that all hosts share",
                 BYTES_MAX >> 20
             ));
         }
+        names
+    }
+
+    /// Returns the total size of the files in the catalog.
+    fn listed_bytes(&self) -> u64 {
+        let sizes = self.catalog.entries.values().map(|entry| entry.status.size);
+        sizes.fold(0, u64::saturating_add)
     }
 
     /// Returns the directories to search for staged files: those that variables such as `TMPDIR`

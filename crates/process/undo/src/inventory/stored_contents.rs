@@ -158,8 +158,8 @@ impl Pages {
 
     /// Reads stored files by their addresses in the checkpoint: fills `buffer` from the file that
     /// `address` belongs to, with zeros after its end, and stops at the first address of the next
-    /// file. Returns the number of bytes, and whether the program has the file mapped for writing.
-    fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<(usize, bool)> {
+    /// file. Returns the number of bytes, and the file that they come from.
+    fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<(usize, &Source)> {
         let containing_file = self.sources.range(..=address).next_back();
         let (file_start, source) = containing_file.ok_or(io::ErrorKind::NotFound)?;
         let mut count = buffer.len();
@@ -168,7 +168,7 @@ impl Pages {
         }
         let file = open(&source.path, source.id, OFlags::RDONLY)?;
         read_padded(&file, address - file_start, &mut buffer[..count])?;
-        Ok((count, source.is_mapped))
+        Ok((count, source))
     }
 
     /// Returns the addresses among `pages`, all of one file, whose contents still have the hash
@@ -301,10 +301,11 @@ impl Inventory {
     /// fails while the program runs, since the program may just have moved the file.
     pub fn read(&mut self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let pages = &mut self.pages;
-        let (count, is_mapped) = match pages.read(address, buffer) {
+        let (count, source) = match pages.read(address, buffer) {
             Err(_) if !pages.is_paused => return Ok(0),
             result => result?,
         };
+        let is_mapped = source.is_mapped;
         // Stores to a mapping are not intercepted, so remember a hash of each mapped page as it is
         // stored. `take_pages` recognizes unchanged pages by it.
         let addresses = (address..).step_by(PAGE_BYTES as usize);

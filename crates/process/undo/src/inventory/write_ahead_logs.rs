@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use super::{Catalog, RangeLock, Recovery, Status, Usage};
 use crate::log::change_set::ChangeSet;
-use crate::{Error, FileId, Files, Location, Result, Root};
+use crate::{Error, FileId, Location, Recorder, Result, Root};
 
 /// A write-ahead log that another process has copied into its database and deleted.
 #[derive(Debug)]
@@ -39,6 +39,24 @@ struct OpenDatabase<'a> {
 }
 
 impl Catalog {
+    /// Makes a hard link in a backup directory to the write-ahead log of each open SQLite database.
+    /// Another process that queries the database while the job is down deletes that
+    /// log, and a restore puts it back from this link.
+    pub(crate) fn retain_write_ahead_logs(&self, recorder: &Recorder) -> Result<()> {
+        for database in self.open_databases() {
+            let (log, log_id) = (database.log, database.log_status.id);
+            let name = backup_name(log_id);
+            // `store_backup` passes a backup directory on the log's device to the closure. Its
+            // outer error is a failure of the undo log, and its inner result is that of the link.
+            let link_result = recorder.store_backup(log, log_id.device, |directory| {
+                fs::hard_link(recorder.root.resolve(log), directory.path(name.as_ref()))
+            })?;
+            // A failed link is tolerated. A restore then reports such a query as a conflict.
+            drop(link_result);
+        }
+        Ok(())
+    }
+
     /// Iterates over the SQLite databases that the program had open in WAL mode at the checkpoint,
     /// apart from scratch files. They are recognized by a read lock and an open file `NAME-wal`.
     fn open_databases(&self) -> impl Iterator<Item = OpenDatabase<'_>> {
@@ -121,28 +139,6 @@ impl OpenDatabase<'_> {
             log: self.log.clone(),
             backup,
         })
-    }
-}
-
-impl Files {
-    /// Makes a hard link in a backup directory to the write-ahead log of each open SQLite database
-    /// in `catalog`. Another process that queries the database while the job is down deletes that
-    /// log, and a restore puts it back from this link.
-    pub(crate) fn retain_write_ahead_logs(&self, catalog: &Catalog) -> Result<()> {
-        for database in catalog.open_databases() {
-            let (log, log_id) = (database.log, database.log_status.id);
-            let name = backup_name(log_id);
-            // `store_backup` passes a backup directory on the log's device to the closure. Its
-            // outer error is a failure of the undo log, and its inner result is that of the link.
-            let link_result = self
-                .recorder
-                .store_backup(log, log_id.device, |directory| {
-                    fs::hard_link(self.root.resolve(log), directory.path(name.as_ref()))
-                })?;
-            // A failed link is tolerated. A restore then reports such a query as a conflict.
-            drop(link_result);
-        }
-        Ok(())
     }
 }
 

@@ -61,7 +61,7 @@ impl Recorder {
 
         // The job may run a command such as `plurix checkpoint`, which appends to the `REQUESTS`
         // file in the job's `--dir`. That append is neither refused nor rolled back.
-        if self.is_in_job_directory(&location) && location.path().ends_with(REQUESTS) {
+        if self.hidden_files.is_in_job_directory(&location) && location.path().ends_with(REQUESTS) {
             return Ok(None);
         }
         let name = if is_deleted(&location) {
@@ -72,7 +72,7 @@ impl Recorder {
             // The job must not change its `--dir`, unless the user has redirected its output there.
             let is_redirected_output = self.root.output(stat.id).is_some();
             if !is_redirected_output {
-                self.check_unprotected(&location)?;
+                self.hidden_files.check_unprotected(&location)?;
             }
             Some(location)
         };
@@ -142,7 +142,7 @@ impl Recorder {
 
         // A container's own tmpfs ends with the container, so its files need no rollback.
         let is_tmpfs = rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
-        if !is_tmpfs && self.warnings.container.is_first() {
+        if !is_tmpfs && self.container_warning.is_first() {
             let path = procfs::path_of(file).read_link().unwrap_or_default();
             self.warn(format!(
                 "changes to {} cannot be rolled back, because only a container of the job has \

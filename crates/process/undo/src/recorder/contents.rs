@@ -79,8 +79,9 @@ impl Recorder {
         let reservation = self.reservations.reserve(id);
         let revoked_slot = self.revoke_grant(id)?;
 
-        // Fail if this is the job's redirected output, and another process has truncated it.
-        self.check_output(id)?;
+        if let Some(output) = self.root.output(id) {
+            output.check_not_truncated(&self.root, &*self.host, &self.journal)?;
+        }
 
         // Read the size and times only now that the job can no longer change them.
         let stat = Stat::of(file).context(INSPECT)?;
@@ -184,7 +185,7 @@ impl Recorder {
         if size < old_size {
             // If a rollback has left the program's appends in this file, their repetitions are
             // being dropped. The truncation removes the originals, so stop that.
-            self.state().shared_logs.forget(target.stat.id);
+            self.shared_logs.forget(target.stat.id);
         }
 
         // These bytes are cut off, or added as zeros.

@@ -290,6 +290,14 @@ impl Recorder {
         Ok(self.files_to_sync(&state.changes, forgotten_devices, &state.file_systems))
     }
 
+    /// Fails if another process has truncated the job's redirected output.
+    fn check_outputs(&self) -> Result<()> {
+        for output in self.root.outputs.iter().flatten() {
+            output.check_not_truncated(&self.root, &*self.host, &self.journal)?;
+        }
+        Ok(())
+    }
+
     /// Returns what must be synced to make `changes` durable: usually each changed file and
     /// directory, and otherwise their whole file systems.
     ///

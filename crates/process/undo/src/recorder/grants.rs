@@ -174,7 +174,7 @@ impl Recorder {
             node: target.node.map(|node| &state.changes[node]),
             pattern,
             offset,
-            drops_repeated_appends: state.shared_logs.contains(id),
+            drops_repeated_appends: self.shared_logs.contains(id),
             is_forfeited: state.changes.is_forfeited,
         };
         let Some(coverage) = candidate.coverage() else {

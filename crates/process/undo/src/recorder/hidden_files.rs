@@ -1,23 +1,49 @@
 //! The files that the job can neither list nor change: the backups and its `--dir` (invariant 9),
-//! and the [retained directories](super::State::retained_directories).
+//! and the retained directories.
+//!
+//! A *retained* directory is one that the program created after the checkpoint, and that a rollback
+//! had to leave in place. The program does not see it until it creates it again, because `cp -r`
+//! and many scripts test whether a directory exists.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::Recorder;
 use crate::location::is_hidden_name;
 use crate::mutant::Mutant;
-use crate::{Error, Location, Result, Stat, procfs};
+use crate::shared_paths::JobDirectory;
+use crate::warnings::WarnOnce;
+use crate::{Error, Host, Location, Policy, Result, Root, Stat, lock, procfs};
 
-impl Recorder {
-    /// Returns whether the entry `name` of `directory` must be hidden from the program. That
-    /// applies to Plurix's backups, to the job's `--dir` (invariant 9), and to *retained*
-    /// directories.
-    ///
-    /// A retained directory is one that the program created after the checkpoint, and that a
-    /// rollback had to leave in place. It stays hidden until the program creates it again.
-    pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
+/// Decides which files are hidden from the program, and protects them from its changes.
+#[derive(Debug)]
+pub(crate) struct HiddenFiles {
+    root: Root,
+    host: Arc<dyn Host>,
+    job_directory: Option<JobDirectory>,
+    retained_directories: Mutex<BTreeSet<Location>>,
+    protection_warning: WarnOnce,
+}
+
+impl HiddenFiles {
+    pub(super) fn new(root: &Root, host: &Arc<dyn Host>, policy: &Policy) -> Self {
+        Self {
+            root: root.clone(),
+            host: Arc::clone(host),
+            job_directory: JobDirectory::find(root, policy),
+            retained_directories: Mutex::default(),
+            protection_warning: WarnOnce::default(),
+        }
+    }
+
+    pub(crate) fn retained_directories(&self) -> MutexGuard<'_, BTreeSet<Location>> {
+        lock(&self.retained_directories)
+    }
+
+    /// Returns whether the entry `name` of `directory` is hidden from the program.
+    pub(super) fn contains(&self, directory: impl AsFd, name: &OsStr) -> bool {
         // Backups and Plurix's other files have a reserved prefix.
         if is_hidden_name(name) {
             return true;
@@ -41,13 +67,13 @@ impl Recorder {
     }
 
     pub(crate) fn has_retained_directories(&self) -> bool {
-        !self.state().retained_directories.is_empty()
+        !self.retained_directories().is_empty()
     }
 
     /// Returns whether the canonical `path` is a directory that the job has yet to create again.
     pub(crate) fn is_retained(&self, path: &Path) -> bool {
         let location = self.root.locate(path);
-        self.state().retained_directories.contains(&location)
+        self.retained_directories().contains(&location)
     }
 
     /// Returns whether `location` is the job's `--dir` or inside it.
@@ -55,6 +81,13 @@ impl Recorder {
         self.job_directory
             .as_ref()
             .is_some_and(|it| it.contains(location))
+    }
+
+    /// Returns whether `directory` is the job's `--dir` or above it.
+    pub(super) fn contains_job_directory(&self, directory: &Location) -> bool {
+        self.job_directory
+            .as_ref()
+            .is_some_and(|it| it.is_below(&self.root, directory))
     }
 
     /// Fails with [`Error::Protected`] if the program must not change `location`, because it is in
@@ -76,8 +109,8 @@ impl Recorder {
 
     /// Explains the first call that fails in order to protect the job's `--dir`.
     pub(super) fn warn_of_protection(&self, location: &Location) {
-        if self.warnings.protection.is_first() {
-            self.warn(format!(
+        if self.protection_warning.is_first() {
+            self.host.warn(format!(
                 "the program must not change {}, because the job's --dir is there; choose a --dir \
                  outside the directories that it uses",
                 self.root.describe(location)

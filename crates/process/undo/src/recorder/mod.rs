@@ -20,7 +20,9 @@ mod write;
 mod write_behind;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
@@ -32,7 +34,7 @@ use crate::log::change_set::ChangeSet;
 use crate::log::journal::Journal;
 use crate::log::record::{Event, Record};
 use crate::nfs::FileSystem;
-use crate::shared_paths::{JobDirectory, SharedPaths};
+use crate::shared_paths::SharedPaths;
 use crate::warnings::WarnOnce;
 use crate::{
     Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Result, Root,
@@ -42,7 +44,9 @@ use crate::{
 pub(crate) use disk_space::FORFEITED_NODES_MAX;
 pub use disk_space::Reclaim;
 use disk_space::is_full;
+use hidden_files::HiddenFiles;
 use reservations::{Reservation, Reservations};
+use shared_logs::SharedLogs;
 
 const INSPECT: &str = "inspect a file of the program";
 
@@ -54,7 +58,8 @@ pub struct Recorder {
     pub(crate) journal: Arc<Journal>,
     pub(crate) backups: Backups,
     pub(crate) shared_paths: SharedPaths,
-    job_directory: Option<JobDirectory>,
+    pub(crate) hidden_files: HiddenFiles,
+    pub(crate) shared_logs: SharedLogs,
     pub(crate) scratch_space: ScratchSpace,
     pub(crate) marker: Marker,
     state: Mutex<State>,
@@ -64,15 +69,7 @@ pub struct Recorder {
     /// Serializes the work outside requests: flushes, searches for conflicts, and ending an epoch.
     housekeeping: Mutex<()>,
     flusher: OnceLock<std::thread::Thread>,
-    warnings: Warnings,
-}
-
-/// The warnings that many calls of the program can cause.
-#[derive(Debug, Default)]
-struct Warnings {
-    container: WarnOnce,
-    different_appends: WarnOnce,
-    protection: WarnOnce,
+    container_warning: WarnOnce,
 }
 
 /// What the requests share.
@@ -93,10 +90,6 @@ pub(crate) struct State {
     /// What the inventory does not know yet.
     pub(crate) inventory_changes: Changes,
     pub(crate) hard_links: hard_links::HardLinks,
-    pub(crate) shared_logs: shared_logs::SharedLogs,
-    /// New directories that a rollback has left in place. The program does not see them until it
-    /// creates them again, because `cp -r` and many scripts test whether a directory exists.
-    pub(crate) retained_directories: BTreeSet<Location>,
     /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
     pub(crate) lost_staged_files: Names,
     pub(crate) unnamed: BTreeMap<FileId, UnnamedFile>,
@@ -126,7 +119,8 @@ impl Recorder {
         let recorder = Self {
             marker: Marker::new(&root)?,
             shared_paths: SharedPaths::new(&root, policy),
-            job_directory: JobDirectory::find(&root, policy),
+            hidden_files: HiddenFiles::new(&root, &host, policy),
+            shared_logs: SharedLogs::new(&root, &host),
             root,
             host,
             journal,
@@ -134,7 +128,7 @@ impl Recorder {
             scratch_space,
             state: Mutex::default(),
             reservations: Reservations::default(),
-            warnings: Warnings::default(),
+            container_warning: WarnOnce::default(),
             rename_lock: RwLock::default(),
             housekeeping: Mutex::default(),
             flusher: OnceLock::new(),
@@ -225,6 +219,11 @@ impl Recorder {
     /// Makes all further changes and checkpoints fail with `reason`, so that the job rolls back.
     pub fn fail(&self, reason: String) {
         self.journal.fail(&Error::WritesLost(reason));
+    }
+
+    /// Returns whether the program's listings of `directory` must omit the entry `name`.
+    pub fn is_hidden(&self, directory: impl AsFd, name: &OsStr) -> bool {
+        self.hidden_files.contains(directory, name)
     }
 
     /// Shows a warning to the user.

@@ -6,15 +6,19 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
+use std::sync::{Arc, Mutex};
 
-use super::Recorder;
 use crate::error::Context as _;
-use crate::{Caller, FileId, LineOrder, Location, Replay, Result};
+use crate::warnings::WarnOnce;
+use crate::{Caller, FileId, Host, LineOrder, Location, Replay, Result, Root, lock};
 
 /// The logs that still have bytes which the program has appended before a rollback.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SharedLogs {
-    logs: BTreeMap<FileId, SharedLog>,
+    root: Root,
+    host: Arc<dyn Host>,
+    logs: Mutex<BTreeMap<FileId, SharedLog>>,
+    difference_warning: WarnOnce,
 }
 
 #[derive(Debug)]
@@ -25,28 +29,38 @@ struct SharedLog {
 }
 
 impl SharedLogs {
-    pub(super) fn contains(&self, id: FileId) -> bool {
-        self.logs.contains_key(&id)
+    pub(super) fn new(root: &Root, host: &Arc<dyn Host>) -> Self {
+        Self {
+            root: root.clone(),
+            host: Arc::clone(host),
+            logs: Mutex::default(),
+            difference_warning: WarnOnce::default(),
+        }
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = FileId> {
-        self.logs.keys().copied()
+    pub(super) fn contains(&self, id: FileId) -> bool {
+        lock(&self.logs).contains_key(&id)
+    }
+
+    pub(crate) fn ids(&self) -> Vec<FileId> {
+        lock(&self.logs).keys().copied().collect()
     }
 
     /// Adds a log with its `filter` from a checkpoint.
-    pub(crate) fn restore(&mut self, id: FileId, location: Location, filter: Replay) {
-        self.logs.insert(id, SharedLog { location, filter });
+    pub(crate) fn restore(&self, id: FileId, location: Location, filter: Replay) {
+        lock(&self.logs).insert(id, SharedLog { location, filter });
     }
 
     /// Returns the logs with their filters, for a checkpoint.
     pub(crate) fn capture(&self) -> Vec<(Location, Replay)> {
         let copy = |log: &SharedLog| (log.location.clone(), log.filter.clone());
-        self.logs.values().map(copy).collect()
+        lock(&self.logs).values().map(copy).collect()
     }
 
     /// Notes that the program will repeat its append of `bytes` to file `id`.
-    pub(crate) fn expect(&mut self, id: FileId, location: Location, bytes: &[u8]) {
-        let log = self.logs.entry(id).or_insert(SharedLog {
+    pub(crate) fn expect(&self, id: FileId, location: Location, bytes: &[u8]) {
+        let mut logs = lock(&self.logs);
+        let log = logs.entry(id).or_insert(SharedLog {
             location,
             filter: Replay::default(),
         });
@@ -54,18 +68,16 @@ impl SharedLogs {
     }
 
     /// Notes that file `id` no longer has the earlier appends.
-    pub(super) fn forget(&mut self, id: FileId) {
-        self.logs.remove(&id);
+    pub(super) fn forget(&self, id: FileId) {
+        lock(&self.logs).remove(&id);
     }
 
-    pub(super) fn on_renamed(&mut self, from: &Location, to: &Location) {
-        for log in self.logs.values_mut() {
+    pub(super) fn on_renamed(&self, from: &Location, to: &Location) {
+        for log in lock(&self.logs).values_mut() {
             log.location.on_rename(from, to);
         }
     }
-}
 
-impl Recorder {
     /// Filters an append of `bytes` to file `id`, which a rollback may have left in place because
     /// others write to it too. The program then repeats appends that the file already has.
     ///
@@ -77,10 +89,10 @@ impl Recorder {
         id: FileId,
         bytes: &[u8],
     ) -> Option<Vec<u8>> {
-        // Take the filter out, so that it runs without the lock of the state. The file is reserved,
+        // Take the filter out, so that it runs without holding the mutex. The file is reserved,
         // so no other request looks for the filter meanwhile.
         // A file without a filter has no repeated appends.
-        let mut log = self.state().shared_logs.logs.remove(&id)?;
+        let mut log = lock(&self.logs).remove(&id)?;
         let mut new_bytes = Vec::new();
         let order = if caller.is_alone() {
             LineOrder::Reproducible
@@ -101,15 +113,15 @@ impl Recorder {
 
         // Keep the filter until the program has caught up with its earlier output.
         if !log.filter.is_idle() {
-            self.state().shared_logs.logs.insert(id, log);
+            lock(&self.logs).insert(id, log);
         }
         Some(new_bytes)
     }
 
     /// Flushes the filters that drop repeated appends after a rollback, once the program has ended.
     /// A filter holds back an unterminated last line, which is now appended to its file.
-    pub(crate) fn finish_shared_logs(&self) -> Result<()> {
-        let logs = std::mem::take(&mut self.state().shared_logs.logs);
+    pub(crate) fn finish(&self) -> Result<()> {
+        let logs = std::mem::take(&mut *lock(&self.logs));
         for SharedLog {
             location,
             mut filter,
@@ -133,7 +145,7 @@ impl Recorder {
     /// Warns that, after a rollback, the program has appended other data to `file` than before.
     /// Only the first such warning of this execution is shown.
     fn warn_of_different_appends(&self, file: &Location) {
-        if !self.warnings.different_appends.is_first() {
+        if !self.difference_warning.is_first() {
             return;
         }
         self.host.warn(format!(

@@ -238,7 +238,7 @@ impl Recorder {
     /// file `id`, while the output that the program repeats after a rollback must be dropped.
     fn would_bypass_output_filter(&self, write: &Write, id: FileId) -> bool {
         let is_output = self.root.output(id).is_some();
-        write.copies_from_descriptor && is_output && self.state().shared_logs.contains(id)
+        write.copies_from_descriptor && is_output && self.shared_logs.contains(id)
     }
 
     /// Carries out the reaction to the `failure` of a `write` that has returned `result`.
@@ -380,7 +380,7 @@ impl Recorder {
         let id = target.stat.id;
         let size = target.stat.version.size;
         // This is `None` if nothing is to be dropped, which is the usual case.
-        let without_repeated = self.drop_repeated(caller, id, bytes);
+        let without_repeated = self.shared_logs.drop_repeated(caller, id, bytes);
         let new_bytes = without_repeated.as_deref().unwrap_or(bytes);
         if new_bytes.is_empty() {
             return Ok(Ok(bytes.len()));

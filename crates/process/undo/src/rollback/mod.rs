@@ -145,32 +145,18 @@ impl Files {
         files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
 
-        files.protect_before_resuming(&snapshot.catalog, writable, is_job_start)?;
-        Ok(files)
-    }
-
-    /// Protects the files that can change or vanish without an intercepted call, before the program
-    /// runs. `catalog` is the checkpoint's inventory, and the `writable` files are mapped.
-    fn protect_before_resuming(
-        &mut self,
-        catalog: &Catalog,
-        writable: &[&Location],
-        is_job_start: bool,
-    ) -> Result<()> {
-        // Link SQLite's write-ahead logs, which a reader may delete while the job is down.
-        self.retain_write_ahead_logs(catalog)?;
+        // Protect the files that can change or vanish without an intercepted call.
+        snapshot.catalog.retain_write_ahead_logs(&files.recorder)?;
         if is_job_start {
-            // Add the files that are already in `TMPDIR`, so that they move with the job.
-            self.add_staged()?;
+            files.inventory.lock().add_staged(&files.recorder)?;
         }
-        // Stores to a mapping are not intercepted, so save the mapped files now.
         let (no_earlier_backups, no_unchanged_bytes) = (ChangeSet::default(), BTreeMap::new());
-        self.save_mapped(
+        files.save_mapped(
             writable.iter().copied(),
             &no_earlier_backups,
             &no_unchanged_bytes,
         )?;
-        Ok(())
+        Ok(files)
     }
 
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
@@ -187,7 +173,7 @@ impl Files {
         let state = &mut *self.recorder.state();
         // An earlier rollback could not delete these directories. They count as absent until the
         // program repeats its `mkdir`.
-        state.retained_directories = snapshot.retained_directories.clone();
+        *self.recorder.hidden_files.retained_directories() = snapshot.retained_directories.clone();
         // For a file with a hard link in a temporary directory, the anchor is its name elsewhere.
         // Anchors are indexed by inode number, which a restore may change, so look it up again.
         for anchor in &snapshot.anchors {
@@ -198,7 +184,7 @@ impl Files {
         // These filters drop the lines that the program appends to a shared log a second time.
         for (location, filter) in &snapshot.replays {
             if let Some(id) = file_id_at(&self.root, location) {
-                state
+                self.recorder
                     .shared_logs
                     .restore(id, location.clone(), filter.clone());
             }
@@ -234,24 +220,28 @@ impl Files {
         let state = &mut *self.recorder.state();
         for leftover in leftovers {
             // These directories appear to be absent until the program repeats its `mkdir`.
-            state.retained_directories.extend(leftover.directories);
+            self.recorder
+                .hidden_files
+                .retained_directories()
+                .extend(leftover.directories);
             // Expect each append again, unless its log has been deleted or rotated since.
             for (location, range, checksum) in leftover.appends {
                 if let Some(id) = file_id_at(&self.root, &location)
                     && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
                 {
-                    state.shared_logs.expect(id, location, &bytes);
+                    self.recorder.shared_logs.expect(id, location, &bytes);
                 }
             }
         }
         // A `--shared` directory is never rolled back, so the program sees it as it is.
         let shared_paths = &self.recorder.shared_paths;
-        state
-            .retained_directories
+        self.recorder
+            .hidden_files
+            .retained_directories()
             .retain(|directory| !shared_paths.contains(directory));
         // Other processes are known to write to the shared logs. For such a contended file, the
         // recorder syncs each record before the write, so that the job's bytes stay identifiable.
-        for id in state.shared_logs.ids() {
+        for id in self.recorder.shared_logs.ids() {
             state.other_writers.mark_contended(id);
         }
         Ok(())

@@ -47,7 +47,10 @@ impl Recorder {
         // A rollback may have left a directory of this name in place, but hidden from the program
         // (`retained_directories`). A `mkdir` makes it visible again, by removing it from that set.
         let was_hidden = creation == Creation::Directory
-            && self.state().retained_directories.remove(&entry.location);
+            && self
+                .hidden_files
+                .retained_directories()
+                .remove(&entry.location);
         match entry.occupant {
             Some(_) if accepts_existing => Ok(Outcome::Retry),
             // To the program, this `mkdir` has created the directory, so report success.
@@ -114,7 +117,7 @@ impl Recorder {
 
         // After a rollback, appends that a file already has are dropped. If that applied to a
         // deleted file with this inode, it must not apply to the new one.
-        state.shared_logs.forget(created.id);
+        self.shared_logs.forget(created.id);
         drop(state);
         self.record_occupant(entry, Some(created.id));
 

@@ -155,8 +155,11 @@ impl Recorder {
     ) -> Result<Outcome> {
         // A bind mount can make a directory its own entry. The directory is reserved already, so
         // reserving it again would deadlock.
-        let _victim_reservation =
-            (victim.id != entry.parent_stat.id).then(|| self.reservations.reserve(victim.id));
+        let _victim_reservation = if victim.id == entry.parent_stat.id {
+            None
+        } else {
+            Some(self.reservations.reserve(victim.id))
+        };
 
         // Record the directory's original state and the victim. Name a backup if one is needed.
         let occupant = self.record_state_before_change(entry)?;
@@ -411,7 +414,7 @@ impl Recorder {
     /// Updates what outlasts the epoch after `victim` has lost `entry`.
     pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
-        state.shared_logs.forget(victim.id);
+        self.shared_logs.forget(victim.id);
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &entry.location, victim);

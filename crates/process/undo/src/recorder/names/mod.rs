@@ -148,7 +148,7 @@ impl Recorder {
         };
 
         let location = parent_location.child(name);
-        self.check_unprotected(&location)?;
+        self.hidden_files.check_unprotected(&location)?;
         Ok(Some(ReservedEntry {
             parent,
             parent_stat,
@@ -171,7 +171,7 @@ impl Recorder {
         let Some(location) = self.locate(caller, directory) else {
             return Ok(None);
         };
-        self.check_unprotected(&location)?;
+        self.hidden_files.check_unprotected(&location)?;
         let found = Record::Found(id, S_IFDIR, Some(location.clone()));
         self.record(&mut self.state(), found);
         Ok(Some(location))

@@ -81,8 +81,10 @@ impl Recorder {
         let is_exchange = flags & RENAME_EXCHANGE != 0;
         let moved_entries: &[_] = if is_exchange { &[&from, &to] } else { &[&from] };
         for entry in moved_entries {
-            if self.contains_job_directory(entry) {
-                self.warn_of_protection(&entry.location);
+            if entry.occupant.is_some_and(|it| it.is_directory())
+                && self.hidden_files.contains_job_directory(&entry.location)
+            {
+                self.hidden_files.warn_of_protection(&entry.location);
                 return Ok(Outcome::failure(EBUSY));
             }
         }
@@ -101,13 +103,6 @@ impl Recorder {
         } else {
             Ok(Outcome::Proceed)
         }
-    }
-
-    /// Returns whether `entry` is the job's `--dir`, or a directory above it.
-    fn contains_job_directory(&self, entry: &ReservedEntry<'_>) -> bool {
-        let job_directory = self.job_directory.as_ref();
-        entry.occupant.is_some_and(|it| it.is_directory())
-            && job_directory.is_some_and(|it| it.is_below(&self.root, &entry.location))
     }
 
     /// Lets the thread rename `moved` from the entry `from` to the entry `to`. Records how to undo
@@ -132,7 +127,11 @@ impl Recorder {
 
         // Keep other requests from recording paths that this call is about to change.
         let changes_other_paths = effect.changes_other_paths(moved);
-        let _rename_lock = changes_other_paths.then(|| self.rename_lock.write());
+        let _rename_lock = if changes_other_paths {
+            Some(self.rename_lock.write())
+        } else {
+            None
+        };
 
         // Create the victim's backup, if it needs one, and let the thread make its call.
         let executed = self.execute_with_backup(caller, to, victim_backup);
@@ -230,7 +229,7 @@ impl Recorder {
             .inventory_changes
             .on_renamed(&self.scratch_space, from, to);
         state.lost_staged_files.on_rename(from, to);
-        state.shared_logs.on_renamed(from, to);
+        self.shared_logs.on_renamed(from, to);
         state.hard_links.on_renamed(moved, from, to);
     }
 

@@ -21,7 +21,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{FallocateFlags, OFlags, fallocate};
+use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl};
 
 use super::Context;
 use super::conflict_copies::{ConflictCopies, unattributed_bytes};
@@ -370,13 +370,13 @@ impl Rollback<'_> {
         let present_id = self.scan.found[&id].stat.id;
         let (handle, location) = self.open(id)?;
         let fail = |error| self.failure(&location, error);
-        let (file, is_readable) = self.reopen_for_undo(id, &handle, &location)?;
+        let file = self.reopen_for_undo(id, &handle, &location)?;
 
         file.set_len(old.size).map_err(fail)?;
         // If the file is the job's standard output or error, the stream's offset must not stay past
         // the new end.
         root.rewind_outputs(present_id, old.size).map_err(fail)?;
-        self.write_old_bytes(&file, is_readable, &location, old_bytes)?;
+        self.write_old_bytes(&file, &location, old_bytes)?;
         match self.plan.messages_to_append.get(&id) {
             Some(messages) => root.append_to_output(present_id, messages).map_err(fail)?,
             None => set_times(&handle, None, Some(old.modified)),
@@ -394,20 +394,12 @@ impl Rollback<'_> {
     }
 
     /// Opens the file `id` for writing through its `O_PATH` descriptor `handle`, and checks that it
-    /// is still safe to overwrite. Returns the new descriptor, and whether it can be read too.
-    /// `location` names the file in errors.
-    fn reopen_for_undo(
-        &self,
-        id: NodeId,
-        handle: &File,
-        location: &Location,
-    ) -> Result<(File, bool)> {
+    /// is still safe to overwrite. `location` names the file in errors.
+    fn reopen_for_undo(&self, id: NodeId, handle: &File, location: &Location) -> Result<File> {
         let reopen = |access| open_as_owner(&procfs::path_of(handle), access);
         // Read access lets `write_old_bytes` skip unchanged pages, but the user may be permitted
         // only to write the file.
-        let read_write = reopen(OFlags::RDWR);
-        let is_readable = read_write.is_ok();
-        let file = read_write
+        let file = reopen(OFlags::RDWR)
             .or_else(|_| reopen(OFlags::WRONLY))
             .map_err(|error| self.failure(location, error))?;
         // Opening can be slow, so check afterwards that this host may still change the job's files.
@@ -416,22 +408,17 @@ impl Rollback<'_> {
         // processes wait in `open` until `file` is closed.
         Users::of(&file);
         self.check_unchanged_since_scan(id, &file)?;
-        Ok((file, is_readable))
+        Ok(file)
     }
 
-    /// Writes `old`, the saved contents from the checkpoint, back to `file`. If it `is_readable`,
+    /// Writes `old`, the saved contents from the checkpoint, back to `file`. If it is readable,
     /// pages that already have their old contents are skipped. Otherwise, all saved bytes are
     /// written without a comparison. `location` names the file in errors.
-    fn write_old_bytes(
-        &self,
-        file: &File,
-        is_readable: bool,
-        location: &Location,
-        old: &BeforeImage,
-    ) -> Result<()> {
+    fn write_old_bytes(&self, file: &File, location: &Location, old: &BeforeImage) -> Result<()> {
         let Context { root, journal, .. } = *self.context;
         let fail = |error| self.failure(location, error);
         let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let is_readable = fcntl_getfl(file).is_ok_and(|flags| flags.contains(OFlags::RDWR));
         let mut reader = Reader::new(root);
         // An extent is a byte range of the file, with the place where its old bytes are saved.
         for extent in old.extents() {
