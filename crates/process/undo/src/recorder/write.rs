@@ -119,6 +119,8 @@ enum Progress {
     Nothing,
     /// It has written bytes that a repetition would overwrite.
     WrittenAtOffset,
+    /// It has appended bytes, but the file server has rejected all of them.
+    AppendRejected,
     /// It has appended bytes, and no other process seems to append to the file.
     AppendedAlone,
     /// It has appended bytes, but truncating them could remove those of another process too.
@@ -153,7 +155,9 @@ impl WriteFailure {
             (Self::Flush(error), _) if !is_full(error) => without_retry,
             // The rejected bytes are those of earlier calls, which a retry would not write again.
             (Self::Flush(_), Progress::Nothing) => without_retry,
-            (_, Progress::Nothing | Progress::WrittenAtOffset) => Reaction::Retry,
+            (_, Progress::Nothing | Progress::WrittenAtOffset | Progress::AppendRejected) => {
+                Reaction::Retry
+            }
             (_, Progress::AppendedAlone) => Reaction::TruncateAndRetry,
             (_, Progress::AppendedAmongOthers | Progress::Transferred) => without_retry,
         }
@@ -295,6 +299,9 @@ impl Recorder {
             return Progress::WrittenAtOffset;
         }
 
+        if target.stat.version.size == plan.range.start {
+            return Progress::AppendRejected;
+        }
         // Appended bytes can be truncated only if no other process writes the file. That is unknown
         // for a file without a node, which is not tracked. The size is that after the write.
         let is_private = target
@@ -398,7 +405,15 @@ impl Recorder {
         )?;
         let result = write_once(write, new_bytes);
         if let Ok(count) = result {
-            let appended = appended_range(write, size, count as u64);
+            let mut appended = appended_range(write, size, count as u64);
+            // Reading the size flushes the bytes to a file server, which may reject them. The file
+            // then shrinks again, and that must not count as a truncation by another process.
+            if target.file_system == FileSystem::Caching
+                && let Ok(flushed) = Stat::of(target.file)
+                && appended.contains(&flushed.version.size)
+            {
+                appended.end = flushed.version.size;
+            }
             if appended.start != size {
                 // Another process has changed the size since it was read. Record that first, so
                 // that only `appended` is attributed to the job.
@@ -499,6 +514,7 @@ mod tests {
                 // The progress, and the reactions to a full disk in the write and in the flush.
                 (Progress::Nothing, Retry, report(full)),
                 (Progress::WrittenAtOffset, Retry, Retry),
+                (Progress::AppendRejected, Retry, Retry),
                 (Progress::AppendedAlone, TruncateAndRetry, TruncateAndRetry),
                 (Progress::AppendedAmongOthers, ReturnResult, report(full)),
                 // A transfer that has moved bytes is never retried, whether it is short or not.

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, OFlags, linkat, statvfs};
+use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 
 use super::Context;
 use crate::access::open_as_owner;
@@ -29,8 +29,6 @@ use crate::{Location, RangeSet, Result, Root, Stat, procfs, random};
 const STEM_BYTES_MAX: usize = 230;
 /// Maximum size of a file that is salvaged whole, which is more useful than its discarded bytes.
 const WHOLE_COPY_BYTES_MAX: u64 = 1 << 20;
-/// A file system with less free space is avoided for salvaged data.
-const FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// The copies that one attempt of a rollback makes.
 pub(super) struct ConflictCopies<'a> {
@@ -172,8 +170,7 @@ pub(super) fn unattributed_bytes(
 }
 
 /// Creates a private directory for copies of discarded data whose author is unknown, and shows its
-/// path in a warning. Tries the job's `--dir`, its working directory and `TMPDIR`, in this order,
-/// but those on a full file system last, because the job needs the space that the rollback frees.
+/// path in a warning. Tries the job's `--dir`, its working directory and `TMPDIR`, in this order.
 fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
     let name = format!("plurix-unattributed-{:08x}", random() as u32);
     let parents = [
@@ -181,9 +178,7 @@ fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
         context.root.path(),
         Some(std::env::temp_dir()),
     ];
-    let mut parents = Vec::from_iter(parents.into_iter().flatten());
-    parents.sort_by_cached_key(|parent| is_nearly_full(parent));
-    for parent in parents {
+    for parent in parents.into_iter().flatten() {
         let directory = parent.join(&name);
         if DirBuilder::new().mode(0o700).create(&directory).is_ok() {
             context.host.warn(format!(
@@ -195,10 +190,6 @@ fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
         }
     }
     Err(io::Error::other("there is no writable directory"))
-}
-
-fn is_nearly_full(directory: &Path) -> bool {
-    statvfs(directory).is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) < FREE_BYTES_MIN)
 }
 
 /// Returns an unused name for the data of another process at `file`.
