@@ -86,8 +86,8 @@ impl Barrier {
         neighbors.for_each(|it| it.received = phase);
     }
 
-    /// Returns the next barrier message to send, as a neighbor in the tree of nodes and the phase
-    /// (the barrier count) to report to it. Returns `None` if all neighbors are up to date.
+    /// Returns the next message to send, as a neighbor and the phase to report to it, or `None` if
+    /// all neighbors are up to date.
     ///
     /// The returned message is recorded as sent, so the caller must send it.
     pub fn poll(&mut self) -> Option<(NodeId, Phase)> {
@@ -102,9 +102,8 @@ impl Barrier {
         None
     }
 
-    /// Returns the phase (the barrier count) to report to `neighbor` in the tree of nodes: the
-    /// latest phase that this node and the nodes beyond its other neighbors have all arrived at.
-    /// If that phase is a join, returns the phase before it.
+    /// Returns the phase to report to `neighbor`: the latest one that this node and the nodes
+    /// beyond its other neighbors have all arrived at. If that is a join, returns the one before.
     fn phase_for(&self, neighbor: NodeId) -> Phase {
         // The mutant is a deliberate bug that only mutation tests enable: it ignores the other
         // neighbors.

@@ -291,7 +291,8 @@ fn packed_bytes(lines: &[u64]) -> usize {
 
 /// Iterates over the offsets of the cache lines that are set in one mask per page.
 fn line_ranges(lines: &[u64]) -> impl Iterator<Item = Range<usize>> {
-    // A page has as many cache lines as a block has pages.
+    // Reuse `Pages::ranges` to find the runs of set bits, by treating each page as a block and its
+    // 64 cache lines as pages. `offset` scales the resulting addresses back.
     let offset = |address| (address / PAGE_BYTES) as usize * LINE_BYTES;
     let ranges = (0..)
         .zip(lines)

@@ -77,7 +77,7 @@ pub struct Files {
 /// Frees `value`, which has `count` elements, without delaying the caller much.
 pub(crate) fn discard(value: impl Send + 'static, count: usize) {
     if count > QUICKLY_FREED_MAX {
-        // After a failure, this thread frees the value.
+        // If spawning fails, the closure is dropped, which frees the value on this thread.
         let _ = std::thread::Builder::new().spawn(move || drop(value));
     }
 }
@@ -134,15 +134,16 @@ impl Files {
     /// Notes a mapping of file `id` that `mprotect` can make writable.
     pub fn on_protected_mapping(&mut self, id: FileId) {
         self.has_protected_mapping = true;
-        // A checkpoint stores an unnamed file, and does not observe `mprotect`.
+        // Checkpoints store only the written ranges of an unnamed file. Stores after an `mprotect`
+        // would go unnoticed, so count all of it as written.
         if let Some(file) = self.recorder.state().unnamed.get_mut(&id) {
             file.written.insert(0..u64::MAX);
         }
     }
 
-    /// Updates two tables from `used`, the inode and the `/proc` path of each file that the paused
-    /// program has open or mapped. Lists the files that it has deleted but that still have a hidden
-    /// name, so that a restore can remove that name. Forgets the hard links of all unused files.
+    /// Notes which files the paused program has open or mapped. `used` has the inode and the
+    /// `/proc` path of each. Those that the program has deleted but that still have a hidden name
+    /// are listed in `hidden`, so that a restore can remove that name.
     pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
         self.hidden.clear();
         for (inode, path) in used {
@@ -189,7 +190,6 @@ impl Files {
         let unnamed = &mut self.recorder.state().unnamed;
         unnamed.retain(|_, file| open.iter().any(|(index, _)| *index == file.index));
 
-        // Take each file's written ranges, which resets them for the next call.
         let mut written_by_index = BTreeMap::new();
         for file in unnamed.values_mut() {
             written_by_index.insert(file.index, std::mem::take(&mut file.written));

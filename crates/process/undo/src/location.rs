@@ -238,8 +238,8 @@ impl Root {
         let is_copy = !is_original && inode == at_resumption;
         let is_unrelated = !is_original && !is_copy;
         Ok(Self {
-            // Clearing this makes a restore accept files with new inode numbers as the job's. That
-            // is right only in a copy: the files of an unrelated directory are not the job's.
+            // `false` makes a restore accept files with new inode numbers as the job's. That is
+            // right only in a copy, so even an unrelated directory gets `true`.
             has_original_inodes: is_original || is_unrelated,
             is_unrelated,
             ..Self::new(directory)

@@ -278,7 +278,8 @@ impl Files {
 
 /// Returns whether `file` is the only open file description of its inode.
 fn is_exclusive(file: &File) -> bool {
-    // A mapping on an overlay keeps only the underlying file open.
+    // On overlayfs, a lease proves nothing: another process's mapping keeps only the underlying
+    // file open.
     let is_direct = fstatfs(file).is_ok_and(|it| it.f_type != libc::OVERLAYFS_SUPER_MAGIC);
     is_direct && sys::probe_write_lease(file).is_ok()
 }

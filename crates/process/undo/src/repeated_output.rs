@@ -286,7 +286,9 @@ impl Lines {
         }
     }
 
-    /// Writes the current line. It completes the unfinished one, or else starts a new line.
+    /// Moves the `current` line to `output`. The output from before the rollback may end with an
+    /// `unfinished` line. If `current` starts with that text, only the rest is written. Otherwise,
+    /// a newline ends the unfinished line first.
     fn emit(&mut self, output: &mut Vec<u8>) {
         let unfinished = std::mem::take(&mut self.unfinished);
         if self.current.starts_with(&unfinished) {

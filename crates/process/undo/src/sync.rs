@@ -67,6 +67,7 @@ impl Unsynced {
 
     /// Adds everything on `device`, to which `path` belongs.
     pub(crate) fn add_file_system(&mut self, device: u64, path: &Path) {
+        // `syncfs` takes any descriptor on the file system, so use the nearest readable directory.
         let open_directory = |path| open(path, OFlags::DIRECTORY).ok();
         if !self.has_file_system(device)
             && let Some(directory) = path.ancestors().find_map(open_directory)

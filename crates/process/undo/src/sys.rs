@@ -151,6 +151,7 @@ pub(crate) fn probe_write_lease(file: &File) -> io::Result<()> {
     if fcntl(file, libc::F_GETLEASE, 0)? != libc::F_UNLCK {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
+    // `lease` changes the signal of the open file description, which the program may share.
     let signal = fcntl(file, F_GETSIG, 0)?;
     let probed =
         lease(file, LeaseKind::Write).and_then(|()| fcntl(file, libc::F_SETLEASE, libc::F_UNLCK));

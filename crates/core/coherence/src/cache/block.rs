@@ -152,8 +152,8 @@ impl Block {
         self.requested | self.history.expected(phase)
     }
 
-    /// Returns the pages that the protocol permits to write, but that are write-protected although
-    /// the history does not wait for a write fault on them to learn from.
+    /// Returns the write-protected pages that the protocol permits to write, except those that stay
+    /// protected so that the `history` learns from their next write fault.
     pub(super) fn needlessly_protected(&self) -> u64 {
         let protected = self.permitted(Access::Write) & !self.writable;
         protected & !self.history.lost_and_unused(Access::Write)
@@ -301,7 +301,8 @@ impl Block {
         let new_here = supply.contents.pages.mask & !self.valid;
         self.stage(new_here, &supply.contents);
         self.valid |= mask;
-        // Later faults ask optionally only for pages outside `ever_requested`, so exclude these.
+        // Pages can arrive unrequested. Mark those too, so that later faults do not prefetch them
+        // as pages that this cache has never had.
         self.ever_requested |= mask;
 
         if let Some(modified_since_checkpoint) = supply.ownership {

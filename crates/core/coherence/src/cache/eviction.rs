@@ -73,6 +73,8 @@ impl Cache {
             .filter(|holder| holder.node != MEMORY)
             .map(|holder| (holder.node, holder.copies));
         let fallback = target.map(|node| (node, ALL_PAGES));
+
+        // A write request in a node's name moves the pages there when this cache serves it.
         let mut moved = 0;
         for (node, acceptable) in nodes_with_copies.chain(fallback) {
             let for_node = block.owned & acceptable & !moved;

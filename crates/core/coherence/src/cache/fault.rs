@@ -147,7 +147,8 @@ impl Cache {
 
         if is_only_write_protected {
             // The node owns the page, and has protected it to notice the write. A request to itself
-            // lifts that protection. To save faults, it includes the block's other such pages.
+            // lifts that protection, after saving the page for a checkpoint in progress. To save
+            // faults, it includes the block's other such pages.
             let others = block.needlessly_protected() & Pages::within(page.block, mapping).mask;
             self.request(
                 page.with(group.mask | others),
@@ -219,8 +220,9 @@ impl Cache {
         next_faults
     }
 
-    /// Classifies the latest fault. A write is *late* unless its page has just been read. Other
-    /// nodes may read the page in between, so the write must not be predicted along with a read.
+    /// Classifies the latest fault. A write is *late* unless its page has just been read, or the
+    /// phase has too many faults to observe each page. Other nodes may read the page before a late
+    /// write, so that write must not be predicted along with a read.
     fn timing_of(&self, page: Pages, access: Access) -> Timing {
         if access == Access::Write && !self.has_many_faults() && !self.markov.has_just_read(page) {
             Timing::LateWrite
@@ -229,9 +231,7 @@ impl Cache {
         }
     }
 
-    /// Marks the page of `fault` as *contended* if the threads need it again almost immediately
-    /// after another node took it, and otherwise clears that mark. Such a page bounces between
-    /// nodes, so it is not prefetched.
+    /// Sets or clears the contended mark of the page of `fault`.
     fn update_contention(&mut self, fault: Fault, now: Micros) {
         // The time since a loss is measured on the thrashing detector's clock `useful`, which runs
         // only while the threads compute. Report the fault first, to bring that clock up to date.
@@ -251,12 +251,12 @@ impl Cache {
         }
     }
 
-    /// Reports a fault on `page` to the detector of thrashing. If the node wastes much time on
-    /// fetching the same pages again (*refaults*), the detector begins a *time slice*, in which the
-    /// node keeps its pages and defers other nodes' requests.
+    /// Reports a fault on `page` to the detector of thrashing, which begins a time slice if the
+    /// node wastes much time on *refaults*: faults on pages that it has just fetched and lost.
     fn update_thrashing(&mut self, page: Pages) {
         let block = self.blocks.of(page);
-        // Each of these masks is empty again when its counter, `phase` or `barriers`, advances.
+        // Each mask is empty again when its counter advances. `phase` counts only OpenMP barriers,
+        // and `barriers` also probable ones of other kinds, such as spin loops.
         let fetched = block.faulted_in_phase.get(self.phase);
         let lost = block.lost_since_barrier.get(self.barriers);
         let is_refault = fetched & lost & page.mask != 0;
@@ -294,7 +294,8 @@ impl Cache {
         let access = self.access_to_request(fault, now);
         let block = self.blocks.of(page);
 
-        // If the page was lost, learn how many phases later it is needed again.
+        // If the page was lost, learn how many phases later it is needed again. `train_predictors`
+        // does so only for the fault's own access, and so misses a predicted write.
         block
             .history
             .on_fault(page.mask, access, self.phase, Timing::Prompt);
@@ -411,7 +412,6 @@ impl Cache {
         block.requested |= pages.mask;
         block.ever_requested |= pages.mask | optional;
 
-        // The age is a Lamport timestamp, which decides conflicts with other nodes.
         let age = self.age_of_new_request();
         // Queue the part for pages that this cache owns, and send the rest towards their owners.
         self.route_request(Request {
@@ -424,9 +424,8 @@ impl Cache {
         });
     }
 
-    /// Returns the Lamport timestamp (`age`) for a new request. It decides conflicts: a node in a
-    /// *time slice*, which keeps its pages to counter thrashing, defers the requests that are
-    /// younger than that slice.
+    /// Returns the Lamport timestamp (`age`) for a new request, which is lower for an older one. A
+    /// node in a time slice defers the requests that are younger than that slice.
     fn age_of_new_request(&mut self) -> u64 {
         if self.id == MEMORY {
             // The original process needs pages for system calls, which must never be deferred.
@@ -449,7 +448,6 @@ impl Cache {
         access: Access,
         now: Micros,
     ) -> Result<(), F::Error> {
-        // Take the faults of the threads that wait for one of `pages`, and form their pages' mask.
         let ended_waits = self.waits.end(pages, now);
         let mut awaited = 0;
         for fault in &ended_waits {

@@ -269,9 +269,8 @@ impl Cache {
         Ok(())
     }
 
-    /// Handles a coherence message from the cache `sender`. `frames` is the memory that this node's
-    /// threads access. Requests and invalidations are only queued, so call
-    /// [`advance`](Self::advance) afterwards to serve them.
+    /// Handles a message from the cache `sender`. Requests and invalidations are only queued, so
+    /// call [`advance`](Self::advance) afterwards to serve them.
     pub fn receive<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -327,10 +326,8 @@ impl Cache {
         supply: &Supply,
         now: Micros,
     ) -> Result<(), F::Error> {
-        // Update the relay's state: no child's request needs these pages fetched any more, and
-        // those that have come through a relay are popular.
         self.relay.on_supply(supply.pages);
-        self.update_popularity(supply);
+        self.learn_popularity_from(supply);
 
         // Some read faults have asked for write access. A checksum later shows if that was needed.
         self.migratory.record_checksums(&supply.contents);
@@ -344,8 +341,9 @@ impl Cache {
         block.accept(sender, supply);
         block.supplied_at = logical_time;
 
-        // A new owner cannot write pages of which it has earlier passed copies on to other nodes.
-        // Its write request to itself invalidates those copies.
+        // If this node has relayed copies of a page before becoming its owner, it cannot write that
+        // page yet. A write request to itself invalidates those copies. In a supply for reading,
+        // all pages are usable, so nothing is requested.
         let usable = pages.mask & block.permitted(supply.access);
         let still_shared = pages.with(pages.mask & !usable);
         self.request(still_shared, Claim::Write, NO_OPTIONAL_PAGES);
@@ -363,7 +361,8 @@ impl Cache {
         let block = self.blocks.of(supply.pages);
         let gained = supply.pages.mask & !block.valid;
 
-        // A page that returns although no fault has requested it was pushed due to a prediction.
+        // `requested` omits the requests that were made in advance for a phase. A lost page that
+        // returns without that mark therefore counts as pushed.
         let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
         self.gained_pages += i64::from(gained.count_ones());
         self.pushed_pages += u64::from(pushed.count_ones());
@@ -389,8 +388,7 @@ impl Cache {
 
         let has_more_to_serve = self.pin_and_serve(frames, now, send_budget)?;
 
-        // Outdated pages are invalid, but stay readable for a short time. Evict them when that time
-        // is over, or when the threads are idle and so may be waiting for new data.
+        // Idle threads may be waiting for new data, which an outdated page would hide from them.
         let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
         if is_delay_over || node_state == NodeState::Idle {
             self.evict_outdated(frames)?;
@@ -437,16 +435,14 @@ impl Cache {
         // A page that has just arrived is kept until its hold window ends.
         let window_end = self.hold_windows.deadline(now);
 
-        // All pages are kept during a time slice, which counters thrashing. The slice is suspended
-        // once this node itself has waited long for a page, so that two nodes cannot deadlock.
-        // `stall_deadline` is that time, or `None` if no thread waits. It matters only while a
-        // slice defers requests.
-        let suspension = self
+        // A time slice stops deferring requests once this node itself has waited long for a page
+        // (at `stall_deadline`), so that two nodes cannot deadlock.
+        let slice_suspension = self
             .waits
             .stall_deadline()
             .filter(|deadline| self.is_slice_deferring(now) && *deadline > now);
 
-        [window_end, suspension].into_iter().flatten().min()
+        [window_end, slice_suspension].into_iter().flatten().min()
     }
 
     /// Returns whether a time slice defers younger requests now. It does not once the node itself

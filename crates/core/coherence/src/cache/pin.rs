@@ -148,9 +148,8 @@ impl Cache {
         all.filter(|it| it.mask != 0)
     }
 
-    /// Requests the missing pages of the pins, which are sets of pages to bring into this cache and
-    /// to retain. Only the oldest incomplete pin makes requests, so that two pins cannot wait for
-    /// each other. Once it has all of its pages, the next one follows.
+    /// Requests the missing pages of the oldest incomplete pin. If they have all arrived, continues
+    /// with the next pin.
     pub(super) fn advance_pins(&mut self) {
         while let Some((id, pin)) = self.pins.oldest_incomplete() {
             // The list is taken out and put back, because `request_missing` borrows all of `self`.

@@ -61,7 +61,8 @@ impl Relay {
         }
     }
 
-    /// Returns the mask of the pages of `request` that will arrive in time for other children.
+    /// Returns the mask of the pages of a child's `request` that the relay is already fetching for
+    /// other queued requests. Those for a later phase would arrive too late, and do not count.
     fn requested_for_siblings(&self, request: Request) -> u64 {
         let in_time = self
             .requests
@@ -89,9 +90,8 @@ fn relay_of(node: NodeId) -> Option<NodeId> {
 }
 
 impl Cache {
-    /// Sends the part of a read `request` that concerns *popular* (widely read) pages to the
-    /// requester's parent in the tree of nodes. The parent relays copies, so that the pages' owner
-    /// does not become a bottleneck. Returns the rest, which the caller handles as usual.
+    /// Sends the part of a read `request` that concerns popular pages to the requester's parent.
+    /// Returns the rest, which the caller handles as usual.
     ///
     /// This is called both at the requester and at the owner. It also marks the owned pages of the
     /// block as popular if enough nodes have copies of them.
@@ -108,7 +108,7 @@ impl Cache {
             return request;
         }
 
-        let popular = self.update_popular(request.pages);
+        let popular = self.mark_and_get_popular(request.pages);
         let block = self.blocks.of(request.pages);
         let is_at_requester = requester == self.id;
         let redirected = if is_at_requester {
@@ -129,7 +129,7 @@ impl Cache {
     /// Marks the owned pages in the block of `pages` as popular if enough nodes have copies of
     /// them. Returns the mask of those `pages` that are popular in the current period. That can
     /// include pages of other owners, which were marked when a relay supplied them.
-    fn update_popular(&mut self, pages: Pages) -> u64 {
+    fn mark_and_get_popular(&mut self, pages: Pages) -> u64 {
         let period = self.barriers / POPULAR_BARRIERS;
         let block = self.blocks.of(pages);
         let newly_popular = block.owned & block.widely_copied();
@@ -138,7 +138,7 @@ impl Cache {
     }
 
     /// Updates which of the pages that arrive in `supply` count as *popular* (widely read).
-    pub(super) fn update_popularity(&mut self, supply: &Supply) {
+    pub(super) fn learn_popularity_from(&mut self, supply: &Supply) {
         let pages = supply.pages;
 
         let period = self.barriers / POPULAR_BARRIERS;
@@ -152,8 +152,7 @@ impl Cache {
         }
     }
 
-    /// Serves the read requests of this node's children in the tree of nodes, for which it relays
-    /// copies of widely read pages. The unserved part of each request stays queued.
+    /// Serves the read requests of this node's children. The unserved part of each stays queued.
     ///
     /// `send_budget` is the number of bytes that may still be sent, and is reduced accordingly.
     /// Returns whether pages were held back because it was used up.
@@ -194,9 +193,8 @@ impl Cache {
     }
 
     /// Requests this node's own copies of the pages in a child's `request`, so that it can pass
-    /// them on, and queues that request until they arrive. The child is a node below this one in
-    /// the tree of nodes. The mask `requested_for_child` has the pages that were already requested
-    /// for it.
+    /// them on, and queues that request until they arrive. The mask `requested_for_child` has the
+    /// pages that earlier calls for this request have left on their way here.
     fn fetch_for_child(&mut self, request: Request, requested_for_child: u64) {
         let block = self.blocks.of(request.pages);
         let missing = request.pages.mask & !block.valid;

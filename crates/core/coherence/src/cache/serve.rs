@@ -22,8 +22,8 @@ impl Cache {
     /// Routes a `request` of this or another cache. The part for pages that this cache owns is
     /// queued, to be served by `advance`, and the rest is sent towards its owners.
     ///
-    /// A request for a future phase (an interval between barriers) is a prediction. It is set aside
-    /// until this node's threads have arrived at that phase.
+    /// A request for a future phase is a prediction. It is set aside until this node's threads have
+    /// arrived at that phase.
     pub(super) fn route_request(&mut self, mut request: Request) {
         if request.requester == self.id {
             // Widely read pages are requested from this node's parent in the tree of nodes instead
@@ -82,9 +82,9 @@ impl Cache {
         let pages = request.pages;
         let access = Access::from(request.claim);
 
-        // During a time slice, which counters thrashing, all pages count as in use for requests
-        // that were made after the slice began (`age` and `slice_age` are Lamport timestamps).
-        // Otherwise, only the pages that have just arrived for a thread (in a hold window) do.
+        // A time slice keeps all pages from the requests made after it began (`age` and `slice_age`
+        // are Lamport timestamps, so greater is later). Otherwise, only the pages that have just
+        // arrived for a thread (in a hold window) are in use.
         let is_deferred = self.is_slice_deferring(now) && request.age > self.slice_age;
         let in_use = if is_deferred {
             pages.mask
@@ -289,7 +289,8 @@ impl Cache {
             request.pages.mask &= !other_copies;
         }
 
-        // A page stays shared until each holder of a copy has confirmed its invalidation.
+        // A page stays shared until each holder has confirmed its invalidation. That includes the
+        // requester, if an earlier request has begun to invalidate its copy.
         self.invalidate_copies(request, |node| node != requester);
         let still_shared = request.pages.mask & (other_copies | already_invalidating);
         *reserved |= still_shared;

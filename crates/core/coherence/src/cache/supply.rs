@@ -53,8 +53,7 @@ impl Cache {
         }
         let answer = self.choose_answer(frames, request, now);
 
-        // `copied` and `moved` are the masks of the pages for the two kinds of answer. Only the
-        // contents of the `lacking` pages are sent.
+        // Only the contents of the pages that the requester is `lacking` are sent.
         let mut size = 0;
         if answer.copied != 0 {
             size += self.supply_copies(frames, request.with(answer.copied), answer.lacking)?;
@@ -169,8 +168,8 @@ impl Cache {
         };
         block.give_up_ownership(request.requester, pages.mask);
 
-        // A page of which this node has also received a read-only copy stays valid as that copy,
-        // until the copy's sender invalidates it.
+        // Besides the ownership, this node may have received a copy from another cache, which
+        // still lists it as a holder. Such a page stays valid until that cache invalidates it.
         let kept_as_copies = block.copies_received_from(|_| true);
         let lost = pages.mask & !kept_as_copies;
 
@@ -221,7 +220,8 @@ impl Cache {
         size
     }
 
-    /// Drops the copies that `request` invalidates.
+    /// Drops the copies that `request` invalidates. Only the mapped ones count as lost, because the
+    /// threads have not accessed the others.
     pub(super) fn drop_copies<F: Frames>(
         &mut self,
         frames: &mut F,
@@ -287,7 +287,7 @@ impl Cache {
             self.blocks.of(pages).pushed_away.insert(phase, pages.mask);
         }
 
-        // Pages that the program has unmapped, or that leave for lack of memory, must not return.
+        // Pages that the program has unmapped, or that were evicted, are not requested again.
         let is_final = cause.claim == Claim::Discard || cause.is_eviction();
         // Advance requests are served at barriers, so the threads must take part in those.
         let has_barriers = self.arrived_phase.is_some();
@@ -296,9 +296,9 @@ impl Cache {
         }
     }
 
-    /// Requests `pages`, to which the threads have lost `access` in `phase` (an interval between
-    /// barriers), for the later phase in which they were needed after earlier such losses. Their
-    /// owner then sends them at the barrier before that phase, which saves the faults.
+    /// Requests `pages`, to which the threads have lost `access` in `phase`, for the later phase in
+    /// which they were needed after earlier such losses. Their owner then sends them at the barrier
+    /// before that phase, which saves the faults.
     fn request_in_advance(&mut self, pages: Pages, access: Access, phase: Phase) {
         // Losses are comparable only at the same position in the program, which the call sites of
         // the recent barriers identify. `None` means that the threads have not arrived at `phase`.

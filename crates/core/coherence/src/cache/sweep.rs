@@ -29,6 +29,7 @@ impl Cache {
     /// Returns whether another node has faulted on `block` in this phase. The two nodes' parts of
     /// it may then be interleaved.
     fn has_other_node_faulted_on(&self, block: u64) -> bool {
+        // A loss that no advance request (`pushed_away`) explains is attributed to a fault.
         let taken =
             |it: &Block| it.lost_since_barrier.get(self.barriers) & !it.pushed_away.get(self.phase);
         self.blocks
@@ -78,7 +79,7 @@ impl Cache {
             return;
         }
 
-        // Leave the block alone if another node has faulted on it since the last barrier.
+        // If another node works in that block, prefetching could take that node's pages.
         if self.has_other_node_faulted_on(next.block) {
             return;
         }

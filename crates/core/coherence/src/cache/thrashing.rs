@@ -90,8 +90,8 @@ impl Thrashing {
         self.observed_at = now;
     }
 
-    /// Splits the time that has `elapsed` in the threads' current state into time *wasted* on page
-    /// transfers and *useful* time, for the detection of thrashing. Some time counts as neither.
+    /// Splits the time that has `elapsed` since the last observation into time *wasted* on page
+    /// transfers and *useful* time, which is free of transfers. Some time counts as neither.
     fn split_elapsed(&mut self, elapsed: Micros) -> Clock {
         let mut spent = Clock::default();
         match self.node_state {
@@ -100,7 +100,7 @@ impl Thrashing {
             NodeState::Stalled => spent.wasted = elapsed,
             NodeState::Idle => {
                 // The first `WAIT_MAX` of an idle period may be a wait for a contended lock, and
-                // does not count.
+                // does not count. `time_in_state` is the part of that period before `elapsed`.
                 let uncounted = WAIT_MAX.saturating_sub(self.time_in_state);
                 spent.useful = elapsed.saturating_sub(uncounted);
             }
@@ -208,8 +208,7 @@ impl Thrashing {
         self.slice.is_some_and(|length| length >= LONG_SLICE)
     }
 
-    /// Ends the current *time slice*, in which this node defers other nodes' requests to counter
-    /// thrashing, if its time is used up or the threads are idle and so gain nothing from it.
+    /// Ends the current slice if its time is used up, or if the threads are idle and gain nothing.
     pub(super) fn try_to_end_slice(&mut self) {
         let Some(remaining) = self.remaining() else {
             return;

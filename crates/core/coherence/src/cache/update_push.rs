@@ -47,7 +47,9 @@ impl Arrivals {
         self.0.push_back((phase, sites));
     }
 
-    /// Identifies the position in the program at which `phase` begins.
+    /// Identifies the position in the program at which `phase` begins, or returns `None` if the
+    /// threads have not arrived there. A phase without a recorded arrival is identified by its
+    /// distance to the next recorded one.
     pub(super) fn position(&self, phase: Phase) -> Option<u64> {
         let (arrived, sites) = self.0.iter().find(|(arrived, _)| *arrived >= phase)?;
         Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((arrived - phase, sites)))
@@ -83,8 +85,8 @@ struct Rule {
 }
 
 impl Rule {
-    /// Applies this prediction rule to the pages in the mask `lost`, which another node has taken
-    /// in `phase`: predicts that they are needed again `self.distance` phases (barriers) later.
+    /// Predicts when the pages in the mask `lost`, which were lost in `phase`, are needed again. If
+    /// a check is due, some of them (`checked`) leave the rule, but are still predicted this time.
     fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
         let checked = self.remove_pages_to_check(lost, phase);
         Prediction {
@@ -168,8 +170,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records that the threads have lost `access` to the pages in `mask` in `phase` (an interval
-    /// between barriers), which has begun at `position` in the program.
+    /// Records that the threads have lost `access` to the pages in `mask` in `phase`, which has
+    /// begun at `position`.
     ///
     /// Returns the predictions of when those pages are needed again, from the rules that were
     /// learned for the same position. The caller requests the pages for those phases.
@@ -229,10 +231,9 @@ impl History {
         }
     }
 
-    /// Learns from a fault in `phase` (an interval between barriers) how many phases after its loss
-    /// to another node a page is needed again, so that it can be requested in advance next time.
-    /// `page` is a mask with one bit. Only the first such `access` after a loss counts. `timing` is
-    /// `LateWrite` for a write that comes long after the page's first read.
+    /// Learns from a fault in `phase` how many phases after its loss `page` (a mask with one bit)
+    /// is needed again. Only the first such `access` after a loss counts. `timing` is `LateWrite`
+    /// for a write that comes long after the page's first read.
     pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
         // Find the loss after which the page has not had this access yet.
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
@@ -242,8 +243,8 @@ impl History {
         let distance = phase.saturating_sub(loss.phase);
 
         // If the page is already predicted for reading, and is written only much later, other nodes
-        // may read it in between. Predicting the write too would take the page from them early.
-        // A read is requested only after a loss of read access, and not of write access alone.
+        // may read it in between. Predicting the write too would take the page from them early. A
+        // rule for reading applies only if the loss has made the page unreadable.
         let has_lost_read_access = loss.unreadable & page != 0;
         let is_late_after_predicted_read = timing == Timing::LateWrite
             && has_lost_read_access
@@ -348,7 +349,7 @@ impl History {
         due.fold(0, |all, it| all | it.mask)
     }
 
-    /// Returns the pages whose next `access` is to be observed.
+    /// Returns the lost pages that have not had an `access` since.
     pub(super) fn lost_and_unused(&self, access: Access) -> u64 {
         self.losses
             .iter()

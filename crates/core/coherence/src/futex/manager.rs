@@ -91,7 +91,7 @@ impl Manager {
             return self.refuse_arrivals(address);
         }
 
-        // Release the complete groups, in order of arrival. The minimum avoids a division by zero.
+        // Release the complete groups, in order of arrival. `max(1)` avoids a division by zero.
         let count = count.max(1);
         let waiting = self.queues.at(address).len();
         let in_complete_groups = waiting - waiting % count;

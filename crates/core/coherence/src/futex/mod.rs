@@ -377,9 +377,9 @@ impl Futexes {
 
     /// Forgets the node's waiters, because the threads leave it. The node remains a manager.
     ///
-    /// Returns those waiters, and the waits that the node's requests have ended. A thread whose
-    /// wait is in the second list of any node must continue with that outcome. The others repeat
-    /// their calls.
+    /// Returns those waiters, and the waits (on any node) that this node's requests have ended,
+    /// whose `Woken` may still be in flight. A thread whose wait is in the second list of any node
+    /// must continue with that outcome. The others repeat their calls.
     pub fn stop(&mut self) -> (Vec<Waiter>, Vec<(Waiter, Outcome)>) {
         self.deadlines.clear();
         self.combining = None;

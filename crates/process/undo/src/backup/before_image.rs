@@ -221,10 +221,9 @@ impl<'a> Reader<'a> {
             Source::Hole => self.buffer.fill(0),
             Source::Inline(bytes) => self.buffer.copy_from_slice(bytes),
             Source::Backup(location, offset) => {
-                // Consecutive extents are usually in the same backup file, so the latest stays
-                // open.
+                // Consecutive extents are usually in the same backup file, so keep it open.
                 let file = match self.open.take() {
-                    Some((open, file)) if open == *location => file,
+                    Some((open_location, file)) if open_location == *location => file,
                     _ => open_backup(self.root, location)?,
                 };
                 file.read_exact_at(&mut self.buffer, *offset)?;

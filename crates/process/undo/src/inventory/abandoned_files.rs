@@ -85,7 +85,7 @@ impl Catalog {
     fn log_upcoming_ctime_changes(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
         let mut files = Vec::new();
         for (file, Entry { status, .. }) in &self.entries {
-            // The entry has no ctime if an earlier restore has logged the file already.
+            // `changed` is the ctime. Logging a file clears it, so this file is logged already.
             if status.changed.is_none() {
                 continue;
             }
@@ -115,7 +115,8 @@ impl Catalog {
     }
 
     /// Returns the job's own scratch files in the checkpoint whose inodes are not on this host.
-    /// Only those that the checkpoint can re-create count, because these copies may be deleted.
+    /// They are deleted if the job returns to their host, so this omits those that the checkpoint
+    /// cannot re-create.
     fn listed_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
         let mut files = Vec::new();
         for (file, entry) in &self.entries {

@@ -295,7 +295,6 @@ impl Files {
             }
         }
 
-        // Add what the program has done so far to the files that it can write.
         for (location, file) in &mut used {
             if file.access & S_IWUSR != 0 {
                 self.add_write_history(location, file);
@@ -464,6 +463,7 @@ impl Catalog {
     fn note_change(&mut self, file: Location, role: Role) {
         let entry = self.entries.entry(file).or_default();
         if role == Role::Created {
+            // An existing entry describes an earlier file with the same name.
             *entry = Entry::default();
         }
         entry.is_staged = false;
@@ -475,7 +475,7 @@ impl Catalog {
     /// below a renamed directory. They count as changed afterwards, and `to` is listed even if
     /// `from` was not.
     fn rename(&mut self, from: &Location, to: &Location) {
-        // Staged files without an entry follow the rename too.
+        // Staged files below `from` that have no entry follow the rename too.
         self.unlisted.on_rename(from, to);
 
         let entries = &mut self.entries;

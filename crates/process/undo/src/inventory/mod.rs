@@ -225,7 +225,8 @@ impl Entry {
     /// process, and otherwise those after the smaller of the two sizes.
     fn set_status(&mut self, now: Status) {
         let then = std::mem::replace(&mut self.status, now);
-        // The job's caller may append to standard output, which leaves the earlier bytes valid.
+        // If the file on standard output or error has grown, assume that the job's caller has
+        // appended to it, which leaves the earlier bytes valid.
         let has_new_lines = self.output.is_some() && now.size > then.size;
         // The modification time has changed although the program has not touched the file.
         let has_foreign_write = !self.is_touched && now.modified != then.modified && !has_new_lines;
@@ -375,7 +376,7 @@ impl Catalog {
             .filter(|entry| entry.is_closed_permanent_file())
             .map(|entry| entry.status.changed)
             .collect();
-        // The ctimes are `Option`s, and `None` is the least one, so that limit accepts all files.
+        // `None` is less than any ctime, so as a threshold it accepts all files.
         let oldest_retained = if ctimes.len() < CLOSED_FILES_MAX {
             None
         } else {

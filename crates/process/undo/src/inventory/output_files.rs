@@ -95,7 +95,7 @@ fn find_output<'a>(root: &Root, scan: &'a Scan, entry: &Entry) -> Option<Present
         // If the job has changed the file after the checkpoint, `claim` has its saved old state.
         restored_state: node_id.and_then(|id| scan.changes[id].claim.as_deref()),
         location,
-        // The value does not matter, because only the size and the contents are compared.
+        // The caller ignores this field, and compares only metadata and contents.
         is_in_undo_log: true,
     })
 }
@@ -105,6 +105,7 @@ fn is_intact(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<bool> 
     if present.status == entry.status {
         return Ok(true);
     }
+    // `Likeness` is ordered from best to worst, so this accepts `Equal` too.
     Ok(!entry.has_shrunk(present.status)
         && compare_contents(root, entry, present)? <= Likeness::SamplesEqual)
 }

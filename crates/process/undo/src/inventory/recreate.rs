@@ -58,7 +58,6 @@ impl Catalog {
                 entry.status.changed = None;
             }
             match relocation {
-                // Forgetting the ctime, above, is all that a rolled-back file needs.
                 Relocation::RolledBack(_) => {}
                 Relocation::Abandoned(_, time) => {
                     // Remember the copy and the time, so that it is recognized as outdated if the
@@ -67,7 +66,6 @@ impl Catalog {
                     copies.retain(|(copy, _)| !copy.is_same_inode(*id));
                     copies.push((*id, *time));
                 }
-                // `id` is the file's new inode.
                 Relocation::Recreated(_) => self.on_recreated(file, *id),
             }
         }
@@ -104,21 +102,21 @@ impl Catalog {
     /// user. This is no error, because the owner may be root, which a user namespace does not
     /// reveal.
     pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
-        let known = self.scratch_directories().map(|(location, _)| location);
+        let listed = self.scratch_directories().map(|(location, _)| location);
         let mut foreign = Vec::new();
-        for location in BTreeSet::from_iter(known.chain(&self.scratch_space.named)) {
+        for location in BTreeSet::from_iter(listed.chain(&self.scratch_space.named)) {
             let path = root.resolve(location);
             let Some(now) = Status::at(&path) else {
                 continue;
             };
             let then = self.entries.get(location);
-            let is_known = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
+            let is_original = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
             // A directory such as `/tmp` is meant to be shared.
             let is_sticky = now.mode & libc::S_ISVTX != 0;
             let has_public_parent = || {
                 Status::at(&path.join("..")).is_some_and(|parent| parent.mode & libc::S_IWOTH != 0)
             };
-            if !is_known && !is_sticky && has_public_parent() && !is_own(&path) {
+            if !is_original && !is_sticky && has_public_parent() && !is_own(&path) {
                 foreign.push(root.describe(location));
             }
         }
@@ -208,6 +206,7 @@ impl Catalog {
             // With `--on-conflict`, the user accepts the loss, so forget the missing files.
             staged.take_missing(&files.root);
         }
+        // `take_missing` removes what it returns. The clone keeps the names for later checkpoints.
         files.recorder.state().lost_staged_files = staged.clone().take_missing(&files.root);
     }
 }

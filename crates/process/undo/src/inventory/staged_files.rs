@@ -146,8 +146,8 @@ impl Inventory {
     /// log, unless an earlier start has done so, so that a restart notices if they are lost.
     pub(crate) fn add_staged(&mut self, recorder: &Recorder) -> Result<()> {
         let lost = recorder.state().lost_staged_files.clone();
-        // So far, `unlisted` has the names that an earlier start has logged, if any. Only the lost
-        // ones must stay in it, because the scan below finds the existing ones again.
+        // At this point, `unlisted` has all names that an earlier start has logged. Reduce it to
+        // the lost files, because the scan below adds the existing ones to the catalog again.
         let logged_earlier = replace(&mut self.catalog.unlisted, lost);
         let names = self.scan_staged_files(&*recorder.host);
 

@@ -45,9 +45,9 @@ impl Stored {
     /// memory. `allocated` counts the bytes reserved so far, and is advanced. The whole file starts
     /// out dirty, so that it is stored completely.
     fn allocate(allocated: &mut u64, size: u64) -> Self {
-        // A file that outgrows its addresses is stored again, so a large one gets as many as all
-        // stored files together may have bytes. Small ones are packed, because sparse addresses
-        // waste space in the checkpoint's storage.
+        // A file that outgrows its range must be stored again in full, so a large file reserves the
+        // size limit of all stored files. Small files are packed, because sparse addresses waste
+        // space in the checkpoint's storage.
         let minimum_reservation = if size > SMALL_BYTES_MAX {
             TOTAL_BYTES_MAX
         } else {
@@ -234,7 +234,6 @@ impl Inventory {
             // The file counts as not stored unless it passes all checks below.
             let previous = entry.stored.take();
 
-            // Skip files that need not be stored.
             let is_wanted = match entry.output {
                 // An output file is stored because a command that resumes the job may truncate it.
                 Some(_) => self.is_resumable && entry.is_output_worth_storing(),
@@ -269,7 +268,6 @@ impl Inventory {
             }
             remaining_bytes -= stored.data.len();
 
-            // Make the file readable at its addresses, and collect its dirty pages.
             pages.add_file(path, entry, &mut stored);
             entry.stored = Some(stored);
         }
@@ -287,6 +285,7 @@ impl Inventory {
             .retain(|&address, _| needed.overlaps(address..address + 1));
         let mut changed = RangeSet::default();
         let mut dirty = std::mem::take(&mut pages.dirty);
+        // A `RangeSet` such as `changed` is fastest to build in ascending order.
         dirty.sort_by_key(|range| range.start);
         // Dirty pages are only suspected of a change. Omit those that still have their stored hash.
         for range in dirty {

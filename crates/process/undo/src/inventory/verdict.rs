@@ -131,8 +131,8 @@ impl Comparison<'_> {
     /// nothing of it cached, so a change causes only a warning.
     fn judge_closed_file(&self) -> Verdict {
         let Self { entry, present, .. } = *self;
-        // The size must match. So must the mtime, unless the user has copied the job's directory.
-        // The inode may differ.
+        // `may_be_copy` ignores the inode. It requires the same mtime, unless the user has copied
+        // the job's directory.
         let is_same_or_copy = self.may_be_copy() && present.status.size == entry.status.size;
         // Other processes may append to a log.
         let is_intact_log =
@@ -214,8 +214,8 @@ impl Comparison<'_> {
     /// written. That is tolerated if all of the program's own bytes could be verified, and if the
     /// program does not read the file or the job is confined to one run (not resumable).
     fn judge_writes_of_others(&self) -> Verdict {
-        let may_have_other_writers = self.is_write_only() || !self.is_resumable;
-        if may_have_other_writers && self.entry.checksums.covers_own(self.entry.status.size) {
+        let tolerates_other_writers = self.is_write_only() || !self.is_resumable;
+        if tolerates_other_writers && self.entry.checksums.covers_own(self.entry.status.size) {
             Verdict::Warn
         } else {
             Verdict::Refuse(OTHER_WRITER)
@@ -260,12 +260,13 @@ pub(super) fn judge_missing(
 /// Returns whether the timestamps of a file show no write by another process.
 fn times_show_no_other_writer(then: Status, present: &Present<'_>) -> bool {
     let now = present.status;
-    // Unlike the modification time, the status change time cannot be set back.
-    let is_status_unexplained = then.changed.is_some_and(|it| Some(it) != now.changed)
+    // A writer can set the mtime back, but not the ctime (`changed`). A new ctime thus suggests a
+    // write, unless a copy, a `chmod`, a changed link count or the job's own change explains it.
+    let is_ctime_unexplained = then.changed.is_some_and(|it| Some(it) != now.changed)
         && now.id.is_same_inode(then.id)
         && (now.mode, now.links) == (then.mode, then.links)
         && !present.is_in_undo_log;
-    now.modified == then.modified && !is_status_unexplained
+    now.modified == then.modified && !is_ctime_unexplained
 }
 
 #[cfg(test)]

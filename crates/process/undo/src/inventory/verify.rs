@@ -188,7 +188,7 @@ impl Recovery {
             .entries
             .get(file)
             .is_some_and(|it| it.stored.is_some());
-        // Re-creation needs the name: it is free, or only the job's own change has affected it.
+        // The name must be free after the rollback, which removes what the job has put there.
         let is_vacant =
             self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
         self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
@@ -274,7 +274,6 @@ impl Recovery {
         }
         self.check_unlisted_objects_exist(root, open)?;
 
-        // Compare all other files of the catalog, and record what the restore must do with them.
         let mut findings = Findings {
             conflicts,
             ..Findings::default()
@@ -573,8 +572,7 @@ pub(super) fn compare_contents(
         Ok(file) => file,
         // A file that was empty has no bytes to compare, so it need not be readable.
         Err(_) if entry.status.size == 0 => return Ok(Likeness::Equal),
-        // An unreadable file shows no difference, like one with no sampled block. The caller then
-        // relies on its metadata.
+        // `SamplesEqual` means only that no difference was found, so the metadata decides.
         Err(_) => return Ok(Likeness::SamplesEqual),
     };
     let mut reader = crate::backup::Reader::new(root);

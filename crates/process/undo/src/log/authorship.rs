@@ -82,17 +82,19 @@ impl ChangeSet {
     /// Returns whether the job accounts for the status change time of the file `node`. Otherwise,
     /// another process may have overwritten it and set its modification time back, as `tar` does.
     pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
-        let time = now.version.changed;
-        let is_during_call = time <= node.renamed_until || self.is_during_change(node, time);
-        // If the record of a call's end is lost with the host, the call has no upper bound in time
-        // but the end of the lease, so it explains nothing.
+        let ctime = now.version.changed;
+        // `renamed_until` is the latest ctime that the job's changes to names can have caused.
+        let is_during_call = ctime <= node.renamed_until || self.is_during_change(node, ctime);
+        // If a host failure may have lost the record of the call's end, the call only seems to
+        // last until `ctime`, so it explains nothing.
         let is_end_lost = node.may_have_lost_rename_result
             || (node.may_have_lost_result && node.unfinished_change.is_some());
-        // A change to any other name of the file advances that time too.
+        // An empty file has no data to lose. The ctime also advances when another hard link
+        // changes, or when a rollback moves the file.
         now.is_empty()
             || now.links > 1
             || self.is_rolling_back
-            || time <= node.version.changed
+            || ctime <= node.version.changed
             || (is_during_call && !is_end_lost)
     }
 }

@@ -258,10 +258,12 @@ impl ChangeSet {
             node.deadline = Some(deadline);
             node.may_have_lost_result |= has_host_failed;
         }
+        // The deadline, in the file system's clock, also bounds the status change time that an
+        // unfinished rename, link or unlink can have given to its object.
         for Renaming { object, .. } in &self.renamings {
-            let latest = self.timestamps(self[*object].device(), &(0..deadline)).end;
+            let latest_ctime = self.timestamps(self[*object].device(), &(0..deadline)).end;
             let node = &mut self.nodes[object.0];
-            node.renamed_until = node.renamed_until.min(latest);
+            node.renamed_until = node.renamed_until.min(latest_ctime);
             node.may_have_lost_rename_result |= has_host_failed;
         }
     }
@@ -280,7 +282,6 @@ impl ChangeSet {
             return;
         }
 
-        // The object's directory entry, as the parent directory's node and the name in it.
         let entry = location.and_then(|location| {
             let name = location.path().file_name()?;
             let parent = self.find_or_add_directory(&location.parent());
@@ -343,7 +344,6 @@ impl ChangeSet {
             // These two announce the job's change to the object itself, and give its result.
             Event::Changing(change) => self.on_changing(id, change),
             Event::Changed(version) => self.on_changed(id, version),
-            // Another process has changed the object.
             Event::Foreign(version) => node.on_foreign_change(version),
             // Tells whether to expect other writers, for example because the job uses locks.
             Event::Sharing(sharing) => node.sharing = sharing,
@@ -387,8 +387,11 @@ impl ChangeSet {
     fn on_changed(&mut self, id: NodeId, version: Version) {
         let node = &mut self.nodes[id.0];
         node.note_own_growth(version.size);
+        // A truncation may have removed bytes that the job has appended.
         node.appended.remove(version.size..u64::MAX);
         node.set_version(version);
+        // A call that changes an entry sets the status change times of both the directory and the
+        // object, so the directory's new time bounds that of the object.
         for renaming in self.renamings.extract_if(.., |it| it.directory == id) {
             self.nodes[renaming.object.0].renamed_until = version.changed + TIMESTAMP_LAG;
         }
@@ -405,6 +408,8 @@ impl ChangeSet {
             // another process.
             self.expect_status_change(directory, occupant);
         }
+        // These objects have another process's data, but no name at the checkpoint. A rollback
+        // uses this name to report them, or for a copy of the data.
         if let Some(node) = occupant
             && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
             && let Some(location) = self.location_of(&entry)
@@ -437,7 +442,8 @@ impl ChangeSet {
         }
     }
 
-    /// Notes that `object` gains or loses a name in `directory`, whose next version dates that.
+    /// Notes that `object` gains or loses a name in `directory`. Any status change time of `object`
+    /// counts as the job's until the directory's next version shows when that has happened.
     fn expect_status_change(&mut self, directory: NodeId, object: NodeId) {
         self.nodes[object.0].renamed_until = Time::MAX;
         self.renamings.push(Renaming { directory, object });
@@ -451,6 +457,8 @@ impl ChangeSet {
         let previous = self.entry_state_at(&entry).current;
         let has_other_occupant = occupant != previous;
 
+        // The job repeats this call after a rollback, when another process may have used the name.
+        // `Fails` is the least destructive effect, so it leaves the maximum below unchanged.
         let if_name_taken = match occupant {
             Some(node) if has_other_occupant => self.classify_naming_call(node),
             _ => IfNameTaken::Fails,
@@ -474,16 +482,18 @@ impl ChangeSet {
         let state = self.set_occupant(entry, occupant);
         // A rollback may reuse a new directory only if no other object has had its name before.
         state.has_lost_occupant |= previous.is_some() && has_other_occupant;
-        if state.old.is_none() {
+        let is_free_after_rollback = state.old.is_none();
+        if is_free_after_rollback {
             state.if_name_taken = state.if_name_taken.max(if_name_taken);
         }
         state.is_pending = false;
     }
 
-    /// Returns what the call that is giving `node` a name would do to a file with that name.
+    /// Infers which call is giving `node` a name, and returns what that call would do if another
+    /// file had the name already.
     fn classify_naming_call(&self, node: NodeId) -> IfNameTaken {
         let node = &self[node];
-        // The result for the target of a rename is recorded while the source is still pending.
+        // A pending name reveals a rename, which records its target's result before its source's.
         let is_pending = |name| self.entry_state_at(name).is_pending;
         let is_renamed_file = !node.is_directory() && node.names.iter().any(is_pending);
         let is_first_name = node.names.is_empty();
@@ -505,12 +515,12 @@ impl ChangeSet {
     /// puts there, and `current` the one that is there now.
     fn note_found_occupant(&mut self, entry: Place, occupant: Option<NodeId>) -> &mut EntryState {
         let known = self.entry_state_at(&entry);
-        let is_unexpected = occupant != known.current;
+        let is_as_expected = occupant == known.current;
         let has_job_removed_old = known.old.is_some() && known.old != known.current;
 
         // The object to restore stays the same if the entry is as expected, or if the job has
         // removed that object from here, since it still has to come back.
-        if !is_unexpected || has_job_removed_old {
+        if is_as_expected || has_job_removed_old {
             return self.set_occupant(entry, occupant);
         }
 
@@ -523,7 +533,8 @@ impl ChangeSet {
                 .get_or_insert_with(|| entry.clone());
         }
 
-        // A rollback must not undo another process's change, so it restores what was found.
+        // The entry is seen for the first time, or another process has changed it. In both cases,
+        // a rollback restores what was found.
         let state = self.set_occupant(entry, occupant);
         state.old = occupant;
         state

@@ -322,7 +322,7 @@ impl GrantTable {
     pub(super) fn read_ring(&self, offset: u64) -> Option<Vec<u8>> {
         let end = self.header(Header::RingEnd).load(Acquire);
         let byte = |at| self.ring_word(at).load(Relaxed).to_le_bytes()[at as usize % 8];
-        // An incomplete record may follow the end.
+        // Leave a margin, because an incomplete record after `end` may have overwritten old bytes.
         (end.checked_sub(offset)? <= RING_BYTES * 7 / 8).then(|| (offset..end).map(byte).collect())
     }
 }
@@ -453,7 +453,8 @@ impl<'a> Slot<'a> {
     /// Iterates over the granted ranges, as far as threads may have written them.
     pub(crate) fn written_ranges(self) -> impl Iterator<Item = Range<u64>> {
         let start = self.get(WRITTEN_START);
-        // A copy announces more bytes than it writes.
+        // `WRITTEN_END` is set before the call, and a copy between descriptors may request more
+        // bytes than its source has. No write ends beyond the size of the file.
         let end = self.get(WRITTEN_END).min(self.get(slot::NEXT_SIZE));
         (slot::RANGES..slot::WORDS)
             .step_by(2)

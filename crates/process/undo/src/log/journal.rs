@@ -119,8 +119,8 @@ impl Journal {
     /// Starts the writer of the undo log for one execution of the job. If the previous execution
     /// was killed on this machine, first logs the records it has left in shared memory.
     pub(crate) fn open(root: &Root, host: &Arc<dyn Host>) -> Result<Self> {
-        // Recover first, because creating the table deletes that of the killed execution. If there
-        // is nothing to recover, the log still ends where the caller has found it to end.
+        // Recover first, because creating the table deletes that of the killed execution. A
+        // recovery appends to the log, which makes `history.log_end` outdated.
         let position = Self::recover(root, host)?.unwrap_or(root.history.log_end);
         let table = GrantTable::create(root).context("create the table of write grants")?;
         // The table and each log entry carry this id, so that `recover` can tell whether they
@@ -182,7 +182,7 @@ impl Journal {
             let grant = self.table.slot(index);
             for event in grant.events() {
                 self.append(&Record::Object(grant.file(), event));
-                // This syncs only if the ring buffer is filling up.
+                // `append` requires a sync whenever the ring buffer is half full.
                 self.sync_if_required()?;
             }
             // Keep another recovery from logging these writes again.
@@ -321,7 +321,8 @@ impl Journal {
                 records: records.into(),
             })?;
             // A sync of the last batch covers the earlier ones too.
-            let appended = if batch_end == queue_end {
+            let is_last_batch = batch_end == queue_end;
+            let appended = if is_last_batch {
                 self.host.append(&entry, durability)
             } else {
                 self.host.append(&entry, Durability::Deferred)

@@ -258,8 +258,8 @@ impl Recorder {
         let state = &mut *self.state();
         self.record(state, Record::Object(id, Event::Changed(after)));
 
-        // Only devices with a server are in `clocks`, each with a lower and an upper bound on its
-        // skew. A status change time that the server has just assigned shows the actual skew.
+        // Only devices with a server are in `clocks`, each with bounds on its skew. If the server
+        // has just assigned the status change time (`changed`), that time shows the actual skew.
         let has_fresh_timestamp = after.changed != before.changed;
         if let Some(known_bounds) = state.changes.clocks.get(&id.device)
             && has_fresh_timestamp

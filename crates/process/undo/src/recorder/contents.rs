@@ -86,8 +86,7 @@ impl Recorder {
         // Read the size and times only now that the job can no longer change them.
         let stat = Stat::of(file).context(INSPECT)?;
 
-        // Only a file that is subject to rollbacks gets a node in the epoch's change set. That
-        // excludes the paths that the user has declared as shared with other processes.
+        // The paths that the user has declared with `--shared` are never rolled back.
         let node = self
             .find_or_add_node(caller, file, &stat)?
             .filter(|node| !self.has_shared_path(*node));
@@ -183,8 +182,8 @@ impl Recorder {
         let mut target = self.prepare_target(caller, file)?;
         let old_size = target.stat.version.size;
         if size < old_size {
-            // If a rollback has left the program's appends in this file, their repetitions are
-            // being dropped. The truncation removes the originals, so stop that.
+            // After a rollback, `shared_logs` drops the appends that this file already has. The
+            // truncation may remove those bytes, so all further appends must be written.
             self.shared_logs.forget(target.stat.id);
         }
 

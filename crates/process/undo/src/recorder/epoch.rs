@@ -197,7 +197,6 @@ impl Recorder {
             self.journal.suspend_grants();
         }
         // Record the fast-path writes, which are possible only under a lazy lease.
-        // `collect_grants` returns whether any grant is in use.
         let has_fast_writes = self.journal.is_lazy() && self.collect_grants()?;
 
         let mut state = self.state();
@@ -312,7 +311,7 @@ impl Recorder {
         let mut unsynced = Unsynced::of(Arc::clone(self));
         let needs_sync = |device: u64| self.needs_sync(file_systems.get(&device).copied());
 
-        // Only an epoch that has forfeited its rollback can have dropped changes.
+        // Changes are dropped only in a forfeited epoch, which can no longer be rolled back.
         let may_be_incomplete = changes.is_forfeited;
         // Each listed object takes a descriptor, which limits their number.
         if may_be_incomplete || changes.len() > Unsynced::capacity() {

@@ -261,7 +261,7 @@ impl Recorder {
             return Ok(None);
         };
 
-        // Record the evicted grant's writes, which requires the reservation of its file.
+        // A used grant has unrecorded writes. Recording them requires the reservation of its file.
         if guard.slot.is_used() {
             let Some(_reservation) = self.reservations.try_reserve(guard.slot.file()) else {
                 return Ok(None);
@@ -295,8 +295,8 @@ impl Recorder {
         let error_descriptor = state.error_descriptors.remove(&id);
         drop(state);
 
-        // If a file server may still reject the writes, the grant has a descriptor that reports it.
-        // The check consumes that descriptor, so the grant must not permit further writes.
+        // This descriptor reports writes that a file server has rejected. It is closed here, so
+        // further writes under the grant could not be checked.
         if let Some(file) = error_descriptor {
             grant.disable();
             self.check_writes_accepted(&file)?;
@@ -317,7 +317,8 @@ impl Recorder {
         let id = grant.file();
         self.record_fast_writes(guard)?;
 
-        // If the grant has the time already, the version was recorded with the writes.
+        // If the fast path has noted the modification time, the call above has recorded the
+        // version too.
         if grant.modification_time().is_some() {
             return Ok(());
         }
@@ -400,6 +401,8 @@ impl Recorder {
         let Ok(_housekeeping) = self.housekeeping.try_lock() else {
             return Ok(());
         };
+        // Most programs have finished a file when they create the next. If the file or its grant
+        // is busy, leave it to the flush.
         let finished = self.state().new_files.previous.take();
         if let Some(id) = finished
             && let Some(_reservation) = self.reservations.try_reserve(id)
@@ -421,7 +424,10 @@ impl Recorder {
             return Ok(());
         }
         self.record_event(id, Event::Changing(grant.change()));
-        if !grant.has_flag(slot::MAY_SEEK) {
+
+        // Bytes that extend a file are rarely written again, so their writeback can start early.
+        let only_extends_file = !grant.has_flag(slot::MAY_SEEK);
+        if only_extends_file {
             let size = grant.get(slot::SIZE);
             self.state().growing_files.on_extended(id, size);
         }

@@ -169,7 +169,8 @@ impl Recorder {
         }
     }
 
-    /// Saves all old bytes of a mapped file. A checkpoint would not free their space.
+    /// Saves all old bytes of a mapped file. They do not count as space that a checkpoint frees,
+    /// because the next epoch needs them too if the file is still mapped.
     pub(super) fn save_mapped(&self, target: &Target<'_>) -> Result<()> {
         let ranges = self.with_before_image(target, BeforeImage::all_unsaved);
         self.save_ranges(target, &ranges).map(drop)
@@ -344,8 +345,9 @@ impl Recorder {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
         let create_empty_file = |path: PathBuf| create_private(&path).map(drop);
-        let backup = self.find_or_create_backup(target, location, create_empty_file)?;
-        let copied = backup.and_then(|backup| {
+        let backup_result: io::Result<Backup> =
+            self.find_or_create_backup(target, location, create_empty_file)?;
+        let copied = backup_result.and_then(|backup| {
             let (file, extents) = backup.append(source, data)?;
             // The bytes must be durable before a record refers to them.
             if self.needs_sync(Some(target.file_system)) {
@@ -408,9 +410,11 @@ impl Recorder {
         };
 
         // A hard link in this epoch's directory keeps the backup alive when its own epoch expires.
-        let link = |path| fs::hard_link(self.root.resolve(&old_backup), path);
-        let linked = self.find_or_create_backup(target, &old_backup.parent(), link)?;
-        let Ok(new_backup) = linked else {
+        let create_link = |path| fs::hard_link(self.root.resolve(&old_backup), path);
+        // `?` passes on a failure of the undo log. A failed link only rules out the reuse.
+        let link_result: io::Result<Backup> =
+            self.find_or_create_backup(target, &old_backup.parent(), create_link)?;
+        let Ok(new_backup) = link_result else {
             return Ok(());
         };
 
@@ -442,7 +446,6 @@ fn find_reusable(
 ) -> Option<(Arc<Location>, RangeSet)> {
     let size = target.stat.version.size;
 
-    // Find the backup file that the saved extents refer to.
     let backup = image
         .within(0..size)
         .find_map(|extent| match extent.source {

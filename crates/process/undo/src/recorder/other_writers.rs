@@ -142,12 +142,13 @@ impl OtherWriters {
     /// Returns the paths of the files that would make a rollback fail. These are the known
     /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
-        // A rollback can leave a lock file, or a log that the job only appends to, as it is. That
-        // applies if another process has changed the file, but not if it has only removed it. The
+        // A rollback can leave a lock file, or a log that the job only appends to, as it is. The
         // job's redirected output is expected to have other writers.
         let is_harmless = |node: &Node| {
             let is_log_or_lock = node.can_stay_as_log() || node.is_lock_file();
-            (node.has_foreign_changes && is_log_or_lock) || node.sharing.is_output
+            // A conflict without another process's change means that the file is gone.
+            let is_missing = !node.has_foreign_changes;
+            (is_log_or_lock && !is_missing) || node.sharing.is_output
         };
         let blocking = self
             .conflicts

@@ -89,9 +89,8 @@ impl SharedLogs {
         id: FileId,
         bytes: &[u8],
     ) -> Option<Vec<u8>> {
-        // Take the filter out, so that it runs without holding the mutex. The file is reserved,
-        // so no other request looks for the filter meanwhile.
-        // A file without a filter has no repeated appends.
+        // Take the filter out, if the file has one, so that it runs without holding the mutex.
+        // Requests for one file are serialized, so no other append misses the filter meanwhile.
         let mut log = lock(&self.logs).remove(&id)?;
         let mut new_bytes = Vec::new();
         let order = if caller.is_alone() {
@@ -127,15 +126,16 @@ impl SharedLogs {
             mut filter,
         } in logs.into_values()
         {
-            let mut rest = Vec::new();
-            if filter.finish(&mut rest).is_err() || filter.take_difference() {
+            let mut last_line = Vec::new();
+            let has_diverged = filter.finish(&mut last_line).is_err();
+            if has_diverged || filter.take_difference() {
                 self.warn_of_different_appends(&location);
             }
-            if !rest.is_empty() {
+            if !last_line.is_empty() {
                 let file = File::options()
                     .append(true)
                     .open(self.root.resolve(&location));
-                let written = file.and_then(|mut file| file.write_all(&rest));
+                let written = file.and_then(|mut file| file.write_all(&last_line));
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;
             }
         }

@@ -62,7 +62,8 @@ impl Recorder {
             drop(state);
 
             // The client of a file server has its own write-behind. A temporary file is usually
-            // deleted before it needs a sync.
+            // deleted before it needs a sync. The path may refer to another object by now, even a
+            // FIFO, so open it without blocking, and check its identity.
             if file_system == Some(FileSystem::Local)
                 && self.needs_sync(file_system)
                 && let Some(location) = location

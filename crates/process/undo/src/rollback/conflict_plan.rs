@@ -182,9 +182,8 @@ impl Planner<'_> {
             size,
         };
 
-        // Check whether the file was an output file in the failed execution, and is one again now.
-        // If the only other text in it is Plurix's own messages, the file is undone, and the
-        // messages are appended again.
+        // Plurix's own messages do not count as another writer's. If they are the only foreign text
+        // in a file that was and still is an output file, undo it and append them again.
         let is_standard_stream = node.sharing.is_output && context.root.output(stat.id).is_some();
         if is_standard_stream && let Some(messages) = file.find_messages() {
             self.plan.messages_to_append.insert(id, messages);

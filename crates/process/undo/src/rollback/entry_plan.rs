@@ -80,10 +80,10 @@ impl Planner<'_> {
         // The rollback, or the program's repeated call, would replace the other process's object.
         let job_needs_name =
             logged.is_changed && (object_at_checkpoint.is_some() || object_of_job.is_some());
-        let is_name_reused = kind == libc::S_IFREG && self.is_endangered_by_repetition(entry);
-        if (job_needs_name || is_name_reused) && !self.is_exempt(entry) {
-            // A name that the job has freed may be a temporary one, which the other process frees
-            // too.
+        let would_be_harmed = kind == libc::S_IFREG && self.would_repeated_call_harm(entry);
+        if (job_needs_name || would_be_harmed) && !self.is_exempt(entry) {
+            // If the job has used the name only temporarily, the other process may soon free it
+            // too. `has_file_in_use` makes the rollback retry for a while.
             self.plan.has_file_in_use |= !job_needs_name;
             self.report_name_conflict(entry, "another file has taken its name");
         } else {
@@ -91,9 +91,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the job's repeated work would harm a file that another process has put at
-    /// `entry`, a name that the job has used and freed again.
-    fn is_endangered_by_repetition(&self, entry: &Place) -> bool {
+    /// Returns whether the restored program would harm another process's file at `entry` when it
+    /// repeats the call that created this name. The name was free the first time, and
+    /// `if_name_taken` is what that call does to an existing file.
+    fn would_repeated_call_harm(&self, entry: &Place) -> bool {
         match self.scan.changes.entry_state_at(entry).if_name_taken {
             IfNameTaken::Fails => false,
             IfNameTaken::Overwrites => true,
@@ -107,8 +108,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports a conflict for each file that another process has supplied after the checkpoint, if
-    /// the job has moved or deleted it and the repeated work would not find it again.
+    /// Checks the non-empty files that another process has supplied after the checkpoint, and that
+    /// the job has then moved or deleted. The restored program expects each where the job first
+    /// found it (`old_name`). Reports a conflict if the file cannot return there safely.
     pub(super) fn plan_consumed_files(&mut self) {
         let scan = self.scan;
         for (&id, found) in &scan.found {
@@ -117,20 +119,25 @@ impl Planner<'_> {
                 continue;
             }
             let Some(entry) = &node.old_name else {
-                // An older file returns to the name, so this one has no place.
+                // The job has found this file at `name`, but the rollback gives that name back to
+                // an older file, which the job had removed from there.
                 if let Some(name) = scan.changes.taken_name(id) {
                     self.report_conflict(name, "another process has replaced it in between");
                 }
                 continue;
             };
             let logged = scan.changes.entry_state_at(entry);
-            if logged.old == Some(id) && self.is_endangered_by_repetition(entry) {
+            // The file can return, but the job had used the same name for a file of its own before
+            // this one arrived, and will do so again.
+            if logged.old == Some(id) && self.would_repeated_call_harm(entry) {
                 let name = scan.entry_location(entry).unwrap_or_default();
                 self.report_conflict(&name, "another file has taken its name");
                 if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {
                     self.plan.forced_rollbacks.insert(id);
                 }
             }
+            // The job has moved the file out of a new directory, which is gone by now. A deleted
+            // file (`is_hidden`, among the backups) is no conflict, and is preserved for the user.
             let has_no_directory = scan.changes[entry.directory].is_new()
                 && !scan.found.contains_key(&entry.directory);
             if has_no_directory
@@ -154,9 +161,8 @@ impl Planner<'_> {
     /// was lost with the job's host, and other processes also write to its directory.
     fn check_presumed_creation(&mut self, entry: &Place, id: NodeId) {
         let node = &self.scan.changes[id];
-        // The scan reconstructs a lost record of a creation with one of these two kinds, and marks
-        // the object `is_unattributed` if its creator is uncertain. That mark can also mean an
-        // uncertain writer, so it does not suffice.
+        // `is_unattributed` means that either the creator or a writer is uncertain. It can be the
+        // creator only if the scan has reconstructed the creation, which yields these two kinds.
         let may_be_reconstructed =
             matches!(node.creation, Some(Creation::Other | Creation::Directory));
         if !(node.is_unattributed && may_be_reconstructed) {
@@ -185,7 +191,6 @@ impl Planner<'_> {
         if self.exempt_paths.is_empty() {
             return;
         }
-        // Keep the directory entries that have an exempt path.
         let scan = self.scan;
         for (id, directory) in scan.changes.iter().filter(|(_, node)| node.is_directory()) {
             let Some(parent) = self.scan.object_location(id) else {

@@ -40,8 +40,8 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     if node.sharing.is_output && is_shared {
         return Verdict::Stay;
     }
-    // Such a file may have shrunk, as by the shell's `>` when the job is resumed. Restoring the
-    // size would pad it with zeros, so it is refilled from the checkpoint later.
+    // The shell's `>` truncates such a file when the job is resumed. Undoing would pad it with
+    // zeros to its old size, so leave it for a later stage to refill from the checkpoint.
     let has_shrunk = old_state.is_some_and(|old| size < old.version.size);
     if node.sharing.is_output && has_shrunk {
         return Verdict::Stay;

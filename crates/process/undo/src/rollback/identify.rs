@@ -140,7 +140,8 @@ impl ExaminedEntry<'_> {
     /// durable yet when the job's host failed.
     fn fits_lost_record(&self, times: [Time; 2]) -> bool {
         let directory = &self.changes[self.entry.directory];
-        // The job skips the wait for the record only if the log already has the name's old state.
+        // The job creates an entry before its record is durable only if the log already tells what
+        // the name referred to: from an earlier change, or from a list of all old names.
         let is_known_to_be_new = directory.is_listed() && self.logged.old.is_none();
         let is_old_state_logged = self.logged.is_changed || is_known_to_be_new;
         let is_in_unlogged_period = |time| self.changes.may_be_unrecorded(directory, time);

@@ -34,6 +34,8 @@ impl Scan {
             && !self.changes.entry_state(node, name).is_changed
             && let Some(parent) = self.changes.location(node)
         {
+            // `Found` gives the object its old name, and `Restoring` marks that entry as changed by
+            // the job, so that the rollback restores it.
             self.infer(Record::Found(victim, kind, Some(parent.child(name))));
             self.infer(Record::Object(directory, Event::Restoring(name.to_owned())));
         }

@@ -136,8 +136,8 @@ impl Files {
         let scratch_space = snapshot.catalog.scratch_space.clone();
         let recorder = Recorder::new(restored_root, host, journal, policy, scratch_space)?;
         let mut files = Self::new(recorder);
-        // The rollback may have moved the job's directory. Set the path that the host knows, so
-        // that `publish_root` notices a difference and reports the new one.
+        // The rollback may have moved the job's directory. `publish_root` reports the present path
+        // to the host only if it differs from `root_path`, so set that to the earlier one.
         files.root_path = old_root_path;
         files.publish_root()?;
         // Hand the updated inventory to `files`, as the basis of the next checkpoint.

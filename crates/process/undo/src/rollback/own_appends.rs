@@ -43,7 +43,6 @@ impl AppendedFile<'_> {
             size,
             ..
         } = *self;
-        // Start with the ranges that the undo log records.
         let mut bytes = node.appended.clone();
         // The job may have failed during its last append. Other processes may have appended first,
         // so search for where its bytes have really landed.
@@ -69,7 +68,7 @@ impl AppendedFile<'_> {
         let is_output = node.sharing.is_output;
         if may_lack_records && is_output {
             // On standard output or standard error, count everything up to the end as the job's.
-            // Other lines follow its unrecorded ones only when the job is started again.
+            // Other processes are not expected to add lines there until the job is resumed.
             bytes.insert(first.start..size);
         }
         // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the job

@@ -125,7 +125,6 @@ impl Scan {
         scan.add_backups(root, catalog, backups)?;
 
         delete_nfs_leftovers(root, snapshot);
-        // Add a record with the new identity of each object that was found as a copy.
         scan.record_copies();
         Ok(scan)
     }
@@ -147,15 +146,15 @@ impl Scan {
         catalog: &Catalog,
         backups: Vec<FoundBackup>,
     ) -> Result<()> {
-        // `note_found` retains the first inode that is found for an object, so the originals come
-        // first. A backup with another inode than that is ignored.
+        // For each object, `note_found` keeps the first inode that it is given, and backups with
+        // another inode are ignored. The originals must therefore come first.
         let (copies, originals): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .partition(|backup| self.is_copy(backup.node, &backup.stat));
         for backup in originals.into_iter().chain(copies) {
             let found = self.note_found(backup.node, backup.stat);
-            let has_retained_inode = found.stat.id == backup.stat.id;
-            if has_retained_inode {
+            let is_first_inode_found = found.stat.id == backup.stat.id;
+            if is_first_inode_found {
                 found.backups.push(backup.location);
             }
             // If this backup is a directory, it may contain the original of a later backup.
@@ -293,7 +292,6 @@ impl Scan {
         // An unexplained ctime may mean that another process has written the object and reset its
         // mtime. For a copy, the copying explains it.
         let is_ctime_explained = found.is_copy || self.changes.explains_status(node, &found.stat);
-        // Compare the size and times with the logged ones.
         match self.changes.author(node, found.stat.version) {
             Author::Job if !is_ctime_explained => Author::Unknown,
             // The object itself was only presumed to be the job's.
@@ -334,8 +332,8 @@ impl Scan {
                 self.note_found(id, stat);
             }
         }
-        // `has_original_inodes` is false if the user has resumed the job in a copy. The inode must
-        // also differ from the logged one, because the log may have been written in that copy.
+        // `has_original_inodes` stays false once the job has been resumed in a copy. The log may
+        // have been written in that copy, so also compare with the logged inode (`is_copy`).
         let working = self.found.get(&NodeId::WORKING);
         self.is_working_directory_copy =
             !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
@@ -377,6 +375,7 @@ impl Scan {
                         stat,
                     });
                 } else if let Some(last_name) = self.changes.location_of_foreign_data(backup.id) {
+                    // A new file is not restored, but this one has another process's data to save.
                     self.deleted_foreign_data.push(DeletedFile {
                         last_name,
                         backup: location,

@@ -156,6 +156,7 @@ impl Recorder {
         if open_flags & O_APPEND != 0 {
             flags |= slot::APPENDS;
         }
+        // This lets `collect_finished_file` record the writes to the previously created file.
         self.state().new_files.push(created.id);
         self.issue_grant(revoked_slot, created, flags, &Coverage::New)
     }
@@ -177,8 +178,8 @@ impl Recorder {
         let _parent_reservation = self.reservations.reserve(parent_id);
         let entry = self.examine_entry(caller, requested)?;
         let Some(entry) = entry.filter(|it| it.occupant.is_none()) else {
-            // No record is needed. Either `examine_entry` has returned `None`, because the entry is
-            // never rolled back or cannot be examined, or the call will fail with `EEXIST`.
+            // No record is needed: the entry is never rolled back, cannot be examined, or exists
+            // already, so that the call fails with `EEXIST`.
             return Ok(Outcome::Proceed);
         };
 

@@ -232,7 +232,6 @@ impl Recorder {
         entry: &ReservedEntry<'a>,
         victim: &Stat,
     ) -> Result<Option<BackupName<'a>>> {
-        // This is `Some` if the victim had a grant.
         let revoked_slot = self.revoke_grant(victim.id)?;
         let state = self.state();
         let changes = &state.changes;
@@ -274,9 +273,11 @@ impl Recorder {
         Ok(Some(entry.backup_name(&self.state().changes, victim)))
     }
 
-    /// Returns the name for a backup of `victim`, a new object at `entry`, if it has data of
-    /// another process. The job may have copied that data, as `gzip` does, and a rollback would
-    /// delete the copy. The job's own data needs no backup, because the job writes it again.
+    /// Decides whether `victim`, an object at `entry` that the job has created in this epoch, needs
+    /// a backup, and returns the backup's name if so.
+    ///
+    /// Only data of another process needs one, because the job writes its own data again. The job
+    /// may have copied the data, as `gzip` does, but a rollback would delete that copy.
     fn prepare_deletion_of_new<'a>(
         &self,
         entry: &ReservedEntry<'a>,
@@ -285,7 +286,8 @@ impl Recorder {
         if !victim.is_file() || victim.is_empty() {
             return None;
         }
-        // `victim` may predate the last fast-path writes, so confirm a difference with a new stat.
+        // A size or time that the job does not explain suggests another writer. `victim` may have
+        // been read before the last fast-path writes, so only a new stat may mark the file's node.
         let is_unexplained = |node: &Node| !node.is_explained_by_job(victim.version);
         let may_have_other_writer = self
             .state()
@@ -295,12 +297,12 @@ impl Recorder {
         if may_have_other_writer && let Some(current) = entry.look_up() {
             self.check_for_other_writers(&current);
         }
-        if !self
+        let has_foreign_data = self
             .state()
             .changes
             .get(victim.id)?
-            .is_new_with_foreign_data()
-        {
+            .is_new_with_foreign_data();
+        if !has_foreign_data {
             return None;
         }
         // A rollback recognizes the backup only by the records of the file and its other writer.

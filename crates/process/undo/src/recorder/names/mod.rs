@@ -241,8 +241,8 @@ impl Recorder {
             return Ok(());
         }
 
-        // A listing helps only while the log is lazy, and only later changes: this one still needs
-        // the sync below, which makes the listing durable too.
+        // Unless the log is lazy, each change is synced even with a listing. This change needs its
+        // sync in any case, because the listing is not durable yet.
         if is_worth_listing && self.journal.is_lazy() {
             self.record_listing(entry)?;
         }

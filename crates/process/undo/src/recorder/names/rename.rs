@@ -133,7 +133,7 @@ impl Recorder {
             None
         };
 
-        // Create the victim's backup, if it needs one, and let the thread make its call.
+        // `Err` is a failure of Plurix before the call. `Ok` has the call's own result.
         let executed = self.execute_with_backup(caller, to, victim_backup);
         let is_renamed = matches!(executed, Ok(result) if to.was_changed(result));
         if !is_renamed {
@@ -144,8 +144,9 @@ impl Recorder {
         self.confirm_rename(from, to, moved, effect);
 
         // If the rename may have moved the job's working directory, store its current path with the
-        // job. That takes a `from` outside that directory, and only such locations are absolute.
-        let may_move_working_directory = changes_other_paths && from.location.path().has_root();
+        // job. Locations inside that directory are relative, and all others are absolute.
+        let is_from_outside = from.location.path().has_root();
+        let may_move_working_directory = changes_other_paths && is_from_outside;
         if may_move_working_directory && let Some(working_directory) = self.root.path() {
             self.host.set_directory(&working_directory)?;
         }
@@ -249,8 +250,8 @@ impl Recorder {
             }
 
             let mut state = self.state();
-            // An epoch that is forfeited, for lack of disk space, is never rolled back.
             let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
+            // An epoch that is forfeited, for lack of disk space, is never rolled back.
             if is_new || state.changes.is_forfeited {
                 continue;
             }

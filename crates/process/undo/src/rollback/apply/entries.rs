@@ -140,9 +140,9 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Preserves the file `id`, which existed at the checkpoint, if `location` is its last link.
-    /// That happens if the job has made this link, and another process has then replaced the file
-    /// under its old name. The scan takes the replacement for a copy, but its contents can differ.
+    /// Preserves the file `id` for the user if `location`, which is about to be deleted, is the
+    /// last link to its inode from the checkpoint. The scan has counted another link, but that may
+    /// be a different file, which another process has put under the old name.
     fn salvage_if_last_link(&mut self, id: NodeId, location: &Location) -> Result<()> {
         let path = self.context.root.resolve(location);
         let logged_inode = self.scan.changes[id].id.unwrap_or_default().inode;
@@ -161,7 +161,7 @@ impl Rollback<'_> {
     fn check_safe_to_delete(&self, id: NodeId, location: &Location) -> Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let Ok(file) = open(&self.context.root.resolve(location), flags) else {
-            // Both checks need a descriptor.
+            // Neither check is possible without a descriptor, so the deletion proceeds.
             return Ok(());
         };
         // This comes first because it also takes a kernel lease, if possible, which keeps new
@@ -202,8 +202,8 @@ impl Rollback<'_> {
             }
         };
 
-        // `store` tries the rollback's own backup directories (`staging`), and creates them as
-        // needed. `?` passes on a failure of the undo log.
+        // `store` calls `move_into` with the rollback's own backup directories (`staging`), which
+        // it creates as needed. Its outer error is the undo log's, and its inner one the move's.
         let move_result = self
             .staging
             .store(root, journal, location, device, move_into)?;

@@ -189,14 +189,16 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Returns the name for a copy of the object `id`, which is now at `location`: its path at the
-    /// checkpoint, or else the visible name under which the job has found it.
+    /// Returns the name under which the object `id` is preserved for the user: its path at the
+    /// checkpoint, or else its present `location`. If that is in a backup directory (`is_hidden`),
+    /// the name under which the job has found the object is more recognizable.
     fn name_for_copy(&self, id: NodeId, location: Location) -> Location {
         let changes = &self.scan.changes;
         match (changes.old_location(id), &changes[id].old_name) {
             (Some(old_location), _) => old_location,
-            // The job has created the object's directory, and may have deleted it again.
+            // Only the file name is known, because the directory had no path at the checkpoint.
             (None, Some(entry)) if location.is_hidden() => Location::default().child(&entry.name),
+            // `taken_name` is the path from which the job has removed another process's file.
             (None, None) if location.is_hidden() => {
                 changes.taken_name(id).cloned().unwrap_or(location)
             }
@@ -267,7 +269,7 @@ impl Rollback<'_> {
     /// attempt therefore does not mistake these changes for those of another process.
     fn log_objects_to_restore(&self) -> Result<BTreeSet<NodeId>> {
         let journal = self.context.journal;
-        // Take the log's lease. It is not lazy: no change may precede the sync of its record.
+        // A lazy lease would let changes precede the sync of their records, so take a normal one.
         let lazy_since = None;
         journal.renew_lease(lazy_since);
 
@@ -301,8 +303,8 @@ impl Rollback<'_> {
             return false;
         }
         if is_changed_by_other && !is_data_preserved {
-            // Only other objects, such as a directory with another process's entries, get here. For
-            // a regular file, the plan must have kept the contents or preserved the data.
+            // A directory gets here if another process has changed its entries. A regular file
+            // cannot, because the plan either keeps its contents or preserves the data.
             let is_file = self.scan.found[&id].stat.is_file();
             assert!(!is_file, "invariant 3: the plan discards foreign data");
             return false;
@@ -496,7 +498,6 @@ impl Rollback<'_> {
             unsynced.add(&root.resolve(&location));
         }
 
-        // Show a single warning for all failures.
         if let (Some(files), Some(error)) = (name_first(&failed_files), first_error) {
             host.warn(format!(
                 "cannot restore the owner or the attributes of {files}: {error}"
