@@ -132,20 +132,69 @@ pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     let mut file = open(&procfs::path_of(&output.file), OFlags::RDWR)?;
     let mut present = Vec::new();
     file.read_to_end(&mut present)?;
-    // The file has a possibly empty prefix of the former contents, and then new lines. Find the end
-    // of that prefix. A new line may begin like the old one, so round down to a line start.
-    let pairs = former.iter().zip(&present);
-    let mut intact_length = pairs.take_while(|(old, new)| old == new).count();
-    if intact_length < present.len() {
-        let last_line_end = memchr::memrchr(b'\n', &present[..intact_length]);
-        intact_length = last_line_end.map_or(0, |index| index + 1);
-    }
-    // Copy the new lines to their final place and sync them before overwriting the originals, so
-    // that a crash cannot lose them.
-    file.write_all_at(&present[intact_length..], former.len() as u64)?;
+    // The new lines must be durable in their final place before the originals are overwritten.
+    file.write_all_at(new_lines(former, &present), former.len() as u64)?;
     file.sync_data()?;
+    let intact_length = common_prefix_length(former, &present);
     file.write_all_at(&former[intact_length..], intact_length as u64)?;
     file.sync_data()?;
     // The job's next write must follow all of this.
     (&output.file).seek(SeekFrom::End(0)).map(drop)
+}
+
+/// Returns the part of the `present` contents of a truncated file that must follow its `former`
+/// contents.
+fn new_lines<'a>(former: &[u8], present: &'a [u8]) -> &'a [u8] {
+    let intact_length = common_prefix_length(former, present);
+    if intact_length == present.len() {
+        return &[];
+    }
+    // An interrupted `refill` leaves remains of the new lines, a hole, and then their copy.
+    if let Some((gap, copy)) =
+        present[intact_length..].split_at_checked(former.len() - intact_length)
+        && gap.last() == Some(&0)
+    {
+        let hole_start = gap
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .map_or(0, |index| index + 1);
+        if memchr::memmem::find(copy, &gap[..hole_start]).is_some() {
+            return copy;
+        }
+    }
+    // A new line may begin like the old one, so round down to the start of a line.
+    let last_line_end = memchr::memrchr(b'\n', &present[..intact_length]);
+    &present[last_line_end.map_or(0, |index| index + 1)..]
+}
+
+fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {
+    one.iter()
+        .zip(other)
+        .take_while(|(left, right)| left == right)
+        .count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refill_continues_after_an_interruption_at_any_byte() {
+        let (former, new) = (b"step 1\nstep 2\nstep 3\n", b"started\n");
+        let mut states = vec![new.to_vec()];
+        let mut interrupted = new.to_vec();
+        interrupted.resize(former.len(), 0);
+        interrupted.extend(new);
+        for written in 0..=former.len() {
+            interrupted[..written].copy_from_slice(&former[..written]);
+            states.push(interrupted.clone());
+        }
+        for state in states {
+            let output = Output::new(tempfile::tempfile().unwrap()).unwrap();
+            output.file.write_all_at(&state, 0).unwrap();
+            refill(&output, former).unwrap();
+            let result = std::fs::read(procfs::path_of(&output.file)).unwrap();
+            assert_eq!(result, [&former[..], new].concat(), "{state:?}");
+        }
+    }
 }

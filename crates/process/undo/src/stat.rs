@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{
     self, AtFlags, CWD, StatxFlags, StatxTimestamp, Timespec, Timestamps, XattrFlags,
@@ -37,6 +37,16 @@ pub(crate) struct Version {
 }
 
 impl Version {
+    /// Returns `modified` as the standard library represents it.
+    pub(crate) fn modification_time(self) -> SystemTime {
+        let distance = Duration::from_nanos(self.modified.unsigned_abs());
+        if self.modified < 0 {
+            UNIX_EPOCH - distance
+        } else {
+            UNIX_EPOCH + distance
+        }
+    }
+
     pub(crate) fn with_size(self, size: u64) -> Self {
         Self { size, ..self }
     }

@@ -140,10 +140,15 @@ impl BackupDirectory {
         self.path("".as_ref())
     }
 
-    /// Accounts for an object that has been moved or linked here.
-    pub(crate) fn account_for(&self, stat: &Stat) {
+    /// Accounts for the blocks and the inode of a backup.
+    pub(crate) fn account_for_space(&self, stat: &Stat) {
         self.bytes.fetch_add(stat.allocated_bytes, Relaxed);
         self.count.fetch_add(1, Relaxed);
+    }
+
+    /// Accounts for an object that has been moved or linked here.
+    pub(crate) fn account_for(&self, stat: &Stat) {
+        self.account_for_space(stat);
         *lock(&self.links)
             .entry((stat.id.device, stat.id.inode))
             .or_default() += 1;

@@ -13,7 +13,6 @@
 //! one host, as in `/tmp`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 
@@ -236,7 +235,7 @@ impl Recovery {
             && status.kind() == libc::S_IFREG
         {
             status.size = old.version.size;
-            status.modified = Some(UNIX_EPOCH + Duration::from_nanos(old.version.modified as u64));
+            status.modified = Some(old.version.modification_time());
         }
         Some(Present {
             location,

@@ -181,15 +181,15 @@ impl Recorder {
     ) -> Result<Outcome> {
         let mut target = self.prepare_target(caller, file)?;
         let old_size = target.stat.version.size;
-        if size < old_size {
-            // After a rollback, `shared_logs` drops the appends that this file already has. The
-            // truncation may remove those bytes, so all further appends must be written.
-            self.shared_logs.forget(target.stat.id);
-        }
 
         // These bytes are cut off, or added as zeros.
         let replaced = size.min(old_size)..size.max(old_size);
         let outcome = self.replace_range(caller, &mut target, replaced, size)?;
+        if target.stat.version.size < old_size {
+            // After a rollback, `shared_logs` drops the appends that this file already has. The
+            // truncation may have removed those bytes, so all further appends must be written.
+            self.shared_logs.forget(target.stat.id);
+        }
 
         // Grant writes that extend the file from its new end, as after `open` with `O_TRUNC`.
         self.try_grant_writes(target, Pattern::Extend, size)?;

@@ -416,7 +416,9 @@ impl Recorder {
     /// Updates what outlasts the epoch after `victim` has lost `entry`.
     pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
-        self.shared_logs.forget(victim.id);
+        if victim.links <= 1 {
+            self.shared_logs.forget(victim.id);
+        }
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &entry.location, victim);

@@ -286,14 +286,16 @@ fn copy_or_link(
     directory: &BackupDirectory,
 ) -> io::Result<()> {
     let backup_name = BackupName::without_origin(stat.id).encode();
-    directory.account_for(stat);
     // Prefer a copy, because programs such as `gzip` reject a file with several hard links. A file
     // that has several already must keep sharing its inode with them.
     if stat.links > 1 && !stat.is_directory() {
-        fs::hard_link(path, directory.path(&backup_name))
+        fs::hard_link(path, directory.path(&backup_name))?;
+        directory.account_for(stat);
     } else {
-        duplicate(file, &directory.path(&backup_name))
+        duplicate(file, &directory.path(&backup_name))?;
+        directory.account_for_space(stat);
     }
+    Ok(())
 }
 
 #[cfg(test)]
