@@ -5,11 +5,13 @@ use rustix::process::{getppid, setpriority_process};
 use crate::distributed::check_host;
 use crate::enter_namespaces;
 use crate::error::{Error, Result};
-use crate::memory::has_soft_dirty_bits;
+use crate::memory::{has_soft_dirty_bits, tracking_userfault};
 use crate::sys::Pid;
 use crate::sys::abi::BpfInstruction;
 use crate::sys::namespaces::is_isolated;
-use crate::tracer::{Events, FIRST_PID, HAS_KCMP, HAS_PIDFD_GETFD, Tracee, install_filter};
+use crate::tracer::{
+    Events, FIRST_PID, HAS_KCMP, HAS_PIDFD_GETFD, Tracee, install_filter, start_idle,
+};
 
 const PID: Pid = FIRST_PID as Pid;
 const NO_NAMESPACES: &str = "a restored program's ids are translated, which slows some system calls, and \
@@ -71,7 +73,7 @@ pub fn probe_host() -> Vec<Probe> {
     // It requests the id `PID`, and gets no descriptors.
     let events = &mut Events::default();
     let no_clock_shifts = [0; 2];
-    match events.start_idle(PID, Vec::new(), no_clock_shifts) {
+    match start_idle(events, PID, Vec::new(), no_clock_shifts) {
         Ok(Tracee { pid, .. }) => {
             let descriptor_calls = require(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
             probes.extend([
@@ -99,7 +101,7 @@ fn require(is_present: bool, problem: &str) -> Result<()> {
 
 /// Checks that the kernel can report which pages the stopped process `pid` writes.
 fn try_tracking(events: &mut Events, pid: Pid) -> Result<()> {
-    if events.write_tracking(pid)?.is_some() || has_soft_dirty_bits(pid) {
+    if tracking_userfault(events, pid)?.is_some() || has_soft_dirty_bits(pid) {
         return Ok(());
     }
     let text = "every checkpoint reads all of the program's memory; use a kernel with \

@@ -34,7 +34,8 @@ use crate::arch::{ADDRESS_END, TABLE_BYTES};
 use crate::distributed::Unloaded;
 use crate::error::{Context as _, Result};
 use crate::memory::{
-    self, Loader, ObjectId, PageIndex, PageSource, Shifted, relative_to, shift, whole_pages,
+    self, Loader, ObjectId, PageIndex, PageSource, Shifted, create_userfault, relative_to, shift,
+    whole_pages,
 };
 use crate::sys::ipc::Attachment;
 use crate::tracer::translation::restored as restored_id;
@@ -434,7 +435,7 @@ impl<'a> MemoryRestorer<'a> {
 
         let no_features = 0;
         if is_worth_lazy_loading
-            && let Some(userfault) = process.events.userfault(process.pid, no_features)?
+            && let Some(userfault) = create_userfault(process.events, process.pid, no_features)?
             && let Ok(mut loader) = Loader::new(userfault, base, lazy_mappings.clone(), &pages)
         {
             // Some pages cannot wait, because the restore or the kernel accesses them.

@@ -18,7 +18,7 @@ use crate::sys::ptrace::Queue;
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
 use crate::sys::{Pid, namespaces};
 use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
-use crate::tracer::{Batch, Target, Tracee};
+use crate::tracer::{Batch, Target, Tracee, fork_with_id};
 
 /// The header of `capset(2)` for the calling thread.
 const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
@@ -50,7 +50,10 @@ impl Threads {
             CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
         for Thread { tid, .. } in &self.0[1..] {
             let wanted = ids.visible(*tid);
-            on_restored(*tid, process.events.create(process.pid, flags, wanted)?);
+            on_restored(
+                *tid,
+                fork_with_id(process.events, process.pid, flags, wanted)?,
+            );
         }
         Ok(())
     }

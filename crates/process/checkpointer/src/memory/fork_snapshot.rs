@@ -73,7 +73,7 @@ impl Snapshot {
         }
 
         // The usual cause of a failure is a limit on the number of processes.
-        let Ok(pid) = tree.events.fork_detached(space.pid, helper_flags) else {
+        let Ok(pid) = fork_detached(&mut tree.events, space.pid, helper_flags) else {
             return;
         };
         match Fork::new(&mut tree.events, pid, base, space) {
@@ -83,7 +83,7 @@ impl Snapshot {
                 self.forks.push(fork);
                 extend_shifted(&mut self.pages, pages, base);
             }
-            Err(_) => tree.events.kill_and_wait(pid),
+            Err(_) => kill_and_wait(&mut tree.events, pid),
         }
     }
 
@@ -184,7 +184,7 @@ impl SnapshotForks {
 
     fn kill_all(&mut self, events: &mut Events) {
         for pid in std::mem::take(&mut self.0) {
-            events.kill_and_wait(pid);
+            kill_and_wait(events, pid);
         }
     }
 
@@ -237,56 +237,54 @@ fn unmap(events: &mut Events, pid: Pid, ranges: impl Iterator<Item = Range<u64>>
     events.run(Tracee::main(pid), &mut batch)
 }
 
-impl Events {
-    /// Creates a stopped copy-on-write fork of the stopped process `pid`, and returns its id.
-    ///
-    /// This is a double fork, so that the program never sees a new child: the process clones a
-    /// helper, with the additional `helper_flags`, and the helper forks and is killed. All steps
-    /// are system calls that the companion injects.
-    fn fork_detached(&mut self, pid: Pid, helper_flags: c_int) -> Result<Pid> {
-        // The helper shares the process's memory and descriptors, so that nothing is copied for it.
-        // With `CLONE_VM`, neither it nor its fork inherits the registration for restartable
-        // sequences (rseq), through which the kernel would write to the fork's memory.
-        let flags = CLONE_VM | CLONE_FILES | helper_flags;
-        let helper = self.spawn_stopped(pid, flags)?;
+/// Creates a stopped copy-on-write fork of the stopped process `pid`, and returns its id.
+///
+/// This is a double fork, so that the program never sees a new child: the process clones a
+/// helper, with the additional `helper_flags`, and the helper forks and is killed. All steps
+/// are system calls that the companion injects.
+fn fork_detached(events: &mut Events, pid: Pid, helper_flags: c_int) -> Result<Pid> {
+    // The helper shares the process's memory and descriptors, so that nothing is copied for it.
+    // With `CLONE_VM`, neither it nor its fork inherits the registration for restartable
+    // sequences (rseq), through which the kernel would write to the fork's memory.
+    let flags = CLONE_VM | CLONE_FILES | helper_flags;
+    let helper = spawn_stopped(events, pid, flags)?;
 
-        // The helper drops what the fork must not inherit: descriptors, session and directory.
-        let mut batch = Batch::default();
-        let name = batch.put(b"plurix-snapshot\0");
-        let root = batch.put(b"/\0");
-        let all_descriptors = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
-        batch.call(ACTION, SYS_close_range, &all_descriptors);
-        batch.call(ACTION, SYS_setsid, &[]);
-        batch.call(ACTION, SYS_chdir, &[root]);
-        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
-        let detached = self.run(Tracee::main(helper), &mut batch);
-        // Without any flags, the clone is a plain fork. An error is returned after the cleanup.
-        let fork = detached.and_then(|()| self.spawn_stopped(helper, 0));
+    // The helper drops what the fork must not inherit: descriptors, session and directory.
+    let mut batch = Batch::default();
+    let name = batch.put(b"plurix-snapshot\0");
+    let root = batch.put(b"/\0");
+    let all_descriptors = [0, c_uint::MAX.into(), CLOSE_RANGE_UNSHARE.into()];
+    batch.call(ACTION, SYS_close_range, &all_descriptors);
+    batch.call(ACTION, SYS_setsid, &[]);
+    batch.call(ACTION, SYS_chdir, &[root]);
+    batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+    let detached = events.run(Tracee::main(helper), &mut batch);
+    // Without any flags, the clone is a plain fork. An error is returned after the cleanup.
+    let fork = detached.and_then(|()| spawn_stopped(events, helper, 0));
 
-        // Killing the helper orphans the fork, which the companion adopts. Process `pid` must then
-        // reap the helper, so that no zombie remains. With `CLONE_PARENT`, the helper was not its
-        // child, and the `wait4` fails harmlessly.
-        self.kill_and_wait(helper);
-        let mut batch = Batch::default();
-        batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
-        // This fails if the process was killed meanwhile, which `ProcessTree::check_paused`
-        // reports.
-        let _ = self.run(Tracee::main(pid), &mut batch);
-        fork
-    }
+    // Killing the helper orphans the fork, which the companion adopts. Process `pid` must then
+    // reap the helper, so that no zombie remains. With `CLONE_PARENT`, the helper was not its
+    // child, and the `wait4` fails harmlessly.
+    kill_and_wait(events, helper);
+    let mut batch = Batch::default();
+    batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
+    // This fails if the process was killed meanwhile, which `ProcessTree::check_paused`
+    // reports.
+    let _ = events.run(Tracee::main(pid), &mut batch);
+    fork
+}
 
-    /// Makes process `pid` call `clone(2)`. Returns the stopped child, which has no exit signal.
-    fn spawn_stopped(&mut self, pid: Pid, flags: c_int) -> Result<Pid> {
-        let mut batch = Batch::default();
-        let call = batch.call(ACTION, SYS_clone, &[flags as u64]);
-        self.run(Tracee::main(pid), &mut batch)?;
-        let child = batch.result(call).context(ACTION)? as Pid;
-        self.wait_for(child).map(|_| child)
-    }
+/// Makes process `pid` call `clone(2)`. Returns the stopped child, which has no exit signal.
+fn spawn_stopped(events: &mut Events, pid: Pid, flags: c_int) -> Result<Pid> {
+    let mut batch = Batch::default();
+    let call = batch.call(ACTION, SYS_clone, &[flags as u64]);
+    events.run(Tracee::main(pid), &mut batch)?;
+    let child = batch.result(call).context(ACTION)? as Pid;
+    events.wait_for(child).map(|_| child)
+}
 
-    fn kill_and_wait(&mut self, pid: Pid) {
-        // The process may have been killed already. Its exit is then among the deferred events.
-        let _ = sys::kill(pid, SIGKILL);
-        let _ = self.wait_for_exit(pid);
-    }
+fn kill_and_wait(events: &mut Events, pid: Pid) {
+    // The process may have been killed already. Its exit is then among the deferred events.
+    let _ = sys::kill(pid, SIGKILL);
+    let _ = events.wait_for_exit(pid);
 }

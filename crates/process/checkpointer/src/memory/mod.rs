@@ -62,6 +62,7 @@ pub(crate) use mapped_objects::{CodeFiles, ObjectId};
 pub(crate) use plurix_undo::Epoch;
 pub(crate) use proc_pages::has_soft_dirty_bits;
 pub use tracker::Tracker;
+pub(crate) use write_tracking::tracking_userfault;
 
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
@@ -244,30 +245,32 @@ impl PageSource for Shifted<'_> {
     }
 }
 
-impl Events {
-    /// Creates a userfaultfd for the memory of the stopped process `pid`, with `features` enabled.
-    /// Returns `None` if the system forbids userfaultfd, or lacks the features.
-    pub(crate) fn userfault(&mut self, pid: Pid, features: u32) -> Result<Option<Userfault>> {
-        // A userfaultfd controls the memory of its creator, so inject the call into the process.
-        let main = Tracee::main(pid);
-        let mut batch = Batch::default();
-        let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
-        self.run(main, &mut batch)?;
-        let Ok(fd_in_process) = batch.result(call) else {
-            return Ok(None);
-        };
+/// Creates a userfaultfd for the memory of the stopped process `pid`, with `features` enabled.
+/// Returns `None` if the system forbids userfaultfd, or lacks the features.
+pub(crate) fn create_userfault(
+    events: &mut Events,
+    pid: Pid,
+    features: u32,
+) -> Result<Option<Userfault>> {
+    // A userfaultfd controls the memory of its creator, so inject the call into the process.
+    let main = Tracee::main(pid);
+    let mut batch = Batch::default();
+    let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
+    events.run(main, &mut batch)?;
+    let Ok(fd_in_process) = batch.result(call) else {
+        return Ok(None);
+    };
 
-        // Take a duplicate, and close the original so that the program never sees it. A failure to
-        // duplicate is reported only afterwards, so that the original is closed in any case.
-        let duplicate = main.descriptor(fd_in_process as i32);
-        let mut batch = Batch::default();
-        batch.try_call(libc::SYS_close, &[fd_in_process]);
-        self.run(main, &mut batch)?;
-        let file = duplicate.context("take a userfaultfd")?;
+    // Take a duplicate, and close the original so that the program never sees it. A failure to
+    // duplicate is reported only afterwards, so that the original is closed in any case.
+    let duplicate = main.descriptor(fd_in_process as i32);
+    let mut batch = Batch::default();
+    batch.try_call(libc::SYS_close, &[fd_in_process]);
+    events.run(main, &mut batch)?;
+    let file = duplicate.context("take a userfaultfd")?;
 
-        // `sys::userfault` makes the `UFFDIO_API` call, which fails if a feature is missing.
-        Ok(sys::userfault(pid, file, features).ok())
-    }
+    // `sys::userfault` makes the `UFFDIO_API` call, which fails if a feature is missing.
+    Ok(sys::userfault(pid, file, features).ok())
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use procfs_core::process::MemoryPageFlags as Page;
 use super::proc_pages::{
     ENTRY_BYTES, has_soft_dirty_bits, is_private, may_be_written, read_proc_mem,
 };
-use super::{JobState, PAGE_BYTES, SPACE_BYTES};
+use super::{JobState, PAGE_BYTES, SPACE_BYTES, create_userfault};
 use crate::RangeSet;
 use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
@@ -94,17 +94,19 @@ struct TrackedMapping {
     is_tracked: bool,
 }
 
-impl Events {
-    /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
-    pub(crate) fn write_tracking(&mut self, pid: Pid) -> Result<Option<Userfault>> {
-        let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
-        // Probe for the `PAGEMAP_SCAN` ioctl (Linux 6.7), through which the writes are collected.
-        let has_scan = pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
-        if !has_scan {
-            return Ok(None);
-        }
-        self.userfault(pid, UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED)
+/// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
+pub(crate) fn tracking_userfault(events: &mut Events, pid: Pid) -> Result<Option<Userfault>> {
+    let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
+    // Probe for the `PAGEMAP_SCAN` ioctl (Linux 6.7), through which the writes are collected.
+    let has_scan = pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
+    if !has_scan {
+        return Ok(None);
     }
+    create_userfault(
+        events,
+        pid,
+        UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED,
+    )
 }
 
 impl Space {
@@ -112,7 +114,7 @@ impl Space {
     /// supports that, and soft-dirty bits otherwise. The mappings are added later, by `register`.
     pub(super) fn new(process: &mut Target<'_>) -> Result<Self> {
         let open = |name| File::open(format!("/proc/{}/{name}", process.pid)).context("open /proc");
-        let userfault = process.events.write_tracking(process.pid)?;
+        let userfault = tracking_userfault(process.events, process.pid)?;
         Ok(Self {
             pid: process.pid,
             id: process.state.space,

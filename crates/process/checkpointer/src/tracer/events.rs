@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::SPIN;
 use super::fast_path::{self, FastPath};
 use super::polling::Polling;
+use super::{Host, SPIN, Tasks};
 use crate::error::{Context as _, Error, Result};
 use crate::files::MappedDescriptions;
 use crate::procfs;
@@ -208,5 +208,18 @@ impl Events {
         // `check_and_treat`, which converts the results of a restored job in its place.
         self.completed_result = Some(result);
         Ok(result)
+    }
+
+    /// Returns the time until [`drain_output`](Self::drain_output) is due.
+    pub(super) fn output_delay(&self) -> Option<Duration> {
+        self.fast_path.as_ref()?.output.delay()
+    }
+
+    /// Passes the buffered output to `host`.
+    pub(super) fn drain_output(&mut self, host: &mut dyn Host, tasks: &Tasks) -> Result<()> {
+        match &mut self.fast_path {
+            Some(fast_path) => fast_path.output.drain(host, tasks.writers()),
+            None => Ok(()),
+        }
     }
 }

@@ -10,33 +10,36 @@ use crate::sys::{Pid, namespaces};
 
 const ACTION: &str = "create a process or thread within 'ulimit -u' and kernel.pid_max";
 
-impl Events {
-    /// Creates a thread or process for a restore, by making the stopped process `creator` call
-    /// `clone(2)` with `flags`. Returns the id of the stopped child, which is `wanted` if this host
-    /// permits choosing it.
-    pub(crate) fn create(&mut self, creator: Pid, flags: i32, wanted: Pid) -> Result<Pid> {
-        let creator = Tracee::main(creator);
-        // In the job's own PID namespace, `clone3` can request the id directly.
-        let mut batch = clone_with_id(flags, wanted);
-        let has_cloned = namespaces::is_isolated() && self.run(creator, &mut batch).is_ok();
-        if !has_cloned {
-            // Fall back to a plain `clone`. The kernel assigns the id after `ns_last_pid`, which
-            // `set_last_pid` sets only in the job's own PID namespace.
-            batch = Batch::default();
-            batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
-            namespaces::set_last_pid(wanted - 1).context(ACTION)?;
-            self.run(creator, &mut batch)?;
-            // Rewind the counter, so that new threads of the tracer get low ids, and not the
-            // following ones that the restore may still need.
-            namespaces::set_last_pid(1).context(ACTION)?;
-        }
-
-        // Either batch has only one call, whose result is the child's id.
-        let child = batch.result(0).context(ACTION)? as Pid;
-        // The child is traced from its start. Wait for its first ptrace stop.
-        self.wait_for(child)?;
-        Ok(child)
+/// Creates a thread or process for a restore, by making the stopped process `creator` call
+/// `clone(2)` with `flags`. Returns the id of the stopped child, which is `wanted` if this host
+/// permits choosing it.
+pub(crate) fn fork_with_id(
+    events: &mut Events,
+    creator: Pid,
+    flags: i32,
+    wanted: Pid,
+) -> Result<Pid> {
+    let creator = Tracee::main(creator);
+    // In the job's own PID namespace, `clone3` can request the id directly.
+    let mut batch = clone_with_id(flags, wanted);
+    let has_cloned = namespaces::is_isolated() && events.run(creator, &mut batch).is_ok();
+    if !has_cloned {
+        // Fall back to a plain `clone`. The kernel assigns the id after `ns_last_pid`, which
+        // `set_last_pid` sets only in the job's own PID namespace.
+        batch = Batch::default();
+        batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
+        namespaces::set_last_pid(wanted - 1).context(ACTION)?;
+        events.run(creator, &mut batch)?;
+        // Rewind the counter, so that new threads of the tracer get low ids, and not the
+        // following ones that the restore may still need.
+        namespaces::set_last_pid(1).context(ACTION)?;
     }
+
+    // Either batch has only one call, whose result is the child's id.
+    let child = batch.result(0).context(ACTION)? as Pid;
+    // The child is traced from its start. Wait for its first ptrace stop.
+    events.wait_for(child)?;
+    Ok(child)
 }
 
 /// Returns a batch of system calls for a traced process. Its only call is a `clone3(2)` that

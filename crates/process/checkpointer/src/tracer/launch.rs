@@ -306,45 +306,43 @@ pub(crate) fn install_filter(
     events.run(Tracee::main(pid), &mut batch)
 }
 
-impl Events {
-    /// Creates a stopped process that only makes system calls for the companion. It has the id
-    /// `pid` if this host permits that. It serves to test this host, or to hold the threads that
-    /// another host sends here.
-    ///
-    /// The process gets each of `descriptors` under the given number. Its monotonic clock and boot
-    /// clock are shifted by `clock_shifts` nanoseconds.
-    pub(crate) fn start_idle(
-        &mut self,
-        pid: Pid,
-        descriptors: Vec<(i32, OwnedFd)>,
-        clock_shifts: [i64; 2],
-    ) -> Result<Tracee> {
-        const ACTION: &str = "start a traced process";
-        let root = File::open("/").context(ACTION)?;
-        let spawn = Spawn {
-            pid,
-            // Any executable will do, because none of its instructions is executed.
-            path: c"/proc/self/exe".to_owned(),
-            arguments: vec![c"plurix-threads".to_owned()],
-            environment: Vec::new(),
-            descriptors,
-            directory: root.as_fd(),
-            umask: 0,
-            grants_capability: false,
-            starts_session: false,
-            has_fixed_layout: sys::can_fix_layout(),
-        };
-        let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
-        // Let the child continue to its `execve`, and leave it stopped there.
-        drop(start_pipe);
-        // `next` waits for the next ptrace event, and returns its thread and its kind of stop.
-        while self.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
-            ptrace::resume(pid, 0).context(ACTION)?;
-        }
-        let main = Tracee::main(pid);
-        self.install_stub(main)?;
-        Ok(main)
+/// Creates a stopped process that only makes system calls for the companion. It has the id
+/// `pid` if this host permits that. It serves to test this host, or to hold the threads that
+/// another host sends here.
+///
+/// The process gets each of `descriptors` under the given number. Its monotonic clock and boot
+/// clock are shifted by `clock_shifts` nanoseconds.
+pub(crate) fn start_idle(
+    events: &mut Events,
+    pid: Pid,
+    descriptors: Vec<(i32, OwnedFd)>,
+    clock_shifts: [i64; 2],
+) -> Result<Tracee> {
+    const ACTION: &str = "start a traced process";
+    let root = File::open("/").context(ACTION)?;
+    let spawn = Spawn {
+        pid,
+        // Any executable will do, because none of its instructions is executed.
+        path: c"/proc/self/exe".to_owned(),
+        arguments: vec![c"plurix-threads".to_owned()],
+        environment: Vec::new(),
+        descriptors,
+        directory: root.as_fd(),
+        umask: 0,
+        grants_capability: false,
+        starts_session: false,
+        has_fixed_layout: sys::can_fix_layout(),
+    };
+    let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
+    // Let the child continue to its `execve`, and leave it stopped there.
+    drop(start_pipe);
+    // `next` waits for the next ptrace event, and returns its thread and its kind of stop.
+    while events.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
+        ptrace::resume(pid, 0).context(ACTION)?;
     }
+    let main = Tracee::main(pid);
+    events.install_stub(main)?;
+    Ok(main)
 }
 
 /// Creates the traced child that will execute the program. Returns its id, and a pipe that the

@@ -29,9 +29,10 @@ use crate::distributed::layout::{Layout, Region};
 use crate::distributed::openmp;
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
+use crate::memory::create_userfault;
 use crate::sys::ptrace::Stop;
 use crate::sys::{self, Pid};
-use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
+use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee, start_idle};
 use crate::{PAGE_BYTES, procfs};
 
 /// Missing and write-protected shared memory (Linux 5.19), with the details of each fault.
@@ -111,7 +112,7 @@ impl Shadow {
             MEMORY_DESCRIPTOR,
             memory.try_clone().context(ACTION)?.into(),
         )];
-        let main = events.start_idle(PID, descriptors, clock_shifts)?;
+        let main = start_idle(events, PID, descriptors, clock_shifts)?;
         Self::prepare(events, main, memory).inspect_err(|_| Self::kill_and_reap(events))
     }
 
@@ -139,7 +140,7 @@ impl Shadow {
         events.run(main, &mut batch)?;
 
         // `None` means that this host provides no userfaultfd with these features.
-        let userfault = events.userfault(PID, FEATURES)?.ok_or_else(|| {
+        let userfault = create_userfault(events, PID, FEATURES)?.ok_or_else(|| {
             let text = "running threads on several stations requires Linux 5.19 or later, and a \
                         container that allows userfaultfd";
             Error::Incompatible(text.to_owned())

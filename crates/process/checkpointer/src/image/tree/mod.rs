@@ -1,7 +1,7 @@
 //! The ids and relations of a job's processes, and those that are stopped or have exited.
 //!
 //! A capture makes a [`plan`] of the calls that construct the tree, and a restore executes it.
-//! [`Events::create`] gives each new process its former id.
+//! [`fork_with_id()`] gives each new process its former id.
 //!
 //! The *companion* is the process that runs this code, traces the job and adopts its orphans. A
 //! `Batch` is a list of system calls that it makes a stopped process run. A *helper* is a temporary
@@ -26,7 +26,7 @@ use crate::sys::abi::{SignalInfo, Time};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
 use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
-use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee};
+use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee, fork_with_id};
 use plan::{Action, INIT, Member};
 
 const NAMESPACES: [&str; 6] = ["user", "ipc", "pid", "mnt", "net", "uts"];
@@ -283,7 +283,7 @@ impl Hierarchy {
                     .get(&saved_child)
                     .map_or(SIGCHLD, |it| it.exit_signal);
                 let wanted_id = ids.visible(saved_child);
-                let new_child = events.create(pid, signal, wanted_id)?;
+                let new_child = fork_with_id(events, pid, signal, wanted_id)?;
                 on_restored(saved_child, new_child);
                 Ok(())
             }

@@ -20,7 +20,7 @@ use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
-use crate::tracer::{Events, Host, Tasks, Writers};
+use crate::tracer::{Host, Writers};
 
 /// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
@@ -91,7 +91,7 @@ impl OutputBuffer {
     }
 
     /// Returns the time until [`drain`](Self::drain) is due.
-    fn delay(&self) -> Option<Duration> {
+    pub(in crate::tracer) fn delay(&self) -> Option<Duration> {
         Some(self.deadline?.saturating_duration_since(Instant::now()))
     }
 
@@ -100,7 +100,7 @@ impl OutputBuffer {
     ///
     /// An open buffer needs periodic drains, so it stays open past its deadline only while much
     /// output arrives. It is also closed if the host is congested, so that the writers must wait.
-    fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
+    pub(in crate::tracer) fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
         let is_past_deadline = self.delay() == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
         if !is_past_deadline && is_empty() {
@@ -191,24 +191,5 @@ impl OutputBuffer {
         self.words.read(record_start, header.as_mut_bytes());
         let [stream, length] = header.map(|it| it as usize);
         (stream <= 1 && bytes_start + length <= end).then_some((stream, length))
-    }
-}
-
-impl Events {
-    /// Returns the time until [`drain_output`](Self::drain_output) is due.
-    pub(in crate::tracer) fn output_delay(&self) -> Option<Duration> {
-        self.fast_path.as_ref()?.output.delay()
-    }
-
-    /// Passes the buffered output to `host`.
-    pub(in crate::tracer) fn drain_output(
-        &mut self,
-        host: &mut dyn Host,
-        tasks: &Tasks,
-    ) -> Result<()> {
-        match &mut self.fast_path {
-            Some(fast_path) => fast_path.output.drain(host, tasks.writers()),
-            None => Ok(()),
-        }
     }
 }
