@@ -172,9 +172,8 @@ impl RemotePages {
         let mut pending_shards = self.node_count;
         let mut sent_bytes = 0;
         while pending_shards > 0 {
-            let (reports, is_any_node_uploading) =
-                tracer.call(|tree, host| tree.read_upload_reports(host))?;
-            for report in reports {
+            let progress = tracer.call(|tree, host| tree.read_upload_reports(host))?;
+            for report in progress.reports {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
                     Report::Progress(page_count) => writer.store.add_uploaded(page_count),
                     Report::Stored(changed, digests) => {
@@ -186,7 +185,7 @@ impl RemotePages {
                 }
             }
             // A shard is missing, but no report can follow, so treat the program as gone.
-            if pending_shards > 0 && !is_any_node_uploading {
+            if pending_shards > 0 && !progress.is_active {
                 return Err(Error::Gone.into());
             }
 

@@ -50,7 +50,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{Context as _, Result};
 pub use handshake::{Link, Offer};
-pub use home::{Home, HomeOptions};
+pub use home::{Home, HomeOptions, UploadProgress};
 pub(crate) use home::{RemotePages, Unloaded};
 pub use mesh::Connect;
 pub use node::{RECORDING_VARIABLE, Record};

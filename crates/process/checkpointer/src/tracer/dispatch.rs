@@ -116,7 +116,9 @@ impl ProcessTree {
 
         // A restored job may use other process ids and clocks than the kernel, so convert them.
         // That yields the call as the kernel must execute it, or a result without execution.
-        let translated_call = match self.translate(tracee, call)? {
+        let translation =
+            translation::translate(&mut self.tasks, &mut self.processes, tracee, call)?;
+        let translated_call = match translation {
             Translation::Execute(translated_call) => translated_call,
             Translation::Return(result) => {
                 return apply_outcome(tracee, &call, Outcome::Return(result));

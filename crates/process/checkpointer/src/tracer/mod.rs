@@ -7,6 +7,7 @@
 
 mod allocations;
 mod dispatch;
+mod distribution;
 mod event_loop;
 mod events;
 pub(crate) mod fast_path;

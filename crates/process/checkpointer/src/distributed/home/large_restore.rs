@@ -10,7 +10,7 @@ use super::Home;
 use crate::RangeSet;
 use crate::distributed::node::{RESERVE_BYTES, too_small};
 use crate::distributed::openmp::Team;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::memory::{self, PageSource, Shifted};
 use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree, Tracee};
@@ -39,7 +39,7 @@ impl Home {
     /// The `unloaded` pages are read from the checkpoint `source` in chunks of `CHUNK_BYTES`. Each
     /// chunk is written into the process, handed to the node with the most free memory, and freed
     /// here before the next one.
-    fn load_through_process(
+    pub(crate) fn load_through_process(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
@@ -97,38 +97,4 @@ fn reserve_on_emptiest_node(free_bytes: &mut [u64], bytes: u64) -> Result<NodeId
     let (node, free): (NodeId, _) = emptiest.ok_or_else(too_small)?;
     *free = free.saturating_sub(bytes);
     Ok(node)
-}
-
-impl ProcessTree {
-    /// Returns whether the restore has left pages out for lack of [room](Home::room). The job then
-    /// needs its nodes, and a call to [`load_on_nodes`](Self::load_on_nodes).
-    #[must_use]
-    pub fn has_unloaded_pages(&self) -> bool {
-        self.unloaded.is_some()
-    }
-
-    /// Completes a restore that has left pages out because the process does not fit on this host:
-    /// loads those pages from `source` into the memory of the nodes, and resumes the job. Does
-    /// nothing if no pages were left out.
-    ///
-    /// # Errors
-    /// [`Error::Incompatible`] if the nodes are too small.
-    pub fn load_on_nodes(
-        &mut self,
-        host: &mut dyn Host,
-        source: &mut dyn PageSource,
-    ) -> Result<()> {
-        let Some(unloaded) = self.unloaded.take() else {
-            return Ok(());
-        };
-        match self.with_home(|home, tree| home.load_through_process(tree, host, source, unloaded)) {
-            // A program that cannot be distributed normally keeps running on this host. This one
-            // does not fit here, so the error becomes fatal.
-            Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(
-                "the program {reason}, so it needs all of its memory on one host; resume the job on \
-                 a larger host"
-            ))),
-            result => result,
-        }
-    }
 }

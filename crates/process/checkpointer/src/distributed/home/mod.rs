@@ -29,7 +29,6 @@ mod monitor;
 mod peers;
 mod placement;
 mod primary_thread;
-mod process_tree;
 mod profile;
 mod schedule;
 mod signals;
@@ -50,11 +49,11 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::layout::Region;
 use super::message::ToNode;
 use super::node::Node;
-use super::{Invalidation, Offer};
+use super::{Invalidation, Link, Offer};
 use crate::error::{Context as _, Error, Result};
 use crate::procfs::Vma;
 use crate::sys::Pid;
-use crate::tracer::{Events, Host, Tracee};
+use crate::tracer::{Events, Host, ProcessTree, Tracee};
 use crate::{CpuFeatures, Image};
 use deputy::Deputies;
 pub(crate) use large_restore::Unloaded;
@@ -66,6 +65,7 @@ use primary_thread::Primary;
 use schedule::Schedule;
 pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
+pub use snapshot::UploadProgress;
 use spin_yield::SpinSearch;
 use syscall_delegation::Calls;
 use thread::Thread;
@@ -138,8 +138,8 @@ enum StopReason {
     Gather(Option<String>),
 }
 
-/// Distributes the threads of a [`ProcessTree`](crate::ProcessTree) over this host and those that
-/// are [attached](crate::ProcessTree::attach).
+/// Distributes the threads of a [`ProcessTree`] over this host and those that are
+/// [attached](crate::ProcessTree::attach).
 #[derive(Debug)]
 pub struct Home {
     options: HomeOptions,
@@ -315,5 +315,76 @@ impl Home {
         if self.warnings.insert(text.clone()) {
             host.warn(text);
         }
+    }
+
+    /// Adds a node. Distributed threads are gathered if they fit, because the set of nodes changes
+    /// only between two distributions.
+    pub(crate) fn attach(&mut self, link: Link) {
+        self.peers.join(link);
+        if self.is_distributed() && self.fits_at_home() {
+            self.request_gather(None);
+        }
+    }
+
+    /// Returns whether the threads are on their nodes, or are paused there.
+    pub(crate) fn is_distributed(&self) -> bool {
+        self.phase != Phase::Local
+    }
+
+    /// Returns the number of nodes that the threads are distributed over, or else 1.
+    pub(crate) fn node_count(&self) -> usize {
+        if self.is_distributed() {
+            self.peers.len()
+        } else {
+            1
+        }
+    }
+
+    /// Calls `method`, and kills the distributed process if that call fails. Fails with
+    /// `Error::Gone` if an earlier error has ended the job.
+    pub(crate) fn call_or_kill<T>(
+        &mut self,
+        tree: &mut ProcessTree,
+        method: impl FnOnce(&mut Self, &mut ProcessTree) -> Result<T>,
+    ) -> Result<T> {
+        let result = match self.phase {
+            Phase::Ended => Err(Error::Gone),
+            _ => method(self, tree),
+        };
+        if let Err(error) = &result
+            && self.is_distributed()
+        {
+            self.kill_after_error(tree, error);
+        }
+        result
+    }
+
+    /// Kills the distributed process after an `error`. Its registers and pages are on
+    /// the nodes, so its original threads must never continue.
+    ///
+    /// `Error::Gone` means that something else has already ended that process. The job's other
+    /// processes then continue locally. After any other error, the whole job is killed.
+    fn kill_after_error(&mut self, tree: &mut ProcessTree, error: &Error) {
+        // The job was already killed after an earlier error.
+        if self.phase == Phase::Ended {
+            return;
+        }
+
+        // The call fails if the process has already exited, which is harmless.
+        let _ = crate::sys::kill(self.memory.pid, libc::SIGKILL);
+        if matches!(error, Error::Gone) {
+            // Discard the state of the distribution. If that fails, the job is killed after all.
+            let is_cleared = self.clear(tree).is_ok();
+            if is_cleared {
+                return;
+            }
+        }
+
+        // Kill every process of the job.
+        tree.signal(libc::SIGKILL);
+        self.enter(Phase::Ended);
+
+        // Dropping this host's node kills the process in which it runs threads.
+        self.node = None;
     }
 }

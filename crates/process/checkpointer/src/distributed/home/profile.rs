@@ -29,7 +29,7 @@ impl Home {
 
     /// Returns the nodes' measurements, with the mappings and `allocations` that name their
     /// addresses.
-    pub(super) fn take_profile(&mut self, allocations: Allocations) -> Profile {
+    pub(crate) fn take_profile(&mut self, allocations: Allocations) -> Profile {
         Profile {
             nodes: self.peers.iter_mut().map(take_node_profile).collect(),
             modules: modules(&self.profiled_maps),

@@ -38,6 +38,15 @@ pub(crate) struct RemotePages {
     pub(crate) modified: RangeSet,
 }
 
+/// The progress of the nodes that upload their pages for a checkpoint.
+#[derive(Debug, Default)]
+pub struct UploadProgress {
+    /// The new reports of the nodes' [uploaders](crate::distributed::Uploader).
+    pub reports: Vec<Vec<u8>>,
+    /// Whether any node is still saving pages.
+    pub is_active: bool,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     /// The answers of the frozen nodes.
@@ -212,40 +221,21 @@ impl Home {
     pub(super) fn upload_report_deadline(&self) -> Option<Micros> {
         (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
     }
-}
 
-impl ProcessTree {
-    /// Returns the home while the distributed threads are paused.
-    fn paused_home(&self) -> Option<&Home> {
-        self.home
-            .as_deref()
-            .filter(|home| home.phase == Phase::Paused)
-    }
-
-    /// Returns the addresses of the pages of process `pid` that the nodes own, so that a checkpoint
-    /// must get them from there instead of from the process. The job must be paused.
-    ///
-    /// The result is empty unless `pid` is the process whose threads are distributed.
+    /// Returns the pages of process `pid` that the nodes own, if its threads are paused there.
     pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
-        let home = self.paused_home().filter(|home| home.memory.pid == pid);
-        home.map_or_else(RemotePages::default, |it| it.snapshot.remote_pages())
+        if self.phase == Phase::Paused && self.memory.pid == pid {
+            self.snapshot.remote_pages()
+        } else {
+            RemotePages::default()
+        }
     }
 
-    /// Returns the number of nodes that the threads are distributed over, or else 1.
-    #[must_use]
-    pub fn node_count(&self) -> usize {
-        let home = self.home.as_ref().filter(|it| it.phase != Phase::Local);
-        home.map_or(1, |it| it.peers.len())
-    }
-
-    /// Returns for each node the addresses of the pages that it owns while the job is paused for a
-    /// checkpoint. The index is the node's id. The list is empty if the threads are not
-    /// distributed.
-    #[must_use]
-    pub fn pages_by_node(&self) -> Vec<RangeSet> {
-        let Some(home) = self.paused_home() else {
+    /// Returns the addresses that each node owns, if the threads are paused on the nodes.
+    pub(crate) fn pages_by_node(&self) -> Vec<RangeSet> {
+        if self.phase != Phase::Paused {
             return Vec::new();
-        };
+        }
         let addresses_of = |ownership: &Ownership| {
             ownership
                 .pages
@@ -253,57 +243,52 @@ impl ProcessTree {
                 .flat_map(|owned| owned.pages.ranges())
                 .collect()
         };
-        home.snapshot.owners.values().map(addresses_of).collect()
+        self.snapshot.owners.values().map(addresses_of).collect()
     }
 
-    /// Makes the nodes take a copy-on-write snapshot of some of their
-    /// [pages](crate::Tracker::remote), which a checkpoint stores while the job continues. Call
-    /// this in the pause, after every [scan](crate::Tracker::scan) that follows a capture.
-    ///
-    /// `shares` has an entry for each [node](Self::pages_by_node): the pages to save, and at least
-    /// one *order*, an opaque message for the node's [`Uploader`](crate::distributed::Uploader).
-    /// Node 0 runs in this process and has no uploader, so the caller must
-    /// [read](Self::read_remote_snapshot) its pages.
-    pub fn begin_remote_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
-        self.with_home(|home, _| home.snapshot.begin(&mut home.peers, shares))
+    pub(crate) fn begin_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
+        self.snapshot.begin(&mut self.peers, shares)
     }
 
-    /// Returns the next pages of the checkpoint's snapshot on node 0, which runs in this process
-    /// and does not upload its pages itself. Runs the event loop until some are available. An empty
-    /// list means that all have been returned.
-    pub fn read_remote_snapshot(&mut self, host: &mut dyn Host) -> Result<Vec<Contents>> {
-        self.with_home(|home, tree| {
-            if home.snapshot.home_node_has_more {
-                home.serve_until(tree, host, |home| {
-                    !home.snapshot.pages.is_empty() || !home.snapshot.home_node_has_more
-                })?;
-            }
+    /// Waits for the next pages of node 0's snapshot. An empty list marks their end.
+    pub(crate) fn read_snapshot(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<Vec<Contents>> {
+        if self.snapshot.home_node_has_more {
+            self.serve_until(tree, host, |home| {
+                !home.snapshot.pages.is_empty() || !home.snapshot.home_node_has_more
+            })?;
+        }
 
-            // Ask for as many further pages as are taken now, so that few are buffered here.
-            home.snapshot.request_pages(&mut home.peers)?;
-            Ok(std::mem::take(&mut home.snapshot.pages))
+        // Ask for as many further pages as are taken now, so that few are buffered here.
+        self.snapshot.request_pages(&mut self.peers)?;
+        Ok(std::mem::take(&mut self.snapshot.pages))
+    }
+
+    /// Takes the uploaders' reports. A paused job waits up to `REPORT_WAIT` for the uploads to end.
+    pub(crate) fn read_upload_reports(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<UploadProgress> {
+        if self.phase == Phase::Paused {
+            // Nothing else runs the event loop while the job is paused. Run it only briefly, so
+            // that the caller can send its heartbeats.
+            let deadline = now() + REPORT_WAIT;
+            self.serve_until(tree, host, |home| {
+                !home.snapshot.is_active() || now() >= deadline
+            })?;
+        }
+        let reports = std::mem::take(&mut self.snapshot.reports);
+        Ok(UploadProgress {
+            reports,
+            is_active: self.snapshot.is_active(),
         })
     }
 
-    /// Returns the reports that have arrived since the last call from the remote nodes, which
-    /// upload their pages for a checkpoint, and whether any node is still saving pages.
-    pub fn read_upload_reports(&mut self, host: &mut dyn Host) -> Result<(Vec<Vec<u8>>, bool)> {
-        self.with_home(|home, tree| {
-            if home.phase == Phase::Paused {
-                // Nothing else runs the event loop while the job is paused. Run it only briefly, so
-                // that the caller can send its heartbeats.
-                let deadline = now() + REPORT_WAIT;
-                home.serve_until(tree, host, |home| {
-                    !home.snapshot.is_active() || now() >= deadline
-                })?;
-            }
-            let reports = std::mem::take(&mut home.snapshot.reports);
-            Ok((reports, home.snapshot.is_active()))
-        })
-    }
-
-    /// Discards the rest of the remote snapshot.
-    pub fn end_remote_snapshot(&mut self) -> Result<()> {
-        self.with_home(|home, _| home.snapshot.end(&mut home.peers))
+    pub(crate) fn end_snapshot(&mut self) -> Result<()> {
+        self.snapshot.end(&mut self.peers)
     }
 }

@@ -12,7 +12,7 @@ use super::{clock_offsets, ids, paths, shifts_clocks, translates_ids};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Syscall};
 use crate::tracer::reserved::{ARGUMENT_BYTES, ARGUMENTS};
-use crate::tracer::{ProcessTree, Tasks, Tracee};
+use crate::tracer::{Processes, Tasks, Tracee};
 
 const ACTION: &str = "translate a system call";
 
@@ -82,63 +82,65 @@ impl Translated {
     }
 }
 
-impl ProcessTree {
-    /// Converts the process ids, deadlines and `/proc` paths in a `call` that `tracee` is about to
-    /// start, from those that the job knows to the kernel's. They differ after a restore on a host
-    /// without namespaces.
-    ///
-    /// Changes the thread's registers, and returns the call as the kernel will execute it. If the
-    /// tracer can answer the call itself, or the conversion fails, returns the call's result
-    /// instead.
-    pub(in crate::tracer) fn translate(
-        &mut self,
-        tracee: Tracee,
-        call: Syscall,
-    ) -> Result<Translation> {
-        let needs_translation = translates_ids() || shifts_clocks();
-        // 32-bit calls have other numbers, which the conversions do not know.
-        if !needs_translation || !call.is_64_bit() {
-            return Ok(Translation::Execute(call));
-        }
-        // Answer the calls that only ask for the caller's id, such as `getpid` or a `readlink` of
-        // `/proc/self`.
-        if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call))
-        {
-            return Ok(Translation::Return(result));
-        }
-
-        // `real` starts as a copy of the call, is converted, and is then written to the registers.
-        let mut translated = Translated {
-            tracee,
-            original: call,
-            real: call,
-            buffer: argument_buffer(&self.tasks, tracee),
-        };
-        if let Err(error) = self.convert_arguments(&mut translated) {
-            let number = error.raw_os_error().unwrap_or(EFAULT);
-            return Ok(Translation::Return(-i64::from(number)));
-        }
-        translated.set_arguments(&translated.real)?;
-
-        // Keeping the translation makes the thread stop again when the call returns, where its
-        // arguments are restored and its results are converted back.
-        let is_changed = translated.real.arguments != call.arguments;
-        let returns_id_or_time = ids::outputs_id(&call) || call.number == SYS_clock_gettime;
-        let needs_exit_stop = is_changed || returns_id_or_time;
-        self.tasks.get(tracee.tid).translated = needs_exit_stop.then_some(translated);
-        Ok(Translation::Execute(translated.real))
+/// Converts the process ids, deadlines and `/proc` paths in a `call` that `tracee` is about to
+/// start, from those that the job knows to the kernel's. They differ after a restore on a host
+/// without namespaces.
+///
+/// Changes the thread's registers, and returns the call as the kernel will execute it. If the
+/// tracer can answer the call itself, or the conversion fails, returns the call's result
+/// instead.
+pub(in crate::tracer) fn translate(
+    tasks: &mut Tasks,
+    processes: &mut Processes,
+    tracee: Tracee,
+    call: Syscall,
+) -> Result<Translation> {
+    let needs_translation = translates_ids() || shifts_clocks();
+    // 32-bit calls have other numbers, which the conversions do not know.
+    if !needs_translation || !call.is_64_bit() {
+        return Ok(Translation::Execute(call));
+    }
+    // Answer the calls that only ask for the caller's id, such as `getpid` or a `readlink` of
+    // `/proc/self`.
+    if let Some(result) = ids::emulate(tracee, &call).or_else(|| paths::emulate(tracee, &call)) {
+        return Ok(Translation::Return(result));
     }
 
-    /// Derives the real arguments of `call` from the original ones.
-    fn convert_arguments(&mut self, call: &mut Translated) -> io::Result<()> {
-        let script = &self.tasks.get(call.tracee.tid).script;
-        // The path of a script's copy has the companion's real id.
-        if !script.as_ref().is_some_and(|it| it.is_opening()) {
-            paths::convert_path(call, &self.processes.get(call.tracee.pid).executable)?;
-        }
-        clock_offsets::convert_deadline(call)?;
-        ids::convert_arguments(call)
+    // `real` starts as a copy of the call, is converted, and is then written to the registers.
+    let mut translated = Translated {
+        tracee,
+        original: call,
+        real: call,
+        buffer: argument_buffer(tasks, tracee),
+    };
+    if let Err(error) = convert_arguments(tasks, processes, &mut translated) {
+        let number = error.raw_os_error().unwrap_or(EFAULT);
+        return Ok(Translation::Return(-i64::from(number)));
     }
+    translated.set_arguments(&translated.real)?;
+
+    // Keeping the translation makes the thread stop again when the call returns, where its
+    // arguments are restored and its results are converted back.
+    let is_changed = translated.real.arguments != call.arguments;
+    let returns_id_or_time = ids::outputs_id(&call) || call.number == SYS_clock_gettime;
+    let needs_exit_stop = is_changed || returns_id_or_time;
+    tasks.get(tracee.tid).translated = needs_exit_stop.then_some(translated);
+    Ok(Translation::Execute(translated.real))
+}
+
+/// Derives the real arguments of `call` from the original ones.
+fn convert_arguments(
+    tasks: &mut Tasks,
+    processes: &mut Processes,
+    call: &mut Translated,
+) -> io::Result<()> {
+    let script = &tasks.get(call.tracee.tid).script;
+    // The path of a script's copy has the companion's real id.
+    if !script.as_ref().is_some_and(|it| it.is_opening()) {
+        paths::convert_path(call, &processes.get(call.tracee.pid).executable)?;
+    }
+    clock_offsets::convert_deadline(call)?;
+    ids::convert_arguments(call)
 }
 
 /// Returns the address of a buffer, in the tracer's part of the process's memory, for one converted

@@ -19,7 +19,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::sys::Pid;
-pub(super) use calls::{Translated, Translation};
+pub(super) use calls::{Translated, Translation, translate};
 pub(crate) use clock_offsets::{SHIFTED_CLOCKS, clock_shift};
 pub(super) use ids::{correct_new_thread, correct_sender};
 pub(crate) use ids::{has_sender, map_cpu_clock};
