@@ -145,7 +145,7 @@ impl Home {
         self.peers.send_setups(&vdso, &vdso_code)?;
         self.monitor
             .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
-        self.broadcast_layout(regions)?;
+        self.peers.broadcast_layout(regions)?;
         Ok(true)
     }
 
@@ -172,7 +172,7 @@ impl Home {
         self.placement.retain(still_exists);
 
         self.enter(Phase::Distributed);
-        self.needs_new_placement = false;
+        self.stops.needs_new_placement = false;
 
         // Serve the nodes' requests for the process's pages again, if a checkpoint stopped that.
         self.cache.thaw();
@@ -188,7 +188,7 @@ impl Home {
         self.primary.node = team.place_primary(wanted_node);
 
         // Send the team and its placement to the nodes, and start measuring the round's speed.
-        self.announce_round(&team, &team_nodes)?;
+        self.peers.announce_round(&team, &team_nodes)?;
         self.monitor.on_round(&self.peers, &members);
 
         for (tid, context) in contexts {
@@ -230,17 +230,6 @@ impl Home {
         };
         self.peers.send(node, start)?;
         self.park(tree, tid)
-    }
-
-    /// Sends [`ToNode::Round`] with a new number to all nodes.
-    pub(super) fn announce_round(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
-        self.round += 1;
-        let number = self.round;
-        self.peers.broadcast(|| ToNode::Round {
-            number,
-            team: team.clone(),
-            placement: placement.to_vec(),
-        })
     }
 }
 

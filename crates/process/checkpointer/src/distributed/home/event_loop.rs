@@ -11,12 +11,12 @@
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use plurix_coherence::{MEMORY, Micros, NodeId, NodeState};
+use plurix_coherence::{MEMORY, Micros, NodeId, NodeState, Outcome, Waiter};
 use rustix::event::{PollFd, PollFlags};
 
 use super::syscall_delegation::Delegation;
 use super::{Home, Phase, StopReason};
-use crate::distributed::message::{Body, Envelope, ToHome, ToNode};
+use crate::distributed::message::{Body, Envelope, SerialCost, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;
 use crate::distributed::{
     HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, earliest, now, send_budget, wait,
@@ -80,21 +80,15 @@ impl Home {
             return Ok(false);
         }
         self.run_until(tree, host, Some(wake), |home, tree| {
-            Ok(home.must_stop_threads() || tree.has_ended())
+            Ok(home.stops.is_any_due(&home.snapshot) || tree.has_ended())
         })?;
-        if !self.must_stop_threads() {
+        if !self.stops.is_any_due(&self.snapshot) {
             // The loop has returned because `wake` is readable or the job has ended.
             return Ok(true);
         }
         self.stop_and_handle_reason(tree, host)?;
         self.resume(tree)?;
         Ok(false)
-    }
-
-    /// Returns whether the threads must stop: to be placed again, to exit, or to return to their
-    /// deputies.
-    fn must_stop_threads(&self) -> bool {
-        self.needs_new_placement || self.exiting.is_some() || self.is_stop_due()
     }
 
     /// Handles events until `is_done` holds.
@@ -290,7 +284,7 @@ impl Home {
             .advance(&mut self.memory, now(), NodeState::Idle, send_budget)?;
         while let Some((receiver, message)) = self.cache.poll() {
             let envelope = Envelope {
-                round: self.round,
+                round: self.peers.round(),
                 sender: MEMORY,
                 receiver,
                 body: Body::Pages(message),
@@ -330,34 +324,20 @@ impl Home {
     fn on_message(&mut self, tree: &mut ProcessTree, node: NodeId, message: ToHome) -> Result<()> {
         let peer = &mut self.peers[usize::from(node)];
         match message {
-            // When a distribution of the threads ends, the home asks each node to discard its
-            // state, and the node confirms with `Cleared`.
             ToHome::Cleared => peer.unconfirmed_clears -= 1,
-            // Any message before that confirmation is left over from the ended distribution.
+            // Until the node confirms `ToNode::Clear`, its messages are from an ended distribution.
             _ if peer.unconfirmed_clears > 0 => {}
-            // A message of the protocols that keep pages and futexes coherent.
             ToHome::Peer(envelope) => self.on_envelope(node, envelope)?,
             ToHome::Unreachable(reason) => {
                 let text = format!("{} cannot reach another station: {reason}", peer.name);
                 return Err(Error::NodeLost(text));
             }
             // The set of OpenMP threads has changed, so the event loop must place them again.
-            ToHome::TeamChanged => self.needs_new_placement = true,
-            ToHome::SerialCost(cost) => {
-                // OpenMP's primary thread fetches much data in serial code. It may be faster to
-                // move the thread to that data.
-                let is_moving = self.primary.on_cost(cost);
-                if is_moving {
-                    self.needs_new_placement = true;
-                    // The transfers that its node has just learned to predict will not repeat.
-                    self.peers.send(node, ToNode::Unlearn)?;
-                }
-            }
+            ToHome::TeamChanged => self.stops.needs_new_placement = true,
+            ToHome::SerialCost(cost) => self.on_serial_cost(node, cost)?,
             // For a checkpoint, the nodes list the pages that they own. Node 0 then sends its part
             // of the snapshot (`Saved`), and the others report on their uploads (`Uploaded`).
-            ToHome::Owned(owned) => {
-                self.snapshot.owners.insert(node, owned);
-            }
+            ToHome::Owned(owned) => _ = self.snapshot.owners.insert(node, owned),
             ToHome::Saved(number, pages) => self.snapshot.on_saved(number, pages),
             ToHome::Uploaded {
                 snapshot,
@@ -369,43 +349,61 @@ impl Home {
                     self.snapshot.on_upload_ended(snapshot);
                 }
             }
-            // The node has applied a change of the program's mappings.
-            ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
-            // A thread asks its deputy to execute a system call.
-            ToHome::Call(tid, call) => {
-                // A new call proves that the node has received the result of the previous one.
-                self.threads.entry(tid).and_modify(|it| it.result = None);
-                self.calls.by_tid.insert(tid, Delegation::new(*call));
-            }
+            ToHome::Mapped => self.peers.on_mapped(),
+            ToHome::Call(tid, call) => self.on_delegated_call(tid, Delegation::new(*call)),
             // A thread has done something that works only on one host.
             ToHome::Gather(reason) => self.request_gather(Some(reason)),
-            // An instruction of a thread has raised a signal, such as SIGSEGV.
             ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
-            // The node has stopped its threads as requested. It returns their registers, its copy
-            // of the OpenMP team's state, and its futex wake-ups, which may still be in transit.
             ToHome::Stopped {
                 threads,
                 team,
                 ended_waits,
             } => {
                 peer.team = team;
-                self.ended_waits.extend(ended_waits);
-                for stopped in threads {
-                    if let Some(thread) = self.threads.get_mut(&stopped.id) {
-                        thread.on_stopped(stopped);
-                    }
-                }
-                self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
+                self.on_node_stopped(threads, ended_waits);
             }
-            // The node's periodic statistics.
             ToHome::Report(report) => self.on_report(tree, node, *report)?,
-            // The node answers a request for the page faults that it has recorded.
             ToHome::Profile(pages) => {
                 peer.pages.extend(pages);
-                self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
+                self.peers.on_answer();
             }
         }
         Ok(())
+    }
+
+    /// Handles the report that OpenMP's primary thread fetches much data in serial code on `node`.
+    /// It may be faster to move the thread to that data.
+    fn on_serial_cost(&mut self, node: NodeId, cost: SerialCost) -> Result<()> {
+        let is_moving = self.primary.on_cost(cost);
+        if is_moving {
+            self.stops.needs_new_placement = true;
+            // The transfers that the node has just learned to predict will not repeat.
+            self.peers.send(node, ToNode::Unlearn)?;
+        }
+        Ok(())
+    }
+
+    /// Queues a system `call` of thread `tid` for its deputy.
+    fn on_delegated_call(&mut self, tid: Pid, call: Delegation) {
+        // A new call proves that the node has received the result of the previous one.
+        self.threads.entry(tid).and_modify(|it| it.result = None);
+        self.calls.by_tid.insert(tid, call);
+    }
+
+    /// Stores a node's answer to [`ToNode::Stop`]: the registers of its `threads`, and the futex
+    /// waits that it has ended, whose wake-ups may still be in transit.
+    fn on_node_stopped(
+        &mut self,
+        threads: Vec<StoppedThread>,
+        ended_waits: Vec<(Waiter, Outcome)>,
+    ) {
+        self.ended_waits.extend(ended_waits);
+        for stopped in threads {
+            if let Some(thread) = self.threads.get_mut(&stopped.id) {
+                thread.on_stopped(stopped);
+            }
+        }
+        self.peers.on_answer();
     }
 
     /// Routes a message that `node` has addressed to another participant. Page messages for the

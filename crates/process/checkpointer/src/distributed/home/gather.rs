@@ -60,17 +60,17 @@ impl Home {
     ) -> Result<()> {
         let start = now();
         self.stop_threads(tree, host)?;
-        if let Some(tid) = self.exiting {
+        if let Some(tid) = self.stops.exiting {
             return self.exit_process(tree, host, tid);
         }
 
         // There is nothing to handle if no reason is pending, as in a pause for a checkpoint, or if
         // the reason must wait until a checkpoint has read its pages.
-        if !self.is_stop_due() {
+        if !self.stops.is_reason_due(&self.snapshot) {
             return Ok(());
         }
 
-        match self.stop_reason.take() {
+        match self.stops.reason.take() {
             // The home has decided on the gather, usually for speed or to add a node.
             Some(StopReason::Gather(None)) => self.gather_and_warn(tree, host, None)?,
             // The program has done something that works only on one host.
@@ -139,9 +139,8 @@ impl Home {
     fn stop_threads(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         // The nodes stop first. The deputies keep serving system calls meanwhile.
         self.enter(Phase::Stopping);
-        self.unanswered_nodes = self.peers.len();
-        self.peers.broadcast(|| ToNode::Stop)?;
-        self.serve_until(tree, host, |home| home.unanswered_nodes == 0)?;
+        self.peers.ask_all(|| ToNode::Stop)?;
+        self.serve_until(tree, host, |home| home.peers.have_all_answered())?;
 
         // Then the deputies stop.
         self.enter(Phase::Pausing);
@@ -254,9 +253,9 @@ impl Home {
         self.peers.take_inbox();
 
         self.cache = Cache::default();
-        self.stop_reason = None;
-        self.exiting = None;
-        self.unconfirmed_maps = 0;
+        self.stops.reason = None;
+        self.stops.exiting = None;
+        self.peers.forget_unconfirmed_maps();
         self.spin_search = SpinSearch::default();
         self.primary = Primary::default();
 
@@ -268,7 +267,7 @@ impl Home {
         if tree.has_ended() {
             return Ok(());
         }
-        self.peers.request_clear(self.round)?;
+        self.peers.request_clear()?;
 
         // The event loop does not run in `Phase::Local`, so deliver the message now, both to node 0
         // in this process and to the remote nodes.

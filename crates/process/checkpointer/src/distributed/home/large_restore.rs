@@ -54,7 +54,7 @@ impl Home {
 
         // The nodes accept pages, and report their free memory, only during a round, in which they
         // normally run threads. Begin one without threads, and wait for the first reports.
-        self.announce_round(&Team::default(), &[])?;
+        self.peers.announce_round(&Team::default(), &[])?;
         self.serve_until(tree, host, |home| {
             home.peers.iter().all(|it| it.report.available > 0)
         })?;

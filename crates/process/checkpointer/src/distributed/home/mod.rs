@@ -34,6 +34,7 @@ mod schedule;
 mod signals;
 mod snapshot;
 mod spin_yield;
+mod stop_requests;
 mod syscall_delegation;
 mod syscall_plan;
 mod thread;
@@ -46,8 +47,6 @@ use std::sync::atomic::AtomicU64;
 use plurix_coherence::{Cache, Micros, Outcome, Waiter};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use super::layout::Region;
-use super::message::ToNode;
 use super::node::Node;
 use super::{Invalidation, Link, Offer};
 use crate::error::{Context as _, Error, Result};
@@ -67,6 +66,7 @@ pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
 pub use snapshot::UploadProgress;
 use spin_yield::SpinSearch;
+use stop_requests::{StopReason, StopRequests};
 use syscall_delegation::Calls;
 use thread::Thread;
 
@@ -129,15 +129,6 @@ impl Phase {
     }
 }
 
-/// Why the threads return to their deputies. A later variant includes the earlier ones.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum StopReason {
-    /// A thread enters or leaves a signal handler.
-    Signal,
-    /// The threads are gathered, with a reason to show to the user.
-    Gather(Option<String>),
-}
-
 /// Distributes the threads of a [`ProcessTree`] over this host and those that are
 /// [attached](crate::ProcessTree::attach).
 #[derive(Debug)]
@@ -145,18 +136,12 @@ pub struct Home {
     options: HomeOptions,
     offer: Offer,
     phase: Phase,
-    /// The number of the current [round](ToNode::Round).
-    round: u64,
     /// Whether the event loop must run again before it waits.
     has_work: bool,
 
     /// Node 0. It is dropped when the process ends.
     node: Option<Node>,
     peers: Peers,
-    /// Number of outstanding answers to [`ToNode::Map`].
-    unconfirmed_maps: usize,
-    /// Number of outstanding answers to [`ToNode::Stop`] or [`ToNode::GetProfile`].
-    unanswered_nodes: usize,
 
     threads: BTreeMap<Pid, Thread>,
     placement: Placement,
@@ -166,12 +151,7 @@ pub struct Home {
     /// The futex waits that the stopped nodes have ended.
     ended_waits: Vec<(Waiter, Outcome)>,
 
-    /// Set if the threads must return to their deputies.
-    stop_reason: Option<StopReason>,
-    /// Whether the members of the OpenMP team, or their nodes, must change.
-    needs_new_placement: bool,
-    /// The thread that has called `exit_group`.
-    exiting: Option<Pid>,
+    stops: StopRequests,
     /// A signal before this time gathers the threads.
     next_delivery_at: Micros,
 
@@ -214,21 +194,16 @@ impl Home {
         };
         Ok(Self {
             phase: Phase::Local,
-            round: 0,
             has_work: false,
             node: Some(Node::new(&mut Events::default(), &offer)?),
             peers: Peers::new(options.name.clone()),
-            unconfirmed_maps: 0,
-            unanswered_nodes: 0,
             threads: BTreeMap::new(),
             placement: Placement::new(options.team_size),
             primary: Primary::default(),
             calls: Calls::default(),
             deputies: Deputies::default(),
             ended_waits: Vec::new(),
-            stop_reason: None,
-            needs_new_placement: false,
-            exiting: None,
+            stops: StopRequests::default(),
             next_delivery_at: 0,
             memory: Memory::default(),
             cache: Cache::default(),
@@ -284,15 +259,6 @@ impl Home {
         })
     }
 
-    /// Sends changes of the layout to all nodes.
-    fn broadcast_layout(&mut self, changes: Vec<Region>) -> Result<()> {
-        if changes.is_empty() {
-            return Ok(());
-        }
-        self.unconfirmed_maps += self.peers.len();
-        self.peers.broadcast(|| ToNode::Map(changes.clone()))
-    }
-
     /// Schedules the return of all threads and pages to the home.
     fn request_gather(&mut self, reason: Option<String>) {
         self.request_stop(StopReason::Gather(reason));
@@ -300,14 +266,8 @@ impl Home {
 
     /// Schedules a stop for `reason`, unless one that includes it is already pending.
     fn request_stop(&mut self, reason: StopReason) {
-        self.stop_reason = self.stop_reason.take().max(Some(reason));
+        self.stops.add(reason);
         self.has_work = true;
-    }
-
-    /// Returns whether the threads must return to their deputies now. A snapshot must end first,
-    /// because it delays the pages that it contains.
-    fn is_stop_due(&self) -> bool {
-        self.stop_reason.is_some() && !self.snapshot.is_active()
     }
 
     /// Shows a warning, unless it has been shown before.

@@ -233,13 +233,21 @@ impl Home {
     /// *gathered*, which moves them here with all pages, and warns the user. Also adapts how often
     /// the nodes report.
     pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
-        let is_running = self.phase == Phase::Distributed && self.stop_reason.is_none();
+        let is_running = self.phase == Phase::Distributed && self.stops.reason.is_none();
         if !self.monitor.is_window_over() || !is_running {
             return Ok(());
         }
 
         let may_gather = !self.options.always_distributes && self.fits_at_home();
-        self.adapt_report_period(may_gather)?;
+        // Reports interrupt the threads, so they are frequent only while they can lead to a gather.
+        let period = if may_gather {
+            self.monitor.balance.report_period()
+        } else {
+            REPORT_PERIOD_MAX
+        };
+        if period != self.monitor.report_period {
+            self.monitor.set_report_period(&mut self.peers, period)?;
+        }
         if !may_gather {
             self.monitor.discard_window(&self.peers);
             return Ok(());
@@ -264,20 +272,6 @@ impl Home {
                         they run there while that lasts; use --profile to see which data they \
                         share, or --always-distribute to leave them on all stations";
             self.warn(host, text.to_owned());
-        }
-        Ok(())
-    }
-
-    /// Sets how often the nodes send their reports. Reports interrupt the threads, so they are
-    /// frequent only while they can lead to a gather (`may_gather`).
-    fn adapt_report_period(&mut self, may_gather: bool) -> Result<()> {
-        let period = if may_gather {
-            self.monitor.balance.report_period()
-        } else {
-            REPORT_PERIOD_MAX
-        };
-        if period != self.monitor.report_period {
-            self.monitor.set_report_period(&mut self.peers, period)?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use plurix_coherence::NodeId;
 use plurix_net::{Connection, NetError};
 
 use crate::distributed::affinity::Cpus;
+use crate::distributed::layout::Region;
 use crate::distributed::message::{Report, Setup, ToHome, ToNode};
 use crate::distributed::openmp::Team;
 use crate::distributed::{HOME_NODE, Link, PageProfile, receive};
@@ -24,6 +25,12 @@ pub(super) struct Peers {
     pub(super) has_new_inbox: bool,
     /// The addresses of the nodes when they last connected to each other.
     addresses: Vec<String>,
+    /// The number of the current [round](ToNode::Round).
+    round: u64,
+    /// Number of outstanding answers to [`ToNode::Map`].
+    unconfirmed_maps: usize,
+    /// Number of outstanding answers to [`ask_all`](Self::ask_all).
+    unanswered_nodes: usize,
 }
 
 /// A node. It has no connection if it runs in this companion.
@@ -52,6 +59,9 @@ impl Peers {
             inbox: Vec::new(),
             has_new_inbox: false,
             addresses: Vec::new(),
+            round: 0,
+            unconfirmed_maps: 0,
+            unanswered_nodes: 0,
         }
     }
 
@@ -142,7 +152,8 @@ impl Peers {
 
     /// Asks all nodes to discard their threads and pages, and the messages up to `round`. Each
     /// node's messages are ignored until it has confirmed that.
-    pub(super) fn request_clear(&mut self, round: u64) -> Result<()> {
+    pub(super) fn request_clear(&mut self) -> Result<()> {
+        let round = self.round;
         for peer in &mut self.nodes {
             peer.unconfirmed_clears += 1;
             peer.report.resident = 0;
@@ -190,6 +201,61 @@ impl Peers {
     /// Returns the messages that have arrived from a remote `node`.
     pub(super) fn receive(&mut self, node: NodeId) -> Result<Vec<ToHome>> {
         self.nodes[usize::from(node)].with_connection(receive)
+    }
+
+    /// Sends changes of the layout to all nodes.
+    pub(super) fn broadcast_layout(&mut self, changes: Vec<Region>) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.unconfirmed_maps += self.len();
+        self.broadcast(|| ToNode::Map(changes.clone()))
+    }
+
+    /// Sends [`ToNode::Round`] with a new number to all nodes.
+    pub(super) fn announce_round(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
+        self.round += 1;
+        let number = self.round;
+        self.broadcast(|| ToNode::Round {
+            number,
+            team: team.clone(),
+            placement: placement.to_vec(),
+        })
+    }
+
+    pub(super) fn round(&self) -> u64 {
+        self.round
+    }
+
+    /// Notes that a node has applied a change of the layout.
+    pub(super) fn on_mapped(&mut self) {
+        self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1);
+    }
+
+    /// Returns whether all nodes have applied all changes of the layout.
+    pub(super) fn is_layout_confirmed(&self) -> bool {
+        self.unconfirmed_maps == 0
+    }
+
+    /// Stops expecting confirmations of the layout, which are dropped once a distribution ends.
+    pub(super) fn forget_unconfirmed_maps(&mut self) {
+        self.unconfirmed_maps = 0;
+    }
+
+    /// Sends a `request` that each node answers once: [`ToNode::Stop`] or [`ToNode::GetProfile`].
+    /// Only one request may be outstanding, because the answers are merely counted.
+    pub(super) fn ask_all(&mut self, request: impl Fn() -> ToNode) -> Result<()> {
+        self.unanswered_nodes = self.len();
+        self.broadcast(request)
+    }
+
+    /// Counts a node's answer to [`ask_all`](Self::ask_all).
+    pub(super) fn on_answer(&mut self) {
+        self.unanswered_nodes = self.unanswered_nodes.saturating_sub(1);
+    }
+
+    pub(super) fn have_all_answered(&self) -> bool {
+        self.unanswered_nodes == 0
     }
 }
 

@@ -22,9 +22,8 @@ impl Home {
             return Ok(());
         }
         self.profiled_maps = procfs::maps(self.memory.pid)?;
-        self.unanswered_nodes = self.peers.len();
-        self.peers.broadcast(|| ToNode::GetProfile)?;
-        self.serve_until(tree, host, |home| home.unanswered_nodes == 0)
+        self.peers.ask_all(|| ToNode::GetProfile)?;
+        self.serve_until(tree, host, |home| home.peers.have_all_answered())
     }
 
     /// Returns the nodes' measurements, with the mappings and `allocations` that name their

@@ -283,7 +283,7 @@ impl Home {
             }
             // The pin has taken the remapped pages from the nodes, and all nodes have confirmed the
             // new mappings.
-            Stage::Updating { result } if has_all_pages && self.unconfirmed_maps == 0 => {
+            Stage::Updating { result } if has_all_pages && self.peers.is_layout_confirmed() => {
                 self.finish_call(tid, result)?;
             }
             // The call is still waiting for its deputy or for the nodes.
@@ -296,7 +296,7 @@ impl Home {
     /// a signal must be delivered before its thread's next call. A call from the vDSO is exempt,
     /// because its thread cannot leave its node before that call has returned.
     fn may_start(&self, call: &Call) -> bool {
-        self.phase != Phase::Pausing && (self.stop_reason.is_none() || call.is_from_vdso)
+        self.phase != Phase::Pausing && (self.stops.reason.is_none() || call.is_from_vdso)
     }
 
     /// Determines which memory the system call of thread `tid` accesses (its *plan*), and starts to
@@ -362,7 +362,7 @@ impl Home {
         let plan = match number {
             libc::SYS_exit_group => {
                 // The request only stops the threads: with `exiting` set, the process then exits.
-                self.exiting = Some(tid);
+                self.stops.exiting = Some(tid);
                 self.request_gather(None);
                 return Ok(None);
             }
@@ -535,7 +535,7 @@ impl Home {
 
         delegation.stage = Stage::Updating { result };
         self.memory.layout = layout;
-        self.broadcast_layout(changes)
+        self.peers.broadcast_layout(changes)
     }
 
     /// Ends the system call that the original process has executed for thread `tid`, and sends the
@@ -550,7 +550,7 @@ impl Home {
         // The threads are about to be stopped, and this one must not continue before it has handled
         // its signals. It gets the stored result when it is stopped. A thread in the vDSO
         // must continue, because it cannot leave its node from there.
-        if self.stop_reason.is_some() && !is_from_vdso {
+        if self.stops.reason.is_some() && !is_from_vdso {
             return Ok(());
         }
         let node = thread.node;
