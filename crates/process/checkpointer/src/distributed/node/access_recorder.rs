@@ -100,7 +100,7 @@ impl Record {
 }
 
 #[derive(Debug)]
-pub(super) struct Recorder {
+pub(super) struct AccessRecorder {
     records: File,
     barriers: File,
     phase: u64,
@@ -114,7 +114,7 @@ pub(super) struct Recorder {
     pending: Vec<Fault>,
 }
 
-impl Recorder {
+impl AccessRecorder {
     /// Returns a recorder of the pages that the threads of `node` access between barriers, or
     /// `None` unless `RECORDING_VARIABLE` names a directory for the result.
     pub(super) fn new(node: NodeId) -> Result<Option<Self>> {

@@ -11,7 +11,7 @@
 use plurix_coherence::{Cache, Futexes, Message, NodeId};
 use rustix::process::setpriority_process;
 
-use super::access_recorder::Recorder;
+use super::access_recorder::AccessRecorder;
 use super::fault_profiler::Profiler;
 use super::memory_pressure::{Capacity, RESERVE_BYTES};
 use super::thread::State;
@@ -122,7 +122,7 @@ impl Node {
         self.nodes = setup.nodes;
         self.cache = Cache::new(setup.id, self.invalidation);
         self.shadow.reset(events, &setup.vdso, &setup.code)?;
-        self.shadow.recorder = Recorder::new(setup.id)?.map(Box::new);
+        self.shadow.recorder = AccessRecorder::new(setup.id)?.map(Box::new);
         self.set_affinity_and_priority(&setup.cpus);
         Ok(())
     }

@@ -24,7 +24,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::access_recorder::Recorder;
+use super::access_recorder::AccessRecorder;
 use crate::distributed::layout::{Layout, Region};
 use crate::distributed::openmp;
 use crate::error::{Context as _, Error, Result};
@@ -69,7 +69,7 @@ pub(in crate::distributed) struct Shadow {
     pub(super) installed: u64,
     /// Set for a profile, to the contents of some pages when they were evicted.
     pub(super) evicted_copies: Option<BTreeMap<u64, Box<Page>>>,
-    pub(super) recorder: Option<Box<Recorder>>,
+    pub(super) recorder: Option<Box<AccessRecorder>>,
 }
 
 pub(super) type Page = [u8; PAGE_BYTES as usize];
@@ -187,7 +187,7 @@ impl Shadow {
     /// Calls `act` if the program is being recorded.
     pub(super) fn with_recorder<R>(
         &mut self,
-        act: impl FnOnce(&mut Recorder, &Self) -> R,
+        act: impl FnOnce(&mut AccessRecorder, &Self) -> R,
     ) -> Option<R> {
         let mut recorder = self.recorder.take()?;
         let result = act(&mut recorder, self);
