@@ -22,7 +22,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use plurix_coherence::{Access, Fault, Micros, NodeId};
 use zerocopy::IntoBytes as _;
 
-use super::Node;
 use super::shadow::{Page, Shadow};
 use crate::PAGE_BYTES;
 use crate::distributed::openmp;
@@ -255,7 +254,7 @@ impl AccessRecorder {
     /// Starts to record `phase`, the interval until the next barrier. Moves all mapped pages out of
     /// the `shadow` process, which runs the threads, so that the first access to each faults again
     /// and is recorded.
-    fn begin_phase(&mut self, shadow: &Shadow, phase: u64) -> Result<()> {
+    pub(super) fn begin_phase(&mut self, shadow: &Shadow, phase: u64) -> Result<()> {
         for (page, access) in std::mem::take(&mut self.mapped) {
             // The threads may be running, so stop their writes before the page is copied.
             if access == Access::Write {
@@ -267,42 +266,20 @@ impl AccessRecorder {
         self.phase = phase;
         self.log(Record::Phase(phase))
     }
-}
 
-impl Node {
-    /// Starts a new phase of the recording, if there is one, on all nodes.
+    /// Starts a new phase of the recording on all nodes.
     pub(super) fn record_barrier(&self) -> Result<()> {
-        let Some(recorder) = &self.shadow.recorder else {
-            return Ok(());
-        };
-        (&recorder.barriers).write_all(&[0]).context(ACTION)
+        (&self.barriers).write_all(&[0]).context(ACTION)
     }
 
-    /// If page accesses are being recorded, and the program has passed a barrier on any node,
-    /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
-    /// accesses are attributed to the right phase.
-    pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
-        let Some(recorder) = &self.shadow.recorder else {
-            return Ok(());
-        };
-
+    /// Returns the phase to record next, if the program has passed a barrier on any node.
+    pub(super) fn next_phase(&self, shadow: &Shadow) -> Result<Option<u64>> {
         // The phase is the number of barriers so far. For each one that uses futexes, such as a
         // pthread barrier, `record_barrier` appends a byte to a file that all nodes share. OpenMP's
         // barriers are counted in a word that this node shares with its threads.
-        let futex_barriers = recorder.barriers.metadata().context(ACTION)?.len();
-        let openmp_barriers = self.shadow.team[openmp::RELEASED].load(SeqCst);
+        let futex_barriers = self.barriers.metadata().context(ACTION)?.len();
+        let openmp_barriers = shadow.team[openmp::RELEASED].load(SeqCst);
         let phase = futex_barriers + openmp_barriers;
-        if phase <= recorder.phase {
-            return Ok(());
-        }
-
-        // `report` also appends the threads' CPU time to the recording, for the phase that ends.
-        self.report();
-        let result = self
-            .shadow
-            .with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase));
-
-        // `with_recorder` returns `None` only without a recorder, which was excluded above.
-        result.unwrap_or(Ok(()))
+        Ok((phase > self.phase).then_some(phase))
     }
 }

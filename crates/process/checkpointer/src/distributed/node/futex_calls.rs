@@ -136,7 +136,7 @@ impl Node {
         // heuristics, and any recording of page accesses, start a new interval there.
         if count > 1 {
             self.cache.on_barrier();
-            self.record_barrier()?;
+            self.shadow.record_barrier()?;
         }
 
         // The waking thread waits too, until the number of woken threads is known.
@@ -287,7 +287,7 @@ impl Node {
                 // Like `PTHREAD_BARRIER_SERIAL_THREAD`, `is_serial` is set for exactly one thread
                 // of all nodes, so the barrier is recorded once.
                 if is_serial {
-                    self.record_barrier()?;
+                    self.shadow.record_barrier()?;
                 }
             }
             _ => {}

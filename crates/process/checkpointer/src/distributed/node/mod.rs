@@ -21,6 +21,8 @@ mod openmp_barrier;
 mod ptrace_events;
 mod receive;
 mod report;
+mod rounds;
+mod scheduling;
 mod serial_cost;
 mod shadow;
 mod spin_detection;
@@ -45,9 +47,11 @@ use memory_pressure::Capacity;
 pub(super) use memory_pressure::{RESERVE_BYTES, measurement_period, too_small};
 use openmp_barrier::Member;
 use report::Reporter;
+use rounds::Rounds;
+use scheduling::Scheduling;
 use serial_cost::Serial;
 pub(super) use shadow::Shadow;
-use spin_detection::Sampler;
+use spin_detection::{SampleRate, Sampler};
 use thread::Threads;
 
 /// Interval between attempts to stop a thread outside the vDSO.
@@ -60,12 +64,7 @@ pub(super) struct Node {
     id: NodeId,
     /// Number of nodes.
     nodes: NodeId,
-    /// The current round, and the last one of the previous process. They are equal while the node
-    /// has no process.
-    round: u64,
-    cleared_round: u64,
-    /// The messages of other nodes from the next round.
-    early_messages: Vec<Envelope>,
+    rounds: Rounds,
     messages: VecDeque<ToHome>,
 
     shadow: Shadow,
@@ -78,10 +77,7 @@ pub(super) struct Node {
     threads: Threads,
     /// Set from [`ToNode::Stop`](super::message::ToNode::Stop) until it is answered.
     is_stopping: bool,
-    /// Number of CPUs that no other node uses.
-    exclusive_cpus: usize,
-    /// The nice value for the threads, once the companion's own has been set.
-    thread_nice: Option<i32>,
+    scheduling: Scheduling,
 
     futexes: Futexes,
     /// By how many nanoseconds the program's monotonic clock is ahead of the companion's.
@@ -96,8 +92,6 @@ pub(super) struct Node {
     reporter: Reporter,
     serial: Serial,
     sampler: Sampler,
-    /// The faults that may be in spin loops. They are examined once their requests are sent.
-    possible_spin_faults: Vec<Fault>,
     profiler: Option<Profiler>,
 }
 
@@ -116,9 +110,7 @@ impl Node {
         Ok(Self {
             id: 0,
             nodes: 0,
-            round: 0,
-            cleared_round: 0,
-            early_messages: Vec::new(),
+            rounds: Rounds::default(),
             messages: VecDeque::new(),
             shadow,
             cache: Cache::default(),
@@ -127,8 +119,7 @@ impl Node {
             snapshot: None,
             threads: Threads::default(),
             is_stopping: false,
-            exclusive_cpus: 0,
-            thread_nice: None,
+            scheduling: Scheduling::default(),
             futexes: Futexes::default(),
             // Futex timeouts need only the first shift, that of `CLOCK_MONOTONIC`.
             clock_shift: offer.clock_shifts[0],
@@ -139,7 +130,6 @@ impl Node {
             reporter: Reporter::new(),
             serial: Serial::default(),
             sampler: Sampler::default(),
-            possible_spin_faults: Vec::new(),
             profiler: offer.is_profiling.then(Profiler::default),
         })
     }
@@ -154,7 +144,9 @@ impl Node {
     /// Returns how the companion waits. It spins only if that takes no CPU from a thread.
     pub(super) fn waiting(&self) -> Waiting {
         let has_threads = !self.threads.by_tid.is_empty();
-        if has_threads && self.threads.runnable(&self.cache).count() < self.exclusive_cpus {
+        if has_threads
+            && self.threads.runnable(&self.cache).count() < self.scheduling.exclusive_cpus
+        {
             Waiting::SpinFirst
         } else {
             Waiting::Sleep
@@ -198,7 +190,7 @@ impl Node {
     /// Queues a message for another node, or for the memory at home.
     fn send_to_peer(&mut self, receiver: NodeId, body: Body) {
         self.messages.push_back(ToHome::Peer(Envelope {
-            round: self.round,
+            round: self.rounds.current(),
             sender: self.id,
             receiver,
             body,
@@ -213,8 +205,7 @@ impl Node {
     pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
         let now = self.update_time_statistics();
 
-        // The node runs a process if a round has begun since the previous process was cleared.
-        let has_process = self.round > self.cleared_round;
+        let has_process = self.rounds.has_process();
 
         // Each step below may need another call. `deadline` is the earliest of those times.
         let mut deadline = None;
@@ -233,7 +224,16 @@ impl Node {
         if let Some(profiler) = &mut self.profiler {
             profiler.update(&self.shadow, &self.cache, now);
         }
-        deadline = earliest(deadline, self.sample_for_spin_loops(now)?);
+        let rate = match self.profiler {
+            Some(_) => SampleRate::Profile,
+            None => SampleRate::Reports {
+                period: self.reporter.period,
+            },
+        };
+        let next_sample = self
+            .sampler
+            .sample_if_due(&self.threads, &self.cache, rate, now)?;
+        deadline = earliest(deadline, next_sample);
 
         // The home has asked for the threads. Stopping them all may take several attempts.
         if self.is_stopping {
@@ -251,11 +251,12 @@ impl Node {
         // Check whether recent faults came from spin loops. That is slow and must not delay queued
         // messages, so it may be postponed to a call immediately after they are sent.
         if self.messages.is_empty() {
-            self.examine_possible_spin_faults();
+            self.sampler
+                .examine_possible_spin_faults(&self.shadow, &mut self.cache);
             self.send_cache_messages();
         }
         // An examination empties the list.
-        let is_examination_postponed = !self.possible_spin_faults.is_empty();
+        let is_examination_postponed = !self.sampler.possible_spin_faults.is_empty();
         if is_examination_postponed {
             return Ok(Some(now));
         }
@@ -333,7 +334,7 @@ impl Node {
         } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
             // A read of a page that bounces between nodes may be in a spin loop too. Finding out is
             // slow, so `examine_possible_spin_faults` does it after the request has been sent.
-            self.possible_spin_faults.push(fault);
+            self.sampler.possible_spin_faults.push(fault);
         }
         Ok(())
     }

@@ -126,7 +126,7 @@ impl Node {
         // The threads read these shared words to learn whether they may spin at a barrier, and
         // which of their arrivals this node has seen.
         let words = &self.shadow.team;
-        let has_core_per_thread = threads.len() <= self.exclusive_cpus;
+        let has_core_per_thread = threads.len() <= self.scheduling.exclusive_cpus;
         words[openmp::MAY_SPIN].store(has_core_per_thread.into(), SeqCst);
         words[openmp::REPORTED].store(phase, SeqCst);
 

@@ -12,6 +12,7 @@
 use plurix_coherence::Micros;
 
 use super::futex_calls::{self, Step};
+use super::spin_detection::is_spin_loop;
 use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::{Context, Registers, thread_abi};
@@ -139,7 +140,7 @@ impl Node {
         // The new value of the thread's `is_spinning` flag, or `None` to keep the old one.
         let new_is_spinning = if stop == Stop::Interrupted {
             // This compares with the previous registers, so it must precede storing the new ones.
-            let is_spinning = self.is_spin_loop(tid, registers);
+            let is_spinning = is_spin_loop(&mut self.threads, &self.shadow, tid, registers);
 
             // `count_sample` counts only a periodic sample, and returns whether this is one.
             let spins_at = is_spinning.then_some(registers.instruction_pointer());

@@ -9,19 +9,17 @@
 //! read the outdated copy until they next synchronize. `evict_outdated` removes such copies.
 
 use plurix_coherence::{Cache, Futexes, Message, NodeId};
-use rustix::process::setpriority_process;
 
+use super::Node;
 use super::access_recorder::AccessRecorder;
 use super::fault_profiler::Profiler;
 use super::memory_pressure::{Capacity, RESERVE_BYTES};
 use super::thread::State;
-use super::{Node, shadow};
-use crate::distributed::affinity::Cpus;
 use crate::distributed::message::{Body, Envelope, Setup, ToHome, ToNode};
 use crate::distributed::now;
 use crate::distributed::openmp::Team;
 use crate::error::Result;
-use crate::sys::{self, Pid};
+use crate::sys::Pid;
 use crate::tracer::Events;
 
 impl Node {
@@ -123,31 +121,9 @@ impl Node {
         self.cache = Cache::new(setup.id, self.invalidation);
         self.shadow.reset(events, &setup.vdso, &setup.code)?;
         self.shadow.recorder = AccessRecorder::new(setup.id)?.map(Box::new);
-        self.set_affinity_and_priority(&setup.cpus);
+        self.scheduling
+            .set_affinity_and_priority(&self.threads, &setup.cpus);
         Ok(())
-    }
-
-    /// Restricts this process's calling thread and the *shadow process*, which runs the program's
-    /// threads, to `cpus`. Also gives the calling thread the higher priority, so that it handles
-    /// page faults promptly even if the program's threads spin.
-    fn set_affinity_and_priority(&mut self, cpus: &Cpus) {
-        const CALLING_THREAD: Pid = 0;
-        cpus.bind(CALLING_THREAD);
-
-        // `prefer_low_latency` runs only once. It changes this thread's scheduling, and returns
-        // the nice value for the program's threads.
-        let program_nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
-
-        // The shadow process has only its main thread (`shadow::PID`) and the spare threads of
-        // earlier rounds. New threads inherit these settings from the main thread.
-        for tid in self.threads.spare.iter().copied().chain([shadow::PID]) {
-            cpus.bind(tid);
-            // A failure only costs speed.
-            let _ = setpriority_process(rustix::process::Pid::from_raw(tid), program_nice);
-        }
-
-        // The number of CPUs that no other node uses, which decides whether waiting may spin.
-        self.exclusive_cpus = cpus.exclusive;
     }
 
     /// Begins round `number`. A *round* lasts from starting the program's threads on the nodes
@@ -158,7 +134,7 @@ impl Node {
             self.threads.by_tid.is_empty(),
             "threads remain from the previous round"
         );
-        self.round = number;
+        let early_messages = self.rounds.begin(number);
 
         // The time statistics are cumulative, so this round's share is measured from this copy.
         self.serial.usage_at_start = self.usage;
@@ -169,7 +145,7 @@ impl Node {
         self.set_team(team, placement)?;
 
         // Other nodes may have begun the round earlier, and their messages were set aside.
-        for envelope in std::mem::take(&mut self.early_messages) {
+        for envelope in early_messages {
             self.on_envelope(envelope)?;
         }
         Ok(())
@@ -215,43 +191,28 @@ impl Node {
         self.member = None; // Leaves the OpenMP barrier.
         self.snapshot = None;
         self.is_stopping = false;
-        self.round = round;
-        self.cleared_round = round;
-
-        // Other nodes may already have sent messages for a later round.
-        self.early_messages.retain(|it| it.round > round);
+        self.rounds.clear(round);
         self.send(ToHome::Cleared);
         Ok(())
     }
 
     /// Handles a message from another node, or from the original process's memory.
-    ///
-    /// Each message has the number of its *round*, a period from starting the threads until they
-    /// stop. Barrier and futex messages apply only to their own round. Page messages stay valid in
-    /// later rounds, until the node is cleared. Outdated messages are dropped.
     fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
-        if envelope.round > self.round {
-            // The sender is ahead, so the message waits for `begin_round`.
-            self.early_messages.push(envelope);
+        let Some(envelope) = self.rounds.admit(envelope) else {
             return Ok(());
-        }
-
-        let is_current_round = envelope.round == self.round;
-        let is_since_clearing = envelope.round > self.cleared_round;
+        };
         match envelope.body {
-            Body::Pages(message) if is_since_clearing => {
+            Body::Pages(message) => {
                 self.on_pages(envelope.sender, message)?;
             }
-            Body::Barrier { phase, region } if is_current_round => {
+            Body::Barrier { phase, region } => {
                 self.on_barrier_message(envelope.sender, phase, &region);
             }
-            Body::Futex(message) if is_current_round => {
+            Body::Futex(message) => {
                 // A woken thread must not read pages whose invalidation was delayed.
                 self.cache.evict_outdated(&mut self.shadow)?;
                 self.futexes.receive(envelope.sender, message);
             }
-            // The message is outdated.
-            _ => {}
         }
         Ok(())
     }

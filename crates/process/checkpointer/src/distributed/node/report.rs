@@ -8,6 +8,7 @@ use plurix_coherence::{Cache, Micros};
 use super::{Node, RESERVE_BYTES, Record};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
+use crate::error::Result;
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
@@ -108,5 +109,26 @@ impl Node {
         // These two values determine when the next report is due.
         self.reporter.reported_at = now();
         self.reporter.available = self.capacity.available;
+    }
+
+    /// If page accesses are being recorded, and the program has passed a barrier on any node,
+    /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
+    /// accesses are attributed to the right phase.
+    pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
+        let Some(recorder) = &self.shadow.recorder else {
+            return Ok(());
+        };
+        let Some(phase) = recorder.next_phase(&self.shadow)? else {
+            return Ok(());
+        };
+
+        // `report` also appends the threads' CPU time to the recording, for the phase that ends.
+        self.report();
+        let result = self
+            .shadow
+            .with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase));
+
+        // `with_recorder` returns `None` only without a recorder, which was excluded above.
+        result.unwrap_or(Ok(()))
     }
 }

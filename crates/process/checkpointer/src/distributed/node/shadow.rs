@@ -351,6 +351,14 @@ impl Shadow {
         }
         Ok(())
     }
+
+    /// Starts a new phase on all nodes, if page accesses are being recorded.
+    pub(super) fn record_barrier(&self) -> Result<()> {
+        match &self.recorder {
+            Some(recorder) => recorder.record_barrier(),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Applies a userfaultfd request to `range`. A request that spans several mappings is rejected, and

@@ -8,11 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use plurix_coherence::{Cache, Micros, NodeState};
+use plurix_coherence::{Cache, Fault, Micros, NodeState};
 
+use super::ACTION;
 use super::shadow::Shadow;
 use super::thread::{State, Thread, Threads};
-use super::{ACTION, Node};
 use crate::arch::Registers;
 use crate::arch::spin_loop::{Code, RADIUS, SpinLoop, has_spin_hint};
 use crate::distributed::earliest;
@@ -41,6 +41,17 @@ pub(super) struct Sampler {
     sampled_for_statistics: BTreeSet<Pid>,
     /// The moving average of those samples, where a spin loop counts as one.
     spinning_share: f64,
+    /// The faults that may be in spin loops. They are examined once their requests are sent.
+    pub(super) possible_spin_faults: Vec<Fault>,
+}
+
+/// How often the regular samples are taken.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SampleRate {
+    /// Each thread is sampled once per [`PROFILE_PERIOD`].
+    Profile,
+    /// All threads together yield [`SAMPLES_PER_REPORT`] samples in each reporting `period`.
+    Reports { period: Micros },
 }
 
 /// A series of frequent samples, which find out quickly whether the threads only spin.
@@ -119,58 +130,63 @@ impl Sampler {
         }
         Ok(Some(search.due))
     }
-}
 
-impl Node {
     /// Interrupts the running threads if a sample of their registers is due, and returns when the
     /// next one is. The resulting `ptrace` stops reveal whether they are in spin loops.
     ///
     /// There are two schedules: frequent samples while the cache delays other nodes, and regular
     /// samples for the node's statistics.
-    pub(super) fn sample_for_spin_loops(&mut self, now: Micros) -> Result<Option<Micros>> {
-        let frequent_due = self
-            .sampler
-            .sample_while_delaying(&self.threads, &self.cache, now)?;
+    pub(super) fn sample_if_due(
+        &mut self,
+        threads: &Threads,
+        cache: &Cache,
+        rate: SampleRate,
+        now: Micros,
+    ) -> Result<Option<Micros>> {
+        let frequent_due = self.sample_while_delaying(threads, cache, now)?;
         let is_running = |thread: &Thread| thread.state == State::Running;
-        if !self.threads.by_tid.values().any(is_running) {
+        if !threads.by_tid.values().any(is_running) {
             return Ok(frequent_due);
         }
 
         // The samples for the statistics are taken at regular intervals, so that they are unbiased.
         // `count_sample` recognizes their stops by the set of threads that is stored here.
-        if now >= self.sampler.statistics_due {
-            self.sampler.sampled_for_statistics = interrupt_runnable(&self.threads, &self.cache)?;
-            let sampled_threads = self.sampler.sampled_for_statistics.len().max(1) as Micros;
-            let period = if self.profiler.is_some() {
-                PROFILE_PERIOD
-            } else {
-                // Aim at `SAMPLES_PER_REPORT` samples in each reporting period. Each thread yields
-                // one sample, so the interval grows with their number.
-                sampled_threads * self.reporter.period / SAMPLES_PER_REPORT
+        if now >= self.statistics_due {
+            self.sampled_for_statistics = interrupt_runnable(threads, cache)?;
+            let sampled_threads = self.sampled_for_statistics.len().max(1) as Micros;
+            let period = match rate {
+                SampleRate::Profile => PROFILE_PERIOD,
+                // Each thread yields one sample, so the interval grows with their number.
+                SampleRate::Reports { period } => sampled_threads * period / SAMPLES_PER_REPORT,
             };
-            self.sampler.statistics_due = now + period;
+            self.statistics_due = now + period;
         }
-        Ok(earliest(frequent_due, Some(self.sampler.statistics_due)))
+        Ok(earliest(frequent_due, Some(self.statistics_due)))
     }
 
     /// Reports to the cache which of the recent faults were in spin loops.
-    pub(super) fn examine_possible_spin_faults(&mut self) {
+    pub(super) fn examine_possible_spin_faults(&mut self, shadow: &Shadow, cache: &mut Cache) {
         for fault in std::mem::take(&mut self.possible_spin_faults) {
-            if let Some(instruction) = self.shadow.instruction(fault.thread)
-                && is_spin_code(&self.shadow, instruction)
+            if let Some(instruction) = shadow.instruction(fault.thread)
+                && is_spin_code(shadow, instruction)
             {
-                self.cache.on_spin_loop(fault.address);
+                cache.on_spin_loop(fault.address);
             }
         }
     }
+}
 
-    /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
-    /// loop has typical instructions, or uses the CPU without changing a register.
-    pub(super) fn is_spin_loop(&mut self, tid: Pid, registers: Registers) -> bool {
-        let thread = self.threads.by_tid.get_mut(&tid);
-        thread.is_some_and(|it| it.is_unchanged(tid, &registers))
-            || is_spin_code(&self.shadow, registers.instruction_pointer())
-    }
+/// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
+/// loop has typical instructions, or uses the CPU without changing a register.
+pub(super) fn is_spin_loop(
+    threads: &mut Threads,
+    shadow: &Shadow,
+    tid: Pid,
+    registers: Registers,
+) -> bool {
+    let thread = threads.by_tid.get_mut(&tid);
+    thread.is_some_and(|it| it.is_unchanged(tid, &registers))
+        || is_spin_code(shadow, registers.instruction_pointer())
 }
 
 /// Interrupts and returns the threads that are neither stopped nor waiting for a page.
