@@ -4,6 +4,7 @@
 //! The *job* is the tree of processes that is checkpointed. An *endpoint* is the saved state of one
 //! socket, its *name* is its local address, and its *class* is its family, type and protocol.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -14,7 +15,7 @@ use rustix::net;
 
 use super::diag::{self, InetStatus, state};
 use super::options::{self, Override};
-use super::{Address, Class, Endpoint, Restorer, Sockets, Transport};
+use super::{Address, Class, Endpoint, Sockets, Transport};
 
 /// Maximum time to wait for a port that a process has. The failed job may still be exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,35 +53,6 @@ impl Class {
     }
 }
 
-impl Restorer<'_> {
-    /// Re-creates the TCP or UDP socket `endpoint` at exactly its former address, as a listener
-    /// needs, because clients find it by that address. If the port is still in use, for example by
-    /// the failed original of the job, this retries for a limited time. If this host lacks the IP
-    /// address, the socket is bound nevertheless, and the user gets a warning.
-    pub(super) fn bind_exactly(&mut self, endpoint: &Endpoint) -> io::Result<OwnedFd> {
-        let socket = self.saved.open_inet(endpoint)?;
-        let name = endpoint.name.inet();
-        let was_bound = name.port() != 0 || !name.ip().is_unspecified();
-        if !was_bound {
-            return Ok(socket);
-        }
-        if !is_local(name.ip()) {
-            self.warnings.insert(format!(
-                "the program's socket at {name} is unreachable, because this host has other \
-                 addresses"
-            ));
-        }
-
-        // `IP_FREEBIND` permits an address that this host lacks, and `IP_BIND_ADDRESS_NO_PORT`
-        // keeps a saved port 0 unassigned. Dropping `overrides` resets both.
-        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
-        let overrides = Override::new(&socket, &enabled);
-        bind_with_retries(&socket, endpoint.class, name)?;
-        drop(overrides);
-        Ok(socket)
-    }
-}
-
 impl Sockets {
     /// Creates the unbound TCP or UDP socket for `endpoint`, with the options that it needs to
     /// share its port with the same sockets as before. These may be enabled even if this socket did
@@ -107,6 +79,37 @@ impl Sockets {
             other.name.inet().port() == endpoint.name.inet().port()
                 && other.options.changed.contains_key(&(SOL_SOCKET, option))
         })
+    }
+
+    /// Re-creates the TCP or UDP socket `endpoint` at exactly its former address, as a listener
+    /// needs, because clients find it by that address. If the port is still in use, for example by
+    /// the failed original of the job, this retries for a limited time. If this host lacks the IP
+    /// address, the socket is bound nevertheless, and the user gets a warning.
+    pub(super) fn bind_exactly(
+        &self,
+        endpoint: &Endpoint,
+        warnings: &mut BTreeSet<String>,
+    ) -> io::Result<OwnedFd> {
+        let socket = self.open_inet(endpoint)?;
+        let name = endpoint.name.inet();
+        let was_bound = name.port() != 0 || !name.ip().is_unspecified();
+        if !was_bound {
+            return Ok(socket);
+        }
+        if !is_local(name.ip()) {
+            warnings.insert(format!(
+                "the program's socket at {name} is unreachable, because this host has other \
+                 addresses"
+            ));
+        }
+
+        // `IP_FREEBIND` permits an address that this host lacks, and `IP_BIND_ADDRESS_NO_PORT`
+        // keeps a saved port 0 unassigned. Dropping `overrides` resets both.
+        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
+        let overrides = Override::new(&socket, &enabled);
+        bind_with_retries(&socket, endpoint.class, name)?;
+        drop(overrides);
+        Ok(socket)
     }
 }
 

@@ -39,6 +39,7 @@ use crate::tracer::Target;
 use address::Address;
 use options::Options;
 use queue::Message;
+use unix::UnixRestorer;
 
 const CAPTURE: &str = "inspect a socket of the program";
 const RESTORE: &str = "restore a socket of the program";
@@ -78,7 +79,7 @@ impl Kind for Socket {
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        let socket = &context.sockets.handles[&self.inode];
+        let socket = context.sockets.handle(self.inode);
         socket.try_clone().context(RESTORE)
     }
 }
@@ -393,11 +394,9 @@ fn refuse_unaccepted<T>(listener: &Address) -> Result<T> {
 /// Holds the sockets of a job during a restore.
 pub(super) struct Restorer<'a> {
     saved: &'a Sockets,
+    /// The TCP, UDP and netlink sockets.
     handles: Handles,
-    /// The stand-in for the peer of each Unix socket that needs one.
-    stand_ins: Handles,
-    /// How to reach each named Unix socket.
-    routes: BTreeMap<Inode, unix_name::Route>,
+    unix: UnixRestorer<'a>,
     warnings: BTreeSet<String>,
 }
 
@@ -407,18 +406,29 @@ impl<'a> Restorer<'a> {
         Self {
             saved,
             handles: Handles::new(),
-            stand_ins: Handles::new(),
-            routes: BTreeMap::new(),
+            unix: UnixRestorer::new(saved),
             warnings: saved.warnings.clone(),
         }
     }
 
     /// Creates, binds and connects all sockets.
     pub(super) fn create(&mut self, process: &mut Target<'_>) -> Result<()> {
-        self.restore_unix(process)?;
+        self.unix.create(process)?;
         self.restore_tcp()?;
         self.restore_udp()?;
-        self.restore_netlink().context(RESTORE)
+        for (inode, endpoint) in self.saved.with_transport(Transport::Netlink) {
+            let socket = netlink::restore(endpoint, &mut self.warnings).context(RESTORE)?;
+            self.handles.insert(inode, socket);
+        }
+        Ok(())
+    }
+
+    /// Returns the restored socket that replaces the saved socket `inode`.
+    fn handle(&self, inode: Inode) -> &OwnedFd {
+        match self.saved.endpoints[&inode].transport {
+            Transport::Unix => &self.unix.handles[&inode],
+            Transport::Tcp | Transport::Udp | Transport::Netlink => &self.handles[&inode],
+        }
     }
 
     /// Completes the restored sockets. Queues the saved messages of Unix sockets; `files` has the
@@ -431,22 +441,21 @@ impl<'a> Restorer<'a> {
         process: &mut Target<'_>,
     ) -> Result<()> {
         for (inode, endpoint) in self.saved.with_transport(Transport::Unix) {
-            self.fill_unix(inode, endpoint, files).context(RESTORE)?;
+            self.unix.fill(inode, endpoint, files).context(RESTORE)?;
         }
         for (inode, endpoint) in &self.saved.endpoints {
-            let socket = &self.handles[inode];
+            let socket = self.handle(*inode);
             let warnings = endpoint
                 .options
                 .restore(socket, endpoint.class)
                 .context(RESTORE)?;
-            self.warnings.extend(warnings);
             endpoint.restore_shutdown(socket);
+            self.warnings.extend(warnings);
         }
 
-        // The job has its own descriptors by now. Dropping a route deletes the temporary directory
-        // through which the restore has reached a Unix socket.
+        // The job has its own descriptors by now.
         self.handles.clear();
-        self.routes.clear();
+        self.unix.close();
         let notes: &mut SocketNotes = &mut process.file_calls.sockets;
         notes.warnings.append(&mut self.warnings);
         Ok(())

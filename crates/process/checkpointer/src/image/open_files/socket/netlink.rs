@@ -1,5 +1,6 @@
 //! Netlink sockets that are idle or wait for notifications.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -7,7 +8,7 @@ use libc::{NETLINK_LIST_MEMBERSHIPS, SOL_NETLINK};
 use rustix::event::PollFlags;
 use rustix::net::{self, netlink::SocketAddrNetlink};
 
-use super::{Address, CAPTURE, Endpoint, Restorer, Transport, is_ready};
+use super::{Address, CAPTURE, Endpoint, is_ready};
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::option;
 
@@ -33,27 +34,21 @@ pub(super) fn check_restorable(endpoint: &Endpoint, socket: &OwnedFd) -> Result<
     Ok(())
 }
 
-impl Restorer<'_> {
-    /// Re-creates the netlink sockets. Each one that was bound joins its former multicast groups,
-    /// and gets its former port if that is free. The user gets a warning if the port changes, or if
-    /// notifications to the groups may have been lost.
-    pub(super) fn restore_netlink(&mut self) -> io::Result<()> {
-        for (inode, endpoint) in self.saved.with_transport(Transport::Netlink) {
-            let socket = endpoint.class.open()?;
-            if let Address::Netlink { port, groups } = endpoint.name
-                && (port != 0 || groups != 0)
-            {
-                let bind = |port| net::bind(&socket, &SocketAddrNetlink::new(port, groups));
-                // Port 0 lets the kernel choose another port.
-                bind(port).or_else(|_| bind(0))?;
-                self.warnings.extend(endpoint.new_address_warning(&socket)?);
-                if groups != 0 {
-                    self.warnings
-                        .insert("the program may have missed netlink notifications".to_owned());
-                }
-            }
-            self.handles.insert(inode, socket);
+/// Re-creates a netlink socket. A socket that was bound joins its former multicast groups,
+/// and gets its former port if that is free. The user gets a warning if the port changes, or if
+/// notifications to the groups may have been lost.
+pub(super) fn restore(endpoint: &Endpoint, warnings: &mut BTreeSet<String>) -> io::Result<OwnedFd> {
+    let socket = endpoint.class.open()?;
+    if let Address::Netlink { port, groups } = endpoint.name
+        && (port != 0 || groups != 0)
+    {
+        let bind = |port| net::bind(&socket, &SocketAddrNetlink::new(port, groups));
+        // Port 0 lets the kernel choose another port.
+        bind(port).or_else(|_| bind(0))?;
+        warnings.extend(endpoint.new_address_warning(&socket)?);
+        if groups != 0 {
+            warnings.insert("the program may have missed netlink notifications".to_owned());
         }
-        Ok(())
     }
+    Ok(socket)
 }

@@ -281,7 +281,7 @@ impl Restorer<'_> {
             let socket = match endpoint.state {
                 // A client may get another address, because nothing connects to it.
                 State::Unaccepted { .. } => bind_at_or_near(endpoint.class, endpoint.name.inet()),
-                _ => self.bind_exactly(endpoint),
+                _ => self.saved.bind_exactly(endpoint, &mut self.warnings),
             };
             self.handles
                 .insert(inode, socket.map_err(|error| endpoint.cannot_bind(error))?);

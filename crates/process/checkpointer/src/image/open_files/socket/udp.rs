@@ -157,7 +157,7 @@ impl Restorer<'_> {
             State::Connected(_) if !is_local(name.ip()) => {
                 endpoint.class.open_at(local_or_loopback(name))
             }
-            _ => self.bind_exactly(endpoint),
+            _ => self.saved.bind_exactly(endpoint, &mut self.warnings),
         }
     }
 

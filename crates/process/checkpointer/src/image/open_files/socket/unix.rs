@@ -25,10 +25,10 @@ use rustix::process::{self, Pid};
 
 use super::diag::{self, UnixStatus, state};
 use super::options::{Override, SEND_BUFFER};
-use super::unix_name::{SocketFile, bind_without_file};
+use super::unix_name::{Route, SocketFile, bind_without_file};
 use super::{
-    Address, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Restorer, Sockets, State,
-    Transport, is_ready,
+    Address, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Sockets, State, Transport,
+    is_ready,
 };
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::unsent;
@@ -197,9 +197,35 @@ fn classify(
     }
 }
 
-impl<'a> Restorer<'a> {
+/// Holds the Unix sockets of a job during a restore. Their queues are filled only after all other
+/// files exist, because a message can carry any file.
+pub(super) struct UnixRestorer<'a> {
+    saved: &'a Sockets,
+    pub(super) handles: Handles,
+    /// The stand-in for the peer of each Unix socket that needs one.
+    stand_ins: Handles,
+    /// How to reach each named Unix socket.
+    routes: BTreeMap<Inode, Route>,
+}
+
+impl<'a> UnixRestorer<'a> {
+    pub(super) fn new(saved: &'a Sockets) -> Self {
+        Self {
+            saved,
+            handles: Handles::new(),
+            stand_ins: Handles::new(),
+            routes: BTreeMap::new(),
+        }
+    }
+
+    /// Closes the handles, and deletes the temporary directories of the routes.
+    pub(super) fn close(&mut self) {
+        self.handles.clear();
+        self.routes.clear();
+    }
+
     /// Re-creates, binds and connects the job's Unix sockets. Their queues are filled later.
-    pub(super) fn restore_unix(&mut self, process: &mut Target<'_>) -> Result<()> {
+    pub(super) fn create(&mut self, process: &mut Target<'_>) -> Result<()> {
         let sockets = self.saved.with_transport(Transport::Unix);
         // A paired socket is created together with its peer, or with a temporary stand-in for a
         // peer that is closed or outside the job. The single ones are created on their own.
@@ -212,7 +238,7 @@ impl<'a> Restorer<'a> {
         for (inode, endpoint) in single {
             self.handles
                 .insert(inode, endpoint.class.open().context(RESTORE)?);
-            self.bind_unix(inode, endpoint, process)
+            self.bind(inode, endpoint, process)
                 .map_err(|error| endpoint.cannot_bind(error))?;
             match endpoint.state {
                 State::Listening { backlog } => {
@@ -230,7 +256,7 @@ impl<'a> Restorer<'a> {
         // Create the pairs. One with an abstract name is accepted from a listener, which works only
         // while no client waits in that listener's queue.
         let listeners = self.abstract_listeners()?;
-        self.create_unix_pairs(paired, &listeners, process)?;
+        self.create_pairs(paired, &listeners, process)?;
 
         // Connect in the order of the positions, which reproduces the accept queues.
         clients.sort_unstable();
@@ -243,7 +269,7 @@ impl<'a> Restorer<'a> {
     /// Creates each of the connected Unix `sockets` together with its peer, and binds it. If the
     /// peer was closed or outside the job, a temporary stand-in takes its place. A socket with an
     /// abstract name is accepted from the one of `listeners` that has the name.
-    fn create_unix_pairs(
+    fn create_pairs(
         &mut self,
         sockets: Vec<(Inode, &Endpoint)>,
         listeners: &Listeners<'_>,
@@ -259,7 +285,7 @@ impl<'a> Restorer<'a> {
                     _ => self.stand_ins.insert(inode, peer_socket),
                 };
             }
-            self.bind_unix(inode, endpoint, process)
+            self.bind(inode, endpoint, process)
                 .map_err(|error| endpoint.cannot_bind(error))?;
         }
         Ok(())
@@ -271,7 +297,7 @@ impl<'a> Restorer<'a> {
     /// Also sets `may_be_shared` for a datagram socket or a bound one, which can reach outside
     /// processes. The job could then pass them a file that it maps, and checkpoints can no longer
     /// assume that only the job writes to that file.
-    fn bind_unix(
+    fn bind(
         &mut self,
         inode: Inode,
         endpoint: &Endpoint,
@@ -336,7 +362,7 @@ impl<'a> Restorer<'a> {
     ///
     /// If the former peer was closed or outside the job, a temporary stand-in sends the messages,
     /// and is then closed. The program sees that as the end of the connection, or as a reset.
-    pub(super) fn fill_unix(
+    pub(super) fn fill(
         &mut self,
         inode: Inode,
         endpoint: &Endpoint,
@@ -349,7 +375,7 @@ impl<'a> Restorer<'a> {
             let _ = bind_without_file(peer, &endpoint.peer_name);
         }
 
-        self.resend_unix_queue(inode, endpoint, stand_in.as_ref(), files)?;
+        self.resend_queue(inode, endpoint, stand_in.as_ref(), files)?;
 
         // End the connection to the stand-in, which is closed on return at the latest.
         match endpoint.state {
@@ -371,7 +397,7 @@ impl<'a> Restorer<'a> {
 
     /// Sends the saved messages of the Unix socket `inode` to it again: from its peer in the job,
     /// or else from its `stand_in`. `files` has the files that they carry.
-    fn resend_unix_queue(
+    fn resend_queue(
         &self,
         inode: Inode,
         endpoint: &Endpoint,
@@ -388,7 +414,7 @@ impl<'a> Restorer<'a> {
                 (State::Connected(peer), _) => &self.handles[&peer],
                 (_, Some(stand_in)) => stand_in,
                 // An unconnected datagram socket may have a different sender for each message.
-                _ => &self.unix_sender(endpoint, &message.sender)?,
+                _ => &self.sender_named(endpoint, &message.sender)?,
             };
             send(sender, destination, message, files)?;
         }
@@ -398,7 +424,7 @@ impl<'a> Restorer<'a> {
     /// Returns a socket from which a restore can send a saved datagram to `receiver` again, so that
     /// it has the source address `name`. That is the job's socket with this name, or else a
     /// temporary stand-in.
-    fn unix_sender(&self, receiver: &Endpoint, name: &Address) -> io::Result<OwnedFd> {
+    fn sender_named(&self, receiver: &Endpoint, name: &Address) -> io::Result<OwnedFd> {
         let mut sockets = self.saved.with_transport(Transport::Unix);
         if *name != Address::Unnamed
             && let Some((inode, _)) =
