@@ -9,7 +9,7 @@ use plurix_net::{Connection, NetError};
 
 use super::handshake::{Handshake, exchange, lost};
 use super::message::{ToHome, ToNode};
-use super::{HOME_NODE, receive as read_messages};
+use super::{HOME_NODE, Readiness, receive as read_messages};
 use crate::error::{Error, Result};
 
 /// Connects to the node at an address, or accepts a connection if there is none.
@@ -133,16 +133,16 @@ impl Mesh {
 
     /// Returns the messages that have arrived on the connections that `poll` has reported as ready.
     ///
-    /// `ready` has one entry for each of [`connections`](Self::connections): first that to the
+    /// `polled` has one entry for each of [`connections`](Self::connections): first that to the
     /// coordinating host (`home`), and then only the open ones to other nodes.
-    pub(super) fn receive(&mut self, ready: &[bool]) -> Result<Vec<ToNode>> {
-        let mut ready = ready.iter().copied();
+    pub(super) fn receive(&mut self, polled: &[Readiness]) -> Result<Vec<ToNode>> {
+        let mut polled = polled.iter().copied();
         let mut messages = Vec::new();
-        if ready.next() == Some(true) {
+        if polled.next() == Some(Readiness::Ready) {
             messages = read_messages(&mut self.home).map_err(lost)?;
         }
         for node in 0..self.nodes.len() {
-            if self.nodes[node].is_some() && ready.next() == Some(true) {
+            if self.nodes[node].is_some() && polled.next() == Some(Readiness::Ready) {
                 messages.extend(self.with_connection_to(node, read_messages)?);
             }
         }

@@ -106,6 +106,23 @@ fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
     one.into_iter().chain(other).min()
 }
 
+/// What [`wait`] has found for one descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Idle,
+    Ready,
+}
+
+impl Readiness {
+    fn of(fd: &PollFd<'_>) -> Self {
+        if fd.revents().is_empty() {
+            Self::Idle
+        } else {
+            Self::Ready
+        }
+    }
+}
+
 /// How an event loop waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Waiting {
@@ -119,7 +136,11 @@ enum Waiting {
 ///
 /// With `Waiting::SpinFirst`, it polls without sleeping for up to `SPIN`, because waking a sleeping
 /// core takes about as long as a network round trip.
-fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, waiting: Waiting) -> Result<Vec<bool>> {
+fn wait(
+    fds: &mut [PollFd<'_>],
+    deadline: Option<Micros>,
+    waiting: Waiting,
+) -> Result<Vec<Readiness>> {
     let spin_end = match waiting {
         Waiting::Sleep => None,
         Waiting::SpinFirst => earliest(deadline, Some(now() + SPIN)),
@@ -137,7 +158,7 @@ fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, waiting: Waiting) -> R
         let timeout = timeout.and_then(|it| it.try_into().ok());
         let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
         if count > 0 || !is_spinning {
-            return Ok(fds.iter().map(|it| !it.revents().is_empty()).collect());
+            return Ok(fds.iter().map(Readiness::of).collect());
         }
         std::thread::yield_now();
     }

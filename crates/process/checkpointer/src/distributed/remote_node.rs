@@ -18,7 +18,7 @@ use super::handshake::{Handshake, accept_offer, lost};
 use super::mesh::{Connect, Mesh};
 use super::message::{ToHome, ToNode};
 use super::node::{Node, Shadow};
-use super::{IMMEDIATELY, send_budget, wait};
+use super::{IMMEDIATELY, Readiness, send_budget, wait};
 use crate::Namespaces;
 use crate::error::Result;
 use crate::tracer::Events;
@@ -169,12 +169,12 @@ impl Remote<'_> {
                 .connections()
                 .map(|it| PollFd::new(it, it.interest())),
         );
-        let ready = wait(&mut fds, deadline, self.node.waiting())?;
+        let polled = wait(&mut fds, deadline, self.node.waiting())?;
 
-        for message in self.mesh.receive(&ready[CONNECTIONS..])? {
+        for message in self.mesh.receive(&polled[CONNECTIONS..])? {
             self.on_message(message)?;
         }
-        if ready[UPLOADER] {
+        if polled[UPLOADER] == Readiness::Ready {
             while let Some((number, request)) = self.uploader.poll() {
                 self.on_upload_request(number, request)?;
             }
@@ -185,10 +185,10 @@ impl Remote<'_> {
         self.mesh
             .drain(|message| self.node.receive(self.events, message))?;
 
-        if ready[FAULTS] {
+        if polled[FAULTS] == Readiness::Ready {
             self.node.on_faults()?;
         }
-        if ready[PTRACE_STOPS] {
+        if polled[PTRACE_STOPS] == Readiness::Ready {
             // Clear the notification first, so that an event during the loop sets it again.
             namespaces.reset_children();
             while let Some((tid, stop)) = self.events.try_next()? {

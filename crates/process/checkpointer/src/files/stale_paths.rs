@@ -46,7 +46,7 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // The target of a new symbolic link is only text, and need not exist.
         let is_link_target = number == SYS_symlinkat && argument.path == 0;
-        if !is_link_target && needs_leftover_directory(files, number == SYS_mkdirat, &path) {
+        if !is_link_target && needs_leftover_directory(files, number, &path) {
             return Ok(Outcome::Return(-i64::from(ENOENT)));
         }
 
@@ -70,9 +70,10 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
     Ok(Outcome::Proceed)
 }
 
-/// Returns whether a lookup of `path` depends on a leftover directory, which must appear absent.
-fn needs_leftover_directory(files: &Files, is_mkdir: bool, path: &Path) -> bool {
-    if is_mkdir {
+/// Returns whether the lookup of `path` by system call `number` depends on a leftover directory,
+/// which must appear absent.
+fn needs_leftover_directory(files: &Files, number: c_long, path: &Path) -> bool {
+    if number == SYS_mkdirat {
         // `mkdir` may name the leftover directory itself, in order to create it again.
         files.is_parent_absent(path)
     } else {

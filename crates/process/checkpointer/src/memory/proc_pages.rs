@@ -8,6 +8,7 @@ use procfs_core::process::MemoryPageFlags as Page;
 
 use super::{PAGE_BYTES, read_pages};
 use crate::sys::Pid;
+use crate::sys::pagemap::PageState;
 use crate::tracer::RESERVED;
 use crate::{RangeSet, procfs};
 
@@ -37,8 +38,12 @@ pub(super) fn is_private(flags: Page) -> bool {
 
 /// Returns whether a page may have changed since the soft-dirty bits were cleared. That includes
 /// any shared page, because a discarded page that was read again is the shared zero page.
-pub(super) fn may_be_written(flags: Page) -> bool {
-    flags.contains(Page::SOFT_DIRTY) || !flags.intersects(Page::MMAP_EXCLUSIVE | Page::SWAP)
+pub(super) fn page_state(flags: Page) -> PageState {
+    if flags.contains(Page::SOFT_DIRTY) || !flags.intersects(Page::MMAP_EXCLUSIVE | Page::SWAP) {
+        PageState::Written
+    } else {
+        PageState::Clean
+    }
 }
 
 /// Fills `buffer` from `/proc/PID/mem`, which also reads inaccessible pages, and leaves shared

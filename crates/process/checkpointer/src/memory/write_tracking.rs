@@ -24,16 +24,14 @@ use linux_raw_sys::general::*;
 use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
-use super::proc_pages::{
-    ENTRY_BYTES, has_soft_dirty_bits, is_private, may_be_written, read_proc_mem,
-};
+use super::proc_pages::{ENTRY_BYTES, has_soft_dirty_bits, is_private, page_state, read_proc_mem};
 use super::{JobState, PAGE_BYTES, SPACE_BYTES, create_userfault};
 use crate::RangeSet;
 use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};
-use crate::sys::pagemap::{self, Query};
+use crate::sys::pagemap::{self, PageState, Query};
 use crate::sys::{self, Pid};
 use crate::tracer::{Events, RESERVED, Target, Tracee};
 
@@ -321,9 +319,9 @@ impl Space {
             if !mapping.is_tracked && !self.uses_soft_dirty {
                 written.insert(mapping.range.clone());
             }
-            let scanned = self.scan_mapping(mapping, job, |pages, is_written| {
+            let scanned = self.scan_mapping(mapping, job, |pages, state| {
                 private.insert(pages.clone());
-                if is_written {
+                if state == PageState::Written {
                     written.insert(pages);
                 }
             });
@@ -350,7 +348,7 @@ impl Space {
         &self,
         mapping: &TrackedMapping,
         job: JobState,
-        visit: impl FnMut(Range<u64>, bool),
+        visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let range = &mapping.range;
         if !mapping.is_tracked {
@@ -372,7 +370,7 @@ impl Space {
         &self,
         mapping: &TrackedMapping,
         job: JobState,
-        mut visit: impl FnMut(Range<u64>, bool),
+        mut visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let range = &mapping.range;
         match mapping.contents {
@@ -387,7 +385,7 @@ impl Space {
                 // All pages of a new mapping are soft-dirty, even if they are not present. Visit
                 // those too, so that the whole mapping is stored.
                 if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
-                    visit(page, may_be_written(flags));
+                    visit(page, page_state(flags));
                 }
             }),
         }
@@ -426,7 +424,7 @@ impl Space {
         &self,
         range: Range<u64>,
         suspect: u32,
-        visit: impl FnMut(Range<u64>, bool),
+        visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let query = Query {
             none_of: PAGE_IS_FILE | PAGE_IS_PFNZERO,
@@ -449,7 +447,7 @@ impl Space {
     fn scan_private_fast(
         &self,
         range: &Range<u64>,
-        mut visit: impl FnMut(Range<u64>, bool),
+        mut visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let written_pages = Query {
             all_of: PAGE_IS_WRITTEN,
@@ -462,12 +460,12 @@ impl Space {
             // The gap before the dense range needs the ordinary scan.
             self.scan_private(scanned_to..dense.start, NO_SUSPECTS, &mut visit)?;
             // Report the whole range as unwritten first. The visits below add the written parts.
-            visit(dense.clone(), false);
+            visit(dense.clone(), PageState::Clean);
             scanned_to = dense.end;
 
             // The query skips addresses without a page table, such as a discarded huge page, so
             // report those as changed separately.
-            self.find_discarded_tables(&dense, |span| visit(span, true))?;
+            self.find_discarded_tables(&dense, |span| visit(span, PageState::Written))?;
             pagemap::scan(&self.pagemap, dense, written_pages, &mut visit)?;
         }
         self.scan_private(scanned_to..range.end, NO_SUSPECTS, visit)
@@ -497,11 +495,11 @@ impl Space {
     fn scan_pagemap_entries(
         &self,
         range: &Range<u64>,
-        mut visit: impl FnMut(Range<u64>, bool),
+        mut visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         self.read_pagemap(range, |page, flags| {
             if is_private(flags) {
-                visit(page, may_be_written(flags));
+                visit(page, page_state(flags));
             }
         })
     }

@@ -11,6 +11,13 @@ use super::check;
 
 const PAGEMAP_SCAN: libc::Ioctl = libc::_IOWR::<pm_scan_arg>(b'f' as u32, 16);
 
+/// Whether a page may have been written since its tracking was last restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PageState {
+    Clean,
+    Written,
+}
+
 /// The pages that [`scan`] selects.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Query {
@@ -37,7 +44,7 @@ pub(crate) fn scan(
     pagemap: &File,
     mut range: Range<u64>,
     query: Query,
-    mut visit: impl FnMut(Range<u64>, bool),
+    mut visit: impl FnMut(Range<u64>, PageState),
 ) -> io::Result<()> {
     let mut found = [page_region {
         start: 0,
@@ -66,7 +73,11 @@ pub(crate) fn scan(
         let count = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut argument) };
         let count = check(count)? as usize;
         for region in &found[..count] {
-            visit(region.start..region.end, region.categories != 0);
+            let state = match region.categories {
+                0 => PageState::Clean,
+                _ => PageState::Written,
+            };
+            visit(region.start..region.end, state);
         }
 
         // If the output array is full, the kernel may have stopped early, so continue from there.

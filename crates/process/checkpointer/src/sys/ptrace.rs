@@ -394,17 +394,29 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
     // The set of threads at an entry exists only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`, so
     // `None` means that the kernel can describe the call.
-    let is_at_entry_if_tracked =
-        THREADS_AT_ENTRY.with_borrow(|threads| Some(threads.as_ref()?.contains(&tid)));
-    match is_at_entry_if_tracked {
+    let tracked_stop = THREADS_AT_ENTRY.with_borrow(|threads| {
+        if threads.as_ref()?.contains(&tid) {
+            Some(SyscallStop::Entry)
+        } else {
+            Some(SyscallStop::Exit)
+        }
+    });
+    match tracked_stop {
         None => get(libc::PTRACE_GET_SYSCALL_INFO, tid),
-        Some(is_at_entry) => syscall_from_registers(tid, is_at_entry),
+        Some(stop) => syscall_from_registers(tid, stop),
     }
 }
 
+/// Where in a system call a thread has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SyscallStop {
+    Entry,
+    Exit,
+}
+
 /// Emulates `PTRACE_GET_SYSCALL_INFO` for an old kernel, from the registers of the stopped thread
-/// `tid`. Those do not show whether it is at the call's entry or exit, so `is_at_entry` does.
-fn syscall_from_registers(tid: Pid, is_at_entry: bool) -> io::Result<Syscall> {
+/// `tid`. Those do not show whether it is at the call's entry or exit, so `stop` does.
+fn syscall_from_registers(tid: Pid, stop: SyscallStop) -> io::Result<Syscall> {
     let registers = registers(tid)?;
     let call_end = registers.instruction_pointer();
     // The instruction that made the call distinguishes `syscall` from the 32-bit `int 0x80`. If it
@@ -420,7 +432,7 @@ fn syscall_from_registers(tid: Pid, is_at_entry: bool) -> io::Result<Syscall> {
         // Any value but the native one marks the call as 32-bit.
         call.architecture = 0;
     }
-    if !is_at_entry {
+    if stop == SyscallStop::Exit {
         call.operation = AT_EXIT;
         // At an exit, the kernel's structure has the result instead of the number.
         call.number = registers.result();

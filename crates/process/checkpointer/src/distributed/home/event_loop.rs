@@ -19,7 +19,7 @@ use super::{Home, Phase, StopReason};
 use crate::distributed::message::{Body, Envelope, SerialCost, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;
 use crate::distributed::{
-    HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, earliest, now, send_budget, wait,
+    HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, Readiness, earliest, now, send_budget, wait,
 };
 use crate::error::{Error, Result};
 use crate::procfs;
@@ -158,26 +158,26 @@ impl Home {
 
         // Node 0 decides whether to spin before sleeping, because it knows whether a core is idle.
         let wait_mode = home_node.waiting();
-        let ready = wait(&mut fds, deadline, wait_mode)?;
+        let polled = wait(&mut fds, deadline, wait_mode)?;
 
         for node in self.peers.ids() {
-            if node != HOME_NODE && ready[usize::from(node)] {
+            if node != HOME_NODE && polled[usize::from(node)] == Readiness::Ready {
                 for message in self.peers.receive(node)? {
                     self.on_message(tree, node, message)?;
                 }
             }
         }
-        if ready[usize::from(HOME_NODE)] {
+        if polled[usize::from(HOME_NODE)] == Readiness::Ready {
             self.with_home_node(Node::on_faults)?;
         }
-        if ready[ptrace_index] {
+        if polled[ptrace_index] == Readiness::Ready {
             // Clear the notification first, so that an event during the loop sets it again.
             tree.namespaces.reset_children();
             while let Some((tid, stop)) = tree.events.try_next()? {
                 self.on_event(tree, host, tid, stop)?;
             }
         }
-        Ok(wake.is_some() && ready[wake_index])
+        Ok(wake.is_some() && polled[wake_index] == Readiness::Ready)
     }
 
     /// Does all work that needs no waiting, until none is left, and then flushes the messages to

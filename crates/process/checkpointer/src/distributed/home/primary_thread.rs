@@ -61,25 +61,25 @@ impl Primary {
         self.reports.clear();
 
         // `self.node` is where the thread runs now.
-        let target = self.choose_target(cost.node, cost.is_stalled);
+        let target = self.choose_target(cost);
         self.target = (target != self.node).then_some(target);
         self.target.is_some()
     }
 
     /// Returns the node on which the primary thread should continue, and counts that move. It is
-    /// `data_node`, from which the thread fetches much data, unless an earlier move has failed.
+    /// `cost.node`, from which the thread fetches much data, unless an earlier move has failed.
     ///
     /// A move has failed if the thread still mostly waits (`is_stalled`), because it then needs the
     /// pages of several nodes. It returns to the home, and needs more reports to leave again.
-    fn choose_target(&mut self, data_node: NodeId, is_stalled: bool) -> NodeId {
-        let has_move_failed = self.moves > 0 && is_stalled;
+    fn choose_target(&mut self, cost: SerialCost) -> NodeId {
+        let has_move_failed = self.moves > 0 && cost.is_stalled;
         if has_move_failed {
             self.failures += 1;
             self.moves = 0;
             HOME_NODE
         } else {
             self.moves += 1;
-            data_node
+            cost.node
         }
     }
 

@@ -124,7 +124,11 @@ impl OutputBuffer {
         // Close the buffer or keep it open. If neither case applies, the current deadline stays.
         let has_expired = is_past_deadline && !had_much_output;
         if is_congested || has_expired {
-            self.close(has_lock);
+            self.close();
+            if !has_lock {
+                // The thread that holds the lock may still add its record, so drain again later.
+                self.deadline = Some(Instant::now() + PERIOD);
+            }
         } else if had_much_output {
             self.deadline = Some(Instant::now() + BULK_PERIOD);
         }
@@ -138,16 +142,11 @@ impl OutputBuffer {
         delivered
     }
 
-    /// Makes each write stop for the tracer again. `has_lock` is whether the tracer holds the lock.
-    fn close(&mut self, has_lock: bool) {
+    /// Makes each write stop for the tracer again.
+    fn close(&mut self) {
         // With a limit of zero, no record fits.
         self.words[LIMIT].store(0, Relaxed);
-        self.deadline = if has_lock {
-            None
-        } else {
-            // The thread that holds the lock may still add its record, so drain once more later.
-            Some(Instant::now() + PERIOD)
-        };
+        self.deadline = None;
     }
 
     fn has_much_output(&self) -> bool {

@@ -65,7 +65,8 @@ pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
         NO_COOKIE,
         NO_COOKIE,
     ];
-    let replies = query(0, &request).or_else(|error| unavailable("unix_diag", &error))?;
+    let replies =
+        query(Scope::OneSocket, &request).or_else(|error| unavailable("unix_diag", &error))?;
 
     // The only reply is a `unix_diag_msg`, whose third byte is the state. Attributes follow it.
     let reply = &replies[0];
@@ -135,7 +136,7 @@ pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
         // selects all states, and the local port. The rest is zero.
         let mut request = [0; 14];
         request[..3].copy_from_slice(&[(family | protocol << 8) as u32, !0, port.to_be().into()]);
-        let replies = query(NLM_F_DUMP, &request);
+        let replies = query(Scope::Dump, &request);
         let replies = replies.or_else(|error| unavailable("tcp_diag or udp_diag", &error))?;
         sockets.extend(replies.iter().map(|reply| InetStatus::parse(family, reply)));
     }
@@ -150,9 +151,16 @@ fn unavailable<T>(module: &str, error: &io::Error) -> Result<T> {
     ))
 }
 
-/// Sends one `request` to `sock_diag(7)`, and returns the payloads of the replies. `flags` is
-/// `NLM_F_DUMP` to list all matching sockets, or 0 to ask about a single one.
-fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
+/// The sockets that a request asks about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    OneSocket,
+    /// All matching sockets.
+    Dump,
+}
+
+/// Sends one `request` to `sock_diag(7)`, and returns the payloads of the replies.
+fn query(scope: Scope, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     const SOCK_DIAG_BY_FAMILY: c_int = 20;
     const HEADER: usize = size_of::<nlmsghdr>();
     let class = Class {
@@ -164,19 +172,23 @@ fn query(flags: c_int, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
 
     // This is an `nlmsghdr`: the length, the type and the flags, a sequence number, and a port.
     let length = HEADER + size_of_val(request);
-    let kind_and_flags = SOCK_DIAG_BY_FAMILY | (NLM_F_REQUEST | flags) << 16;
+    let flags = match scope {
+        Scope::OneSocket => NLM_F_REQUEST,
+        Scope::Dump => NLM_F_REQUEST | NLM_F_DUMP,
+    };
+    let kind_and_flags = SOCK_DIAG_BY_FAMILY | flags << 16;
     let header = [length as c_int, kind_and_flags, 0, 0];
     socket.write_all(&[header.as_bytes(), request.as_bytes()].concat())?;
-    receive_replies(&mut socket, flags == NLM_F_DUMP)
+    receive_replies(&mut socket, scope)
 }
 
 /// Reads the replies to a netlink request from `socket`, and returns their payloads. A dump ends
 /// with `NLMSG_DONE`, and any other request has one reply.
-fn receive_replies(socket: &mut File, is_dump: bool) -> io::Result<Vec<Vec<u8>>> {
+fn receive_replies(socket: &mut File, scope: Scope) -> io::Result<Vec<Vec<u8>>> {
     const HEADER: usize = size_of::<nlmsghdr>();
     let mut buffer = vec![0; 32 << 10];
     let mut replies = Vec::new();
-    while is_dump || replies.is_empty() {
+    while scope == Scope::Dump || replies.is_empty() {
         let received = socket.read(&mut buffer)?;
         let mut rest = &buffer[..received];
         // Split the datagram into messages, each of which starts with its length.
