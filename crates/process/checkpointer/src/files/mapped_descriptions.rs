@@ -8,7 +8,7 @@
 //! therefore dropped with its mapping: at a large `munmap`, at `execve`, and before the parent
 //! learns of the exit. The next checkpoint notices any other way in which a mapping can end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
@@ -94,7 +94,11 @@ impl MappedDescriptions {
 
     /// Iterates over the descriptions that only the job has.
     pub(crate) fn private(&self) -> impl Iterator<Item = &File> {
-        self.files.values().filter(|_| !self.may_be_shared)
+        if self.may_be_shared {
+            btree_map::Values::default()
+        } else {
+            self.files.values()
+        }
     }
 
     /// Notes that process `pid` has mapped `length` bytes of the writable `file`.

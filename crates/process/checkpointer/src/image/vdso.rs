@@ -135,9 +135,9 @@ impl Vdso {
             // `getrandom` becomes a system call too, because the program holds a state for it whose
             // layout depends on the kernel.
             let may_forward = *call != libc::SYS_getrandom;
-            let code = match new.offsets.get(call).filter(|_| may_forward) {
-                Some(new_offset) => far_jump(new.range.start + new_offset),
-                None => syscall_function(*call),
+            let code = match new.offsets.get(call) {
+                Some(new_offset) if may_forward => far_jump(new.range.start + new_offset),
+                _ => syscall_function(*call),
             };
 
             // A function may be too short for `code`. So `code` goes into a trampoline at the end

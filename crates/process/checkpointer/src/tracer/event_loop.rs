@@ -79,7 +79,10 @@ impl ProcessTree {
             }
         }
         // The program can have a status while its descendants are still running.
-        Ok(self.exit.filter(|_| self.has_ended()))
+        if !self.has_ended() {
+            return Ok(None);
+        }
+        Ok(self.exit)
     }
 
     /// Passes the output that the program has buffered in shared memory to `host`, if its deadline

@@ -183,7 +183,10 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
             _ => {}
         }
     }
-    Ok(file.filter(|_| is_genuine))
+    if !is_genuine {
+        return Ok(None);
+    }
+    Ok(file)
 }
 
 /// Calls `inject`, which makes the stopped thread execute other system calls, and then puts the

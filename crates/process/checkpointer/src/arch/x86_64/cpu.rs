@@ -57,12 +57,13 @@ impl CpuFeatures {
 
     /// Checks that this host has all of these extensions.
     pub(crate) fn check_host(&self) -> Result<()> {
-        self.missing_on_host().map_or(Ok(()), |missing| {
-            Err(Error::Incompatible(format!(
+        if let Some(missing) = self.missing_on_host() {
+            return Err(Error::Incompatible(format!(
                 "the CPU lacks features of the one that the program started on ({missing}); use a \
                  host with the same or a newer CPU"
-            )))
-        })
+            )));
+        }
+        Ok(())
     }
 
     /// Returns a comma-separated list of the extensions that this host lacks, if there are any.

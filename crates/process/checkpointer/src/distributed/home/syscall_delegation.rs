@@ -151,12 +151,11 @@ impl Delegation {
     /// kernel then clears.
     pub(super) fn cleared_tid_address(&self) -> Option<u64> {
         let is_exiting = self.is_in_deputy_registers && self.number() == libc::SYS_exit;
-        is_exiting.then(|| {
-            self.plan
-                .buffers
-                .first()
-                .map_or(0, |buffer| buffer.range.start)
-        })
+        if !is_exiting {
+            return None;
+        }
+        let buffer = self.plan.buffers.first();
+        Some(buffer.map_or(0, |it| it.range.start))
     }
 
     /// Handles a `write` that has returned the short count `result` because the tracer has

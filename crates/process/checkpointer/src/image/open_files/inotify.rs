@@ -130,8 +130,11 @@ impl Watched {
         // The tracer has recorded the path of each watch, by inode and device. On Btrfs and
         // overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry anyway.
         let paths = process.file_calls.watched.get(&inode)?;
-        let sole_entry = paths.first_key_value().filter(|_| paths.len() == 1);
-        let (&stat_device, path) = paths.get_key_value(&device).or(sole_entry)?;
+        let (&stat_device, path) = if paths.len() == 1 {
+            paths.first_key_value()?
+        } else {
+            paths.get_key_value(&device)?
+        };
 
         let is_watched = |it: &Metadata| it.dev() == stat_device && it.ino() == inode;
         let describe_if_watched = |candidate: &Path| {

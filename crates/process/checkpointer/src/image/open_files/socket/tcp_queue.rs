@@ -168,10 +168,10 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
 pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
     // A send buffer whose size the program has set is not autotuned, so enlarge it meanwhile.
     let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|locks| locks & SEND_LOCK != 0);
-    let overrides = (
-        Override::new(sender, &NO_DELAY),
-        is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
-    );
+    let mut overrides = vec![Override::new(sender, &NO_DELAY)];
+    if is_fixed {
+        overrides.push(Override::enlarge(sender, SEND_BUFFER));
+    }
 
     // This is the amount of data for which the receive buffer has been enlarged, if any.
     let mut enlarged_to = 0;
