@@ -26,7 +26,7 @@ use crate::{arch, procfs};
 pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 
 /// The arguments of a system call that name a file.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PathArgument {
     pub(crate) directory: c_int,
     /// The address of the path, or zero if the call applies to `directory` itself.
@@ -110,7 +110,7 @@ impl<'a> Paths<'a> {
 }
 
 /// An [`Operation`] other than a write or a mapping, before its paths are resolved.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Open(PathArgument, c_int),
     Truncate(PathArgument, u64),
@@ -456,4 +456,123 @@ pub(crate) fn reachable_path(tracee: Tracee, directory: c_int, address: u64) -> 
         AT_FDCWD => task.join("cwd").join(path),
         number => task.join(format!("fd/{number}")).join(path),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Request::*;
+    use super::*;
+    use crate::tracer::syscall_policy::{Logged, Treatment};
+
+    /// Decodes a call whose addresses refer to the memory of this process.
+    fn decode(number: c_long, arguments: &[u64]) -> Option<Request> {
+        let mut all = [0; 6];
+        all[..arguments.len()].copy_from_slice(arguments);
+        let tracee = Tracee::main(std::process::id() as sys::Pid);
+        Request::decode(tracee, &Syscall::new(number, all))
+    }
+
+    #[test]
+    fn calls_are_decoded_to_the_change_that_they_make() {
+        let (old, new) = (PathArgument::at(3, 100), PathArgument::at(4, 200));
+        let in_cwd = PathArgument::at(AT_FDCWD as u64, 100);
+        let link = old.no_follow();
+        let [follow, no_follow, directory] =
+            [AT_SYMLINK_FOLLOW, AT_SYMLINK_NOFOLLOW, AT_REMOVEDIR].map(|it| it as u64);
+        let negative = u64::MAX;
+        let cases: &[(c_long, &[u64], Option<Request>)] = &[
+            (SYS_truncate, &[100, 7], Some(Truncate(in_cwd, 7))),
+            (SYS_truncate, &[100, negative], None),
+            (SYS_ftruncate, &[3, 7], Some(Resize(3, 7))),
+            (SYS_ftruncate, &[3, negative], None),
+            (SYS_fallocate, &[3, 1, 10, 5], Some(Allocate(3, 10..15, 1))),
+            (SYS_fallocate, &[3, 1, negative, 5], None),
+            (SYS_setxattr, &[100], Some(SetAttributes(in_cwd))),
+            (
+                SYS_lsetxattr,
+                &[100],
+                Some(SetAttributes(in_cwd.no_follow())),
+            ),
+            (
+                SYS_fchmod,
+                &[3],
+                Some(SetAttributes(PathArgument::at(3, 0))),
+            ),
+            (SYS_utimensat, &[3, 100], Some(SetAttributes(old))),
+            (
+                SYS_fchownat,
+                &[3, 100, 0, 0, no_follow],
+                Some(SetAttributes(link)),
+            ),
+            (
+                SYS_mkdirat,
+                &[3, 100],
+                Some(Create(old, Creation::Directory)),
+            ),
+            (
+                SYS_symlinkat,
+                &[100, 4, 200],
+                Some(Create(new, Creation::Other)),
+            ),
+            (SYS_linkat, &[3, 100, 4, 200], Some(Link(link, new))),
+            (SYS_linkat, &[3, 100, 4, 200, follow], Some(Link(old, new))),
+            (SYS_unlinkat, &[3, 100], Some(Unlink(old))),
+            (
+                SYS_unlinkat,
+                &[3, 100, directory],
+                Some(RemoveDirectory(old)),
+            ),
+            (SYS_unlinkat, &[3, 100, 1], None),
+            (
+                SYS_renameat2,
+                &[3, 100, 4, 200, 2],
+                Some(Rename(old, new, 2)),
+            ),
+            (SYS_read, &[3, 100, 1], None),
+        ];
+        for (number, arguments, expected) in cases {
+            let request = decode(*number, arguments);
+            assert_eq!(request, *expected, "call {number} with {arguments:?}");
+        }
+    }
+
+    #[test]
+    fn opening_is_a_change_only_if_it_may_create_or_truncate() {
+        let path = PathArgument::at(3, 100);
+        let (exclusive, no_follow) = (O_CREAT | O_EXCL, O_TRUNC | O_NOFOLLOW);
+        for (flags, expected) in [
+            (O_RDWR, None),
+            (O_CREAT | O_PATH, None),
+            (O_CREAT, Some(Open(path, O_CREAT))),
+            (no_follow, Some(Open(path.no_follow(), no_follow))),
+            (exclusive, Some(Create(path, Creation::Open(exclusive)))),
+        ] {
+            let how = [flags as u64, 0, 0];
+            let address = how.as_ptr() as u64;
+            assert_eq!(decode(SYS_openat, &[3, 100, flags as u64]), expected);
+            assert_eq!(decode(SYS_openat2, &[3, 100, address]), expected);
+        }
+    }
+
+    #[test]
+    fn binding_creates_a_file_only_for_a_unix_path() {
+        let bind = |address: &[u8]| decode(SYS_bind, &[3, address.as_ptr() as u64]);
+        assert!(matches!(bind(&[AF_UNIX as u8, 0, b'a']), Some(Create(..))));
+        assert_eq!(bind(&[AF_UNIX as u8, 0, 0]), None);
+        assert_eq!(bind(&[AF_INET as u8, 0, 80]), None);
+    }
+
+    /// A call that is not decoded would change its file without a record in the undo log.
+    #[test]
+    fn every_call_that_is_logged_as_a_change_is_decoded() {
+        let how = [O_CREAT as u64, 0, 0];
+        // The calls that open a file need `O_CREAT`, in a register or in memory.
+        let candidates = [0, O_CREAT as u64, how.as_ptr() as u64];
+        for (number, policy) in (0..).zip(arch::syscall_table::BY_NUMBER.iter()) {
+            if policy.treatment == Treatment::Logged(Logged::Change) {
+                let is_decoded = |value| decode(number, &[value; 6]).is_some();
+                assert!(candidates.into_iter().any(is_decoded), "call {number}");
+            }
+        }
+    }
 }

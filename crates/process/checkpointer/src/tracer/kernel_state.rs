@@ -440,3 +440,82 @@ pub(super) fn credentials(tid: Pid) -> Result<String> {
     let status = procfs::read_text(tid, "status")?;
     Ok(status.lines().filter(is_credential).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq, Eq)]
+    enum Class {
+        NotedAtEntry,
+        AwaitsResult,
+        ThreadObstacle,
+        ProcessObstacle,
+    }
+
+    fn call(number: c_long, [first, second, third]: [c_int; 3]) -> Syscall {
+        Syscall::new(number, [first, second, third, 0, 0, 0].map(|it| it as u64))
+    }
+
+    fn classify(call: &Syscall) -> Class {
+        let needs_result = Observed::default().on_entry(call);
+        if !needs_result {
+            return Class::NotedAtEntry;
+        }
+        match Obstacle::created_by(call) {
+            None => Class::AwaitsResult,
+            Some(obstacle) if obstacle.affects_all_threads => Class::ProcessObstacle,
+            Some(_) => Class::ThreadObstacle,
+        }
+    }
+
+    #[test]
+    fn calls_are_classified_by_the_state_that_they_create() {
+        use Class::*;
+        let filter = SECCOMP_SET_MODE_FILTER as c_int;
+        let query = SECCOMP_GET_ACTION_AVAIL as c_int;
+        let all_threads = SECCOMP_FILTER_FLAG_TSYNC as c_int;
+        let unknown_option = 9999;
+        for (number, arguments, expected) in [
+            (SYS_sched_setscheduler, [0; 3], NotedAtEntry),
+            (SYS_madvise, [0, 1, MADV_DONTFORK], NotedAtEntry),
+            (SYS_mbind, [0; 3], NotedAtEntry),
+            (SYS_eventfd2, [0, EFD_SEMAPHORE, 0], NotedAtEntry),
+            (SYS_prctl, [PR_SET_PTRACER, 1, 0], NotedAtEntry),
+            (SYS_prctl, [PR_CAPBSET_DROP, 0, 0], NotedAtEntry),
+            (SYS_mlockall, [MCL_FUTURE, 0, 0], AwaitsResult),
+            (SYS_pkey_alloc, [0; 3], AwaitsResult),
+            (SYS_add_key, [0; 3], AwaitsResult),
+            (SYS_seccomp, [query, 0, 0], AwaitsResult),
+            (SYS_unshare, [CLONE_FILES | CLONE_FS, 0, 0], AwaitsResult),
+            (SYS_seccomp, [filter, 0, 0], ThreadObstacle),
+            (SYS_prctl, [PR_SET_SECCOMP, 0, 0], ThreadObstacle),
+            (SYS_landlock_restrict_self, [3, 0, 0], ThreadObstacle),
+            (SYS_unshare, [CLONE_FS | CLONE_NEWNS, 0, 0], ThreadObstacle),
+            (SYS_setns, [0; 3], ThreadObstacle),
+            (SYS_seccomp, [filter, all_threads, 0], ProcessObstacle),
+            (SYS_prctl, [unknown_option, 0, 0], ProcessObstacle),
+            (SYS_landlock_restrict_self, [3, 1, 0], ProcessObstacle),
+            (SYS_chroot, [0; 3], ProcessObstacle),
+            (SYS_mount, [0; 3], ProcessObstacle),
+        ] {
+            let call = call(number, arguments);
+            assert_eq!(classify(&call), expected, "{call:?}");
+        }
+    }
+
+    #[test]
+    fn a_kill_is_requested_by_a_death_signal_or_a_new_cpu_limit() {
+        let cpu = RLIMIT_CPU as c_int;
+        for (number, arguments, expected) in [
+            (SYS_prctl, [PR_SET_PDEATHSIG, SIGKILL, 0], true),
+            (SYS_prctl, [PR_SET_PDEATHSIG, SIGTERM, 0], false),
+            (SYS_setrlimit, [cpu, 100, 0], true),
+            (SYS_prlimit64, [0, cpu, 100], true),
+            (SYS_prlimit64, [0, cpu, 0], false),
+        ] {
+            let call = call(number, arguments);
+            assert_eq!(requests_kill(&call), expected, "{call:?}");
+        }
+    }
+}
