@@ -65,7 +65,7 @@ impl Image {
         let mut image = Self {
             hierarchy: state.hierarchy,
             processes: state.processes,
-            exit: tree.exit,
+            exit: tree.ending.exit,
             stop_signals: tree.stop_signals.clone(),
             terminals: state.terminals,
             system_v: state.system_v,

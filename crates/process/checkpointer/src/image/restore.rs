@@ -154,7 +154,7 @@ impl Image {
         };
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
         // If the first process had exited before the checkpoint, this is how it ended.
-        tree.exit = self.exit;
+        tree.ending.exit = self.exit;
 
         // The tracer numbers address spaces with the counter `last_space`. A saved `family` is such
         // a number, so advance the counter, or a later `execve` could get the same one.

@@ -12,10 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::polling::POLL_WINDOW;
 use super::{Exit, Host, ProcessTree, ignore_gone};
 use crate::error::{Context as _, Error, Result};
-use crate::procfs;
 
-/// Time after the program's exit at which its remaining descendants are reported.
-pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of events between two checks of the caller's wake-up descriptor.
 const EVENTS_PER_POLL: u32 = 32;
 
@@ -40,7 +37,7 @@ impl ProcessTree {
             }
 
             // Do the work that no ptrace event announces.
-            self.report_orphans(host);
+            self.ending.report_orphans(&self.tasks, host);
             // Some threads stay stopped until a restore has loaded all pages of their memory.
             self.tasks.resume_held_if_loaded()?;
             let has_io_reply = self.handle_replies(host)?;
@@ -78,11 +75,7 @@ impl ProcessTree {
                 }
             }
         }
-        // The program can have a status while its descendants are still running.
-        if !self.has_ended() {
-            return Ok(None);
-        }
-        Ok(self.exit)
+        Ok(self.ending.final_exit(&self.tasks))
     }
 
     /// Passes the output that the program has buffered in shared memory to `host`, if its deadline
@@ -104,25 +97,10 @@ impl ProcessTree {
         }
     }
 
-    /// Warns once if descendants are still running [`ORPHAN_GRACE`] after the program's exit, so
-    /// that the user knows why the job has not ended. The warning names one of them.
-    fn report_orphans(&mut self, host: &mut dyn Host) {
-        let due = self.report_orphans_at.take_if(|at| Instant::now() >= *at);
-        if due.is_some()
-            && let Some(tid) = self.tasks.by_id.keys().next()
-        {
-            host.warn(format!(
-                "the program has exited; waiting for the processes that it has left running \
-                 ({})",
-                procfs::name(*tid)
-            ));
-        }
-    }
-
     /// Returns how long the loop may sleep without an event, or `None` if there is no limit.
     fn time_until_due(&self) -> Option<Duration> {
         let distribution = self.home.as_ref().and_then(|home| home.retry_delay());
-        let orphans = self.report_orphans_at.map(|_| ORPHAN_GRACE);
+        let orphans = self.ending.report_delay();
         let delays = [distribution.or(orphans), self.events.output_delay()];
         delays.into_iter().flatten().min()
     }

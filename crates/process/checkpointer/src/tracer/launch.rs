@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use super::ending::Ending;
 use super::{
     Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Target, Tracee,
     kernel_state, seccomp,
@@ -212,8 +213,7 @@ impl ProcessTree {
             home: None,
             unloaded: None,
             stop_signals: StopSignals::new(pid),
-            exit: None,
-            report_orphans_at: None,
+            ending: Ending::default(),
         })
     }
 

@@ -8,6 +8,7 @@
 mod allocations;
 mod dispatch;
 mod distribution;
+mod ending;
 mod event_loop;
 mod events;
 pub(crate) mod fast_path;
@@ -40,7 +41,6 @@ pub(crate) mod translation;
 mod vdso_exit;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +53,7 @@ use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
+use ending::Ending;
 pub(crate) use events::Events;
 use fast_path::HotSites;
 pub(crate) use fork_with_id::fork_with_id;
@@ -117,9 +118,7 @@ pub struct ProcessTree {
     pub(crate) home: Option<Box<Home>>,
     pub(crate) unloaded: Option<Unloaded>,
     pub(crate) stop_signals: StopSignals,
-    pub(crate) exit: Option<Exit>,
-    /// When to warn that the job waits for processes which outlive the program.
-    report_orphans_at: Option<Instant>,
+    pub(crate) ending: Ending,
 }
 
 impl ProcessTree {
@@ -130,14 +129,9 @@ impl ProcessTree {
         sockets.chain(locks)
     }
 
-    /// Returns whether the job is over. After a normal exit of the program, its descendants may
-    /// finish first, because they would die with the companion.
+    /// Returns whether the job is [over](Ending::final_exit).
     pub(crate) fn has_ended(&self) -> bool {
-        match self.exit {
-            None => false,
-            Some(Exit::Code(_)) => self.tasks.by_id.is_empty(),
-            Some(Exit::Signal(_) | Exit::Killed(_)) => true,
-        }
+        self.ending.final_exit(&self.tasks).is_some()
     }
 
     /// Sends `signal` to the program.

@@ -10,9 +10,6 @@
 //!
 //! The last argument of `resume` and `hold` is the signal to deliver, or zero for none.
 
-use std::time::Instant;
-
-use super::event_loop::ORPHAN_GRACE;
 use super::{Allocations, Exit, Host, ProcessTree, Tracee, translation};
 use crate::error::{Context as _, Result};
 use crate::procfs;
@@ -285,14 +282,12 @@ impl ProcessTree {
         let may_be_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
         let ended = EndedProcess {
             // Once the job has a status, a process that reuses the first id must not replace it.
-            is_first: tid == self.first_pid && self.exit.is_none(),
+            is_first: tid == self.first_pid && self.ending.exit.is_none(),
             is_killed_by_job: process.expects_kill,
             may_be_killed_by_kernel: process.observed.has_requested_kill || may_be_sandboxed,
         };
         if let Some(exit) = ended.exit_of_job(stop) {
-            self.exit = Some(exit);
-            // After a normal exit, the job waits for remaining descendants. Warn if that lasts.
-            self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
+            self.ending.on_exit(exit);
         }
     }
 
