@@ -78,8 +78,8 @@ impl ProcessTree {
             // A program that cannot be distributed normally keeps running on this host. This one
             // does not fit here, so the error becomes fatal.
             Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(
-                "the program {reason}, so it needs all of its memory on one host; resume the job on \
-                 a larger host"
+                "the program {reason}, so it needs all of its memory on one host; resume the job \
+                 on a larger host"
             ))),
             result => result,
         }

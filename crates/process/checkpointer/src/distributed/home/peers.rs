@@ -150,8 +150,8 @@ impl Peers {
         self.ids().try_for_each(|node| self.send(node, message()))
     }
 
-    /// Asks all nodes to discard their threads and pages, and the messages up to `round`. Each
-    /// node's messages are ignored until it has confirmed that.
+    /// Asks all nodes to discard their threads and pages, and the messages of all rounds so far.
+    /// Each node's messages are ignored until it has confirmed that.
     pub(super) fn request_clear(&mut self) -> Result<()> {
         let round = self.round;
         for peer in &mut self.nodes {
