@@ -35,7 +35,7 @@ pub(super) struct Summary {
     is_protected: bool,
     cause: Option<String>,
     remedy: Option<String>,
-    /// The share of the run time in which a checkpoint was in progress.
+    /// [`Record::checkpointing_ms`] as a share of the run time so far.
     overhead_percent: f64,
     /// See [`estimate_slowdown`].
     slowdown_percent: Option<f64>,
@@ -131,7 +131,8 @@ impl Summary {
         }
         let slowdown = match self.slowdown_percent {
             Some(percent) => format!(
-                "about {percent:.1} % or less, estimated from the duration of the checkpoints"
+                "about {percent:.1} % from checkpoint pauses and file backups (less if linked with \
+                 Plurix)"
             ),
             None => "not measured".to_owned(),
         };
@@ -157,21 +158,31 @@ impl Summary {
 
 /// Estimates by how many percent checkpoints slow the job down. Returns `None` without any.
 ///
-/// The whole duration of each checkpoint counts, although the program runs during most of it. The
-/// checkpoints so far also cover the time until the next one, so the first does not dominate.
+/// An unmodified executable reports its pauses and its waits for backups of files. A team reports
+/// the whole duration of its checkpoints, so its estimate is an upper bound. These costs arise once
+/// per interval, so the current interval counts in full unless the job has finished.
 fn estimate_slowdown(record: &Record) -> Option<f64> {
     if record.checkpoints == 0 {
         return None;
     }
-    let ahead_ms = time_until_checkpoint_ms(record).unwrap_or(0);
+    let ahead_ms = match record.state {
+        State::Finished => 0,
+        _ => record.next_checkpoint_ms.unwrap_or(0),
+    };
     let covered_ms = (record.work_ms + record.repeated_ms).saturating_add(ahead_ms);
-    Some(100.0 * record.checkpointing_ms as f64 / covered_ms.max(1) as f64)
+    // Concurrent waits of several threads can add up to more than the run time.
+    let lost_ms = record.checkpointing_ms.min(covered_ms);
+    Some(100.0 * lost_ms as f64 / covered_ms.max(1) as f64)
 }
 
 /// Returns the time until the next checkpoint, if one is scheduled.
 fn time_until_checkpoint_ms(record: &Record) -> Option<u64> {
     let is_scheduled = record.state == State::Running && record.obstacle.is_none();
-    record.next_checkpoint_ms.filter(|_| is_scheduled)
+    if is_scheduled {
+        record.next_checkpoint_ms
+    } else {
+        None
+    }
 }
 
 /// Describes the number of checkpoints, and the one that is in progress or due next.
@@ -317,7 +328,7 @@ mod tests {
         let mut record = Record::new("solver".to_owned());
         record.state = state;
         record.checkpoints = 1;
-        record.checkpointing_ms = 600;
+        record.checkpointing_ms = 40;
         record.work_ms = 1000;
         record.next_checkpoint_ms = Some(19_000);
         Summary::new(&Directory { dir: "".into() }, record)
@@ -339,9 +350,10 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_spread_over_the_time_until_the_next() {
-        assert_eq!(summarize(State::Running).slowdown_percent, Some(3.0));
-        assert_eq!(summarize(State::Stopped).slowdown_percent, Some(60.0));
+    fn lost_time_is_spread_over_the_interval_until_the_job_finishes() {
+        assert_eq!(summarize(State::Running).slowdown_percent, Some(0.2));
+        assert_eq!(summarize(State::Stopped).slowdown_percent, Some(0.2));
+        assert_eq!(summarize(State::Finished).slowdown_percent, Some(4.0));
         assert_eq!(estimate_slowdown(&Record::default()), None);
     }
 }

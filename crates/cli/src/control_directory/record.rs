@@ -120,8 +120,9 @@ pub(crate) struct Record {
     pub(crate) conflicts: Option<String>,
     pub(crate) checkpoints: u64,
     pub(crate) next_checkpoint_ms: Option<u64>,
-    /// The expected duration of the next checkpoint, and the total duration of all so far.
+    /// The expected duration of the next checkpoint.
     pub(crate) checkpoint_cost_ms: u64,
+    /// The sum of [`CheckpointTiming::spent_ms`] over all executions.
     pub(crate) checkpointing_ms: u64,
     pub(crate) transfer: Option<Transfer>,
     /// The run time without repetitions, and the part of it that no checkpoint contains.

@@ -34,6 +34,15 @@ const ANSWERS_MAX: usize = 32;
 /// Options that apply only to the run for which they were given.
 const TRANSIENT_OPTIONS: [&str; 5] = ["--dir", "--requeue", "--kill", "--chaos", "--restore"];
 
+/// What a program reports as [`CheckpointTiming::spent_ms`].
+#[derive(Debug, Clone, Copy)]
+enum SpentTime {
+    /// A team reports the duration of its checkpoints, including their part in the background.
+    WholeCheckpoints,
+    /// An unmodified executable reports the time for which it could not run.
+    Waits,
+}
+
 /// How the run of a job has ended.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
@@ -233,7 +242,11 @@ impl JobMonitor {
             State::Starting
         };
         if let Some(timing) = health.checkpoints {
-            self.on_timing(incarnation, timing, now, view);
+            let spent = match health.program {
+                Some(_) => SpentTime::Waits,
+                None => SpentTime::WholeCheckpoints,
+            };
+            self.on_timing(incarnation, timing, spent, now, view);
         }
         self.on_processes(program.processes, now);
     }
@@ -260,6 +273,7 @@ impl JobMonitor {
         &mut self,
         incarnation: u64,
         timing: CheckpointTiming,
+        spent: SpentTime,
         now: u64,
         view: &ProgressView,
     ) {
@@ -285,7 +299,13 @@ impl JobMonitor {
 
         let saved_ms = timing.elapsed_ms.saturating_sub(timing.at_risk_ms);
         self.has_progressed |= saved_ms >= execution.first.elapsed_ms + PROGRESS_MIN_MS;
-        if let Some(duration_ms) = spent_ms.checked_div(new_checkpoints) {
+        if let Some(mean_ms) = spent_ms.checked_div(new_checkpoints) {
+            let duration_ms = match spent {
+                SpentTime::WholeCheckpoints => mean_ms,
+                // The cost is derived from the latest durations, and the work at risk counts from
+                // the start of the checkpoint.
+                SpentTime::Waits => timing.cost_ms.min(timing.at_risk_ms),
+            };
             self.log_checkpoint(duration_ms, now);
             if self.is_interactive && !had_checkpoint {
                 self.announce_protection(view);

@@ -27,6 +27,7 @@ mod file_watchdog;
 mod job_heap;
 mod lifecycle;
 mod node_connections;
+mod pause_clock;
 mod process_stats;
 mod profile;
 mod shared_state;

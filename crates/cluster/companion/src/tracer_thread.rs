@@ -3,12 +3,14 @@
 //! The kernel accepts `ptrace` requests only from the thread that has attached to the program.
 
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use plurix_checkpointer::distributed::Link;
 use plurix_checkpointer::{Error, Exit, Host, ProcessTree, Result};
 
+use crate::lock;
+use crate::pause_clock::PauseClock;
 use crate::waker::Waker;
 
 type Call = Box<dyn FnOnce(&mut ProcessTree, &mut dyn Host) + Send>;
@@ -17,6 +19,7 @@ type Call = Box<dyn FnOnce(&mut ProcessTree, &mut dyn Host) + Send>;
 #[derive(Debug, Clone)]
 pub(crate) struct TracerThread {
     calls: Sender<Call>,
+    pause_clock: Arc<Mutex<PauseClock>>,
     waker: Arc<Waker>,
 }
 
@@ -29,6 +32,7 @@ impl TracerThread {
         let waker = Arc::new(Waker::new()?);
         let handle = Self {
             calls: sender,
+            pause_clock: Arc::default(),
             waker: Arc::clone(&waker),
         };
         let event_loop = TracerLoop {
@@ -36,6 +40,18 @@ impl TracerThread {
             waker,
         };
         Ok((handle, event_loop))
+    }
+
+    /// Returns the clock that a thread must start before it pauses the program.
+    pub(crate) fn pause_clock(&self) -> MutexGuard<'_, PauseClock> {
+        lock(&self.pause_clock)
+    }
+
+    /// Resumes the program if it is paused, and stops the pause clock.
+    pub(crate) fn resume_program(&self) -> Result<()> {
+        self.call(|tree, _| tree.resume())?;
+        self.pause_clock().stop();
+        Ok(())
     }
 
     /// Makes the tracer thread look for new connections.

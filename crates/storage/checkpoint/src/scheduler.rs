@@ -118,7 +118,6 @@ impl Scheduler {
     /// interval needs once, such as saving the old contents of a file.
     pub fn add_cost(&mut self, time: Duration) {
         self.costs.deferred += time;
-        self.spent += time;
     }
 
     /// Makes a checkpoint due immediately.

@@ -112,7 +112,8 @@ pub struct CheckpointTiming {
     pub due_in_ms: u64,
     /// The time since the team was started or restored.
     pub elapsed_ms: u64,
-    /// The part of that time in which a checkpoint was in progress.
+    /// The part of that time in which a checkpoint was in progress. An unmodified executable counts
+    /// only its pauses, and its waits for backups of files.
     pub spent_ms: u64,
     /// Number of checkpoints committed in that time. An executable also counts earlier ones.
     pub count: u64,

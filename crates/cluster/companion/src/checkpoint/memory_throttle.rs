@@ -75,10 +75,12 @@ fn spawn_error(source: std::io::Error) -> Error {
 /// memory. Returns when `end` disconnects, which means that the upload has ended.
 fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
     while wait_for_shortage(budget.floor, budget, end) {
+        tracer.pause_clock().start();
         match tracer.call(|tree, host| tree.pause(host)) {
+            Ok(()) => {}
             // A program that cannot be paused continues. If memory then runs out, another thread
             // discards the copies.
-            Ok(()) | Err(Error::Unsupported(_)) => {}
+            Err(Error::Unsupported(_)) => tracer.pause_clock().stop(),
             Err(error) => return Err(error),
         }
 
@@ -89,7 +91,7 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
                 break;
             }
         }
-        tracer.call(|tree, _| tree.resume())?;
+        tracer.resume_program()?;
     }
     Ok(())
 }

@@ -47,6 +47,7 @@ use self::state::Positions;
 pub(crate) use self::state::{Checkpoint, State};
 pub(crate) use self::thread::CheckpointThread;
 use crate::error::CheckpointError::{self, NotStored};
+use crate::pause_clock::PauseClock;
 use crate::shared_state::Shared;
 use crate::tracer_thread::TracerThread;
 use crate::{host_error, lock};
@@ -168,10 +169,6 @@ impl Checkpointer {
         self.is_final || self.policy.is_blocking()
     }
 
-    fn resume_program(&self) -> Result<()> {
-        self.tracer.call(|tree, _| tree.resume())
-    }
-
     /// Prepares, uploads and commits one checkpoint, or abandons it if that fails. Records the
     /// outcome and the program's `resident_pages`, from which the next checkpoint is planned. Also
     /// warns the user if checkpoints take too much time.
@@ -180,7 +177,9 @@ impl Checkpointer {
     /// resume it.
     fn checkpoint(&mut self, resident_pages: u64) -> Result<(), CheckpointError> {
         // Extend the tracking to new mappings. This also counts the stations that must upload.
+        self.tracer.pause_clock().start();
         let station_count = self.call_with_tracker(track_new_mappings)?;
+        self.tracer.pause_clock().stop();
         // The program's modified files stay open until a commit syncs them. Sync them now if failed
         // checkpoints have left too many, so that descriptors do not run out.
         if self.unsynced_files.is_full() {
@@ -209,6 +208,8 @@ impl Checkpointer {
         self.is_final = true;
         let outcome = self.checkpoint(resident_pages);
         self.is_final = false;
+        // This pause is part of stopping the job, and does not count as a slowdown.
+        *self.tracer.pause_clock() = PauseClock::default();
         outcome
     }
 
@@ -247,6 +248,7 @@ impl Checkpointer {
         // before the pause, so that it certainly covers no output from after the checkpoint.
         let output_position = self.shared.heap.state()?.output.end;
 
+        self.tracer.pause_clock().start();
         let (image, modified_files) = self.call_with_tracker(move |tree, host, tracker| {
             for (pid, flags) in mapping_flags {
                 tree.set_mapping_flags(pid, flags);
@@ -305,7 +307,7 @@ impl Checkpointer {
         // The program may have stayed paused for the whole upload. It remains so only after the
         // final checkpoint of a job that is being stopped.
         if !self.is_final {
-            self.resume_program()?;
+            self.tracer.resume_program()?;
         }
         // With `--hold-output`, output waits until a checkpoint covers it. Release that part now.
         lock(&self.shared.output).release(state.output.accepted_bytes());

@@ -216,7 +216,7 @@ impl CheckpointThread {
         now: Instant,
     ) -> Option<Due> {
         // Bookkeeping for every poll, whatever the decision is.
-        self.charge_backup_time();
+        self.charge_waits();
         let journal_bytes = self.journal_bytes(job);
         self.adapt_poll_period(journal_bytes);
 
@@ -240,9 +240,13 @@ impl CheckpointThread {
     }
 
     /// Adds the time recently spent on backing up files to the cost of checkpoints in the schedule.
-    fn charge_backup_time(&mut self) {
+    /// Reports that time and the recent pauses as time that the program has lost.
+    fn charge_waits(&mut self) {
         let backup_time = std::mem::take(&mut *lock(&self.checkpointer.shared.saving_time));
-        self.checkpointer.writer.store.add_cost(backup_time);
+        let pause_time = self.checkpointer.tracer.pause_clock().take();
+        let store = &mut self.checkpointer.writer.store;
+        store.add_cost(backup_time);
+        store.add_lost_time(backup_time + pause_time);
     }
 
     /// Returns the total length of the undo log, the fetched input and the output of `job`.
@@ -324,7 +328,7 @@ impl CheckpointThread {
             Err(Process(error)) if error.is_fatal() => return Err(error),
             not_fatal => not_fatal,
         };
-        self.checkpointer.resume_program()?;
+        self.checkpointer.tracer.resume_program()?;
 
         match outcome {
             Ok(()) => {
@@ -412,7 +416,7 @@ impl CheckpointThread {
                 Err(error) => last_outcome = Some(Err(error)),
             }
             // Unlike a commit, a failed attempt may leave the program paused.
-            self.checkpointer.resume_program()?;
+            self.checkpointer.tracer.resume_program()?;
             self.idle(POLL_PERIOD)?;
         }
         Ok(last_outcome)

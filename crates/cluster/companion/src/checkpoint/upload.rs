@@ -297,6 +297,9 @@ impl Checkpointer {
             tree.check_paused()?;
             if is_blocking { Ok(()) } else { tree.resume() }
         })?;
+        if !is_blocking {
+            self.tracer.pause_clock().stop();
+        }
         Ok((sent_bytes, buffered))
     }
 }

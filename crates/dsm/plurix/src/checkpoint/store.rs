@@ -50,6 +50,8 @@ pub struct CheckpointStore {
     /// Receives the status. In a store that only adds shards, it belongs to no session.
     session: SessionWatch,
     scheduler: Scheduler,
+    /// Total time for which the process has waited because of checkpoints.
+    lost_time: Duration,
     capacity: u32,
     failure_timeout: Duration,
     stall_timeout: Duration,
@@ -129,6 +131,7 @@ impl CheckpointStore {
             rewrite: Vec::new(),
             program: ProgramStats::default(),
             outlook: None,
+            lost_time: Duration::ZERO,
         };
         Ok((store, connector))
     }
@@ -166,6 +169,12 @@ impl CheckpointStore {
     /// Adds `time` to the cost of the next checkpoint, which lengthens an automatic interval.
     pub fn add_cost(&mut self, time: Duration) {
         self.scheduler.add_cost(time);
+    }
+
+    /// Records that the process has waited for `time` because of checkpoints. The cluster's status
+    /// shows the total. It does not affect the schedule.
+    pub fn add_lost_time(&mut self, time: Duration) {
+        self.lost_time += time;
     }
 
     /// Returns a warning, once, if checkpoints exceed the default overhead.
@@ -210,9 +219,14 @@ impl CheckpointStore {
         let timing = self.outlook.and_then(|it| self.scheduler.timing(it.0));
         let overdue = timing.filter(|_| self.outlook.is_some_and(|it| it.1));
         let count = self.count;
+        let spent_ms = self.lost_time.as_millis() as u64;
         self.session.set_health(TeamHealth {
             checkpoint_overdue_ms: overdue.map_or(0, |it| it.at_risk_ms),
-            checkpoints: timing.map(|it| CheckpointTiming { count, ..it }),
+            checkpoints: timing.map(|it| CheckpointTiming {
+                spent_ms,
+                count,
+                ..it
+            }),
             program: Some(self.program.clone()),
             ..TeamHealth::default()
         });
