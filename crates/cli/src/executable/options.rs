@@ -60,28 +60,28 @@ pub(crate) struct StartOptions {
     /// Number of worker processes [default: one per station]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=plurix_jobs::SLOTS_MAX as i64))]
     pub(crate) workers: Option<u16>,
-    /// Unmodified executables only: print output only once a checkpoint contains it. This makes the
-    /// output exact for a program that prints something else when it repeats work after a failure
+    /// Print output only once a checkpoint contains it. This makes the output exact for a program
+    /// that prints something else when it repeats work after a failure
     #[arg(long)]
     pub(crate) hold_output: bool,
-    /// Unmodified executables only: fail instead of warning if checkpoints are impossible, for
-    /// example because the program uses a GPU
+    /// Fail instead of warning if checkpoints are impossible, for example because the program uses
+    /// a GPU
     #[arg(long)]
     pub(crate) require_checkpoints: bool,
-    /// Unmodified executables only: when the program exits, report where its threads have spent
-    /// their time on each station, and which data has moved between the stations
+    /// When the program exits, report where its threads have spent their time on each station, and
+    /// which data has moved between the stations
     #[arg(long)]
     pub(crate) profile: bool,
-    /// Unmodified executables only: leave the threads on all stations, even while they communicate
-    /// so much that one station would be faster. Implied by --profile
+    /// Leave the threads on all stations, even while they communicate so much that one station
+    /// would be faster. Implied by --profile
     #[arg(long)]
     pub(crate) always_distribute: bool,
-    /// Unmodified executables only: never roll back this file or directory, because other jobs
-    /// change it too. After a failure, the program may repeat its changes there. May be repeated
+    /// Never roll back this file or directory, because other jobs change it too. After a failure,
+    /// the program may repeat its changes there. May be repeated
     #[arg(long, value_name = "PATH")]
     pub(crate) shared: Vec<PathBuf>,
-    /// Unmodified executables only: what a rollback does with a file that another process has
-    /// changed, or has open [default: stop]
+    /// What a rollback does with a file that another process has changed, or has open [default:
+    /// stop]
     #[arg(long, value_name = "ACTION")]
     pub(crate) on_conflict: Option<ConflictAction>,
     /// The value of `--dir`.

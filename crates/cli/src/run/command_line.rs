@@ -63,29 +63,32 @@ const HELP: [(&str, &str); 10] = [
     ),
     (
         "stations",
-        "Spread the program over this many processes, called stations, which the hosts get in \
-         turn. A host that is listed twice gets two [default: 1; for a program that is linked with \
-         Plurix, one per listed host, or 2 on this machine]",
+        "Number of stations, the processes that host the program. They are assigned to the hosts \
+         round-robin, so a host that is listed twice gets twice as many [default: 1; for a program \
+         that is linked with Plurix, one per listed host, or 2 on this machine]",
     ),
     (
         "workers",
-        "Number of processes that run the program's threads [default: as --stations]",
+        "Number of parts into which the program's work is divided. Rarely needed: with fewer \
+         workers than --stations, the other stations are spares; with more, stations run several, \
+         which can move to hosts that are added later [default: one per station]",
     ),
     (
         "always-distribute",
-        "Unmodified executables only: keep the threads spread out, even while they communicate so \
-         much that one process would be faster. Implied by --profile",
+        "Keep the threads spread out, even while they communicate so much that one process would \
+         be faster. Implied by --profile",
     ),
     (
         "profile",
-        "Unmodified executables only: when the program exits, report where its threads have spent \
-         their time, and which data has moved between its processes",
+        "When the program exits, report where its threads have spent their time, and which data \
+         has moved between its processes",
     ),
     (
         "kill",
-        "Test the recovery by killing a process at TIME after the start. The target is a number \
-         from 1 to --stations, `server`, or with several page servers `leader` or `server2`. May \
-         be repeated. Refused with several hosts",
+        "Test the recovery by killing a process at TIME after the start. TARGET is a station's \
+         number, from 1 to --stations, to kill the program there, or `server` for the process that \
+         stores the checkpoints. With several --page-servers, use `server2` for the second, or \
+         `leader` for the one that coordinates them. May be repeated. Refused with several hosts",
     ),
 ];
 /// The options whose default depends on the program or the hosts, as their [`HELP`] explains.
@@ -100,6 +103,8 @@ See 'plurix run --help' for all options.";
 
 const EXAMPLES: &str = "\
 Plurix's options come before the program. All arguments after the program are passed to it.
+A Rust program that is linked with Plurix cannot use --require-checkpoints, --shared, --on-conflict,
+--hold-output, --always-distribute or --profile.
 
 Examples:
   plurix run --dir job pigz -k data.tar
