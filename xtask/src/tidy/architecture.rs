@@ -1,5 +1,5 @@
 //! Confines the details of x86-64 in the checkpointer to its `arch` directories, so that a port has
-//! one place to fill in.
+//! only those to fill in.
 
 use super::Violation;
 use super::tokens::walk;
@@ -18,11 +18,13 @@ const CHECKED: [&str; 4] = [
 const MACHINE_NAMES: &[&str] = &[
     "rax", "rbx", "rcx", "rdx", "rsi", "rdi", "rbp", "rsp", "rip", "r8", "r9", "r10", "r11", "r12",
     "r13", "r14", "r15", "orig_rax", "eflags", "fs_base", "gs_base", "asm", "global_asm",
-    "iced_x86", "is_x86_feature_detected",
+    "iced_x86", "is_x86_feature_detected", "__asm", "__asm__", "__builtin_cpu_supports",
 ];
 
 /// Parts of identifiers, in lower case.
-const MACHINE_FRAGMENTS: [&str; 5] = ["x86", "xsave", "xstate", "cpuid", "rdtsc"];
+const MACHINE_FRAGMENTS: [&str; 7] = [
+    "x86", "ia32", "mmintrin", "xsave", "xstate", "cpuid", "rdtsc",
+];
 
 /// The system calls that aarch64 and RISC-V lack, without the prefix `SYS_`.
 #[rustfmt::skip]
@@ -35,11 +37,11 @@ const LEGACY_CALLS: &[&str] = &[
     "vfork",
 ];
 
-/// Checks all Rust files of the checkpointer's crates.
+/// Checks all Rust and C files of the checkpointer's crates.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
     for directory in CHECKED {
-        for (path, text) in repository.files_under(directory, ".rs") {
+        for (path, text) in repository.files_under(directory, "") {
             violations.extend(check_file(path, text));
         }
     }
@@ -51,14 +53,31 @@ fn check_file(path: &str, text: &str) -> Vec<Violation> {
     if path.contains("/arch/") {
         return violations;
     }
-    // Another rule reports a file that cannot be tokenized.
-    walk(text.parse().unwrap_or_default(), &mut |line, name, _| {
+    let mut check_name = |line, name: &str| {
         if is_specific_to_x86(name) {
             let message = format!("{name} is specific to x86-64; move its use to arch/x86_64");
             violations.push(Violation::new(path, line, message));
         }
-    });
+    };
+    match path.rsplit_once('.') {
+        Some((_, "rs")) => {
+            // Another rule reports a file that cannot be tokenized.
+            let tokens = text.parse().unwrap_or_default();
+            walk(tokens, &mut |line, name, _| check_name(line, name));
+        }
+        Some((_, "c" | "h")) => walk_c(text, check_name),
+        _ => {}
+    }
     violations
+}
+
+/// Calls `visit` with the line number and the text of each word in C source, including comments.
+fn walk_c(text: &str, mut visit: impl FnMut(usize, &str)) {
+    for (index, line) in text.lines().enumerate() {
+        for word in line.split(|it: char| !it.is_alphanumeric() && it != '_') {
+            visit(index + 1, word);
+        }
+    }
 }
 
 fn is_specific_to_x86(name: &str) -> bool {
@@ -81,6 +100,9 @@ mod tests {
             ("src/tracer/a.rs", "use core::arch::x86_64::_rdtsc;", 2),
             ("src/tracer/a.rs", "const XSAVE_BYTES: usize = 576;", 1),
             ("src/tracer/a.rs", "call(libc::SYS_openat) // not rip", 0),
+            ("src/a.c", "__asm__ volatile(\"pause\");", 1),
+            ("src/a.h", "__builtin_ia32_pause();", 1),
+            ("src/a.c", "syscall(SYS_openat);", 0),
             ("src/arch/x86_64/a.rs", "registers.rip += 2;", 0),
         ] {
             assert_eq!(check_file(path, source).len(), expected, "{source}");

@@ -15,6 +15,8 @@
 #define CHECK(condition)                                                                           \
     ((condition) ? (void)0 : (fputs("the test program expected " #condition "\n", stderr), exit(1)))
 
+#include "test_program_arch.h"
+
 enum { PAGE = 4096, BYTES = 12 << 20, STACK_BYTES = 1 << 18 };
 
 static volatile char *memory;
@@ -29,16 +31,6 @@ static void check_memory(void) {
 static void wait_in_handler(int signal) {
     CHECK(signal == SIGUSR1 && close(creat("ready", 0600)) == 0);
     while (access("resumed", F_OK) != 0) usleep(20000);
-}
-
-/* Raises a signal while the upper half of a vector register is in use. */
-static void raise_with_vector(void) {
-    long call = SYS_tkill, in[4] = {1, 2, 3, 4}, out[4];
-    __asm__ volatile("vmovdqu %2, %%ymm7; syscall; vmovdqu %%ymm7, %1"
-                     : "+a"(call), "=m"(out)
-                     : "m"(in), "D"(getpid()), "S"(SIGUSR1)
-                     : "rcx", "r11", "xmm7", "memory");
-    CHECK(out[0] == 1 && out[3] == 4);
 }
 
 static void *read_memory(void *result) {
@@ -66,7 +58,7 @@ int main(void) {
     CHECK(pthread_create(&thread, &attributes, read_memory, pages) == 0);
     long start = nanoseconds();
     signal(SIGUSR1, wait_in_handler);
-    if (__builtin_cpu_supports("avx")) raise_with_vector();
+    if (has_vector_registers()) raise_with_vector();
     else raise(SIGUSR1);
 
     /* These are the first calls of the functions, so the dynamic loader binds them now. */
