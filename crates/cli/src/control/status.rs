@@ -50,6 +50,13 @@ impl Summary {
     /// Derives from the `record` of the job in `directory` whether it is protected, and at what
     /// cost.
     pub(super) fn new(directory: &Directory, mut record: Record) -> Self {
+        let slowdown_percent = estimate_slowdown(&record);
+        if matches!(
+            record.state,
+            State::Stopped | State::Failed | State::Finished
+        ) {
+            record.next_checkpoint_ms = None;
+        }
         // Only the job's runs need these fields, so the JSON output omits them.
         record.answers.clear();
         record.execution = None;
@@ -67,7 +74,7 @@ impl Summary {
         Self {
             is_protected: cause.is_none() && is_resumable,
             overhead_percent: 100.0 * record.checkpointing_ms as f64 / run_ms as f64,
-            slowdown_percent: estimate_slowdown(&record),
+            slowdown_percent,
             disk_bytes,
             cause,
             remedy,

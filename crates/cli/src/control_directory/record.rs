@@ -119,6 +119,7 @@ pub(crate) struct Record {
     /// The files that prevent a rollback, because another process has changed them.
     pub(crate) conflicts: Option<String>,
     pub(crate) checkpoints: u64,
+    /// The rest of the checkpoint interval. It outlasts the run, for the estimate of the slowdown.
     pub(crate) next_checkpoint_ms: Option<u64>,
     /// The expected duration of the next checkpoint.
     pub(crate) checkpoint_cost_ms: u64,

@@ -443,7 +443,6 @@ impl JobMonitor {
             record.at_risk_ms = 0;
         }
         record.transfer = None;
-        record.next_checkpoint_ms = None;
         record.execution = None;
         let state = record.state;
         self.events.push((unix_ms(), Event::End { state }));
