@@ -236,7 +236,7 @@ impl Stations {
         // `agent_number` is the station number under which a host's agent joins the cluster.
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
         // `place` assigns each station of an unusable host to the least loaded usable one.
-        place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
+        place(&cx.job.homes, &cx.job.availability(is_alive))
     }
 
     /// Advances the handover of this host's stations that must move: first requests a checkpoint,

@@ -75,8 +75,7 @@ impl Workspace {
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
 
-        let should_preempt = code == EXIT_PREEMPTED;
-        let outcome = match self.await_exit(&mut child, should_preempt)? {
+        let outcome = match self.await_exit(&mut child, code)? {
             Some(status) if status.code() == Some(code.into()) => return Ok(()),
             Some(status) => status.to_string(),
             None => "timed out".to_owned(),
@@ -89,11 +88,11 @@ impl Workspace {
         bail!(Hosts: "a test job has failed ({outcome}): {last}")
     }
 
-    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. With
-    /// `should_preempt`, sends it one SIGTERM when the test program has created the file `ready`.
-    fn await_exit(&self, child: &mut Child, should_preempt: bool) -> Result<Option<ExitStatus>> {
+    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. If the exit
+    /// `code` to expect is that of a preempted job, sends one SIGTERM once the file `ready` exists.
+    fn await_exit(&self, child: &mut Child, code: u8) -> Result<Option<ExitStatus>> {
         let start = Instant::now();
-        let mut is_preemption_pending = should_preempt;
+        let mut is_preemption_pending = code == EXIT_PREEMPTED;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Some(status));

@@ -31,7 +31,7 @@ use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
 use crate::config::Recovery;
 use crate::error::{Result, bail, ensure};
-use crate::job::placement::{place, rehome};
+use crate::job::placement::{Availability, place, rehome};
 use crate::job::{HostState, Job, Server, agent_number};
 use crate::protocol::{Reply, Request, StationList};
 
@@ -116,7 +116,7 @@ impl Resize<'_> {
         check_drain(&self.job, host, &status)?;
         // The stations that the host's agent reports now, before any of them moves.
         let stations_to_move =
-            await_host(self.remote, TARGET_CONNECTION, |it| it.stations.clone())?.numbers;
+            await_value(self.remote, TARGET_CONNECTION, |it| it.stations.clone())?.numbers;
         let server = self.job.server_on(host).map(Server::endpoint);
 
         // Make the host's store refuse new shards.
@@ -179,8 +179,7 @@ impl Resize<'_> {
             job.states[host] = HostState::Drained;
             Ok(())
         })?;
-        let has_stopped = |it: &mut Host| it.has_stopped.then_some(());
-        await_host(self.remote, TARGET_CONNECTION, has_stopped)
+        await_host(self.remote, TARGET_CONNECTION, |it| it.has_stopped)
     }
 
     /// Adds the host `name` to the running job: gives it a page server, starts its agent, and moves
@@ -241,13 +240,13 @@ impl Resize<'_> {
     fn move_stations_to(&mut self, host: usize) -> Result<Vec<u32>> {
         let status = self.admin.status()?;
         let station_hosts = self.job.update(&mut self.admin.station, |job| {
-            let mut usable = job.usable_hosts(|it| is_connected(&status, agent_number(it)));
+            let mut hosts = job.availability(|it| is_connected(&status, agent_number(it)));
             // The added host's agent has just joined, so count it whatever `status` shows.
-            usable[host] = true;
+            hosts[host] = Availability::Usable;
             // Make `host` the home of some stations of the most loaded hosts.
-            rehome(&mut job.homes, &usable, host);
+            rehome(&mut job.homes, &hosts, host);
             // The host on which each station will run: its home, unless that is not usable.
-            Ok(place(&job.homes, &usable))
+            Ok(place(&job.homes, &hosts))
         })?;
         self.await_servers(None)?;
 
@@ -300,7 +299,7 @@ impl Resize<'_> {
     fn ask(&mut self, index: usize, request: Request) -> Result<Reply> {
         self.remote.hosts[index].answer = None;
         self.remote.hosts[index].send(request);
-        await_host(self.remote, index, |it| it.answer.take())
+        await_value(self.remote, index, |it| it.answer.take())
     }
 
     /// Waits until the page servers of the job's live hosts have taken up their roles: each voter
@@ -382,7 +381,7 @@ impl Resize<'_> {
 /// host runs. Callers list the host that is known to be in the job last.
 fn find_job(remote: &mut Connections) -> Result<Job> {
     for index in 0..remote.hosts.len() {
-        await_host(remote, index, |it| (it.state == State::Up).then_some(()))?;
+        await_host(remote, index, |it| it.state == State::Up)?;
     }
     let dir = remote.dir.as_deref().unwrap_or(Path::new("")).display();
     let host = &remote.hosts[remote.hosts.len() - 1];
@@ -396,9 +395,18 @@ fn find_job(remote: &mut Connections) -> Result<Job> {
     }
 }
 
+/// Waits until host number `index` meets the `condition`. Fails like [`await_value`].
+fn await_host(remote: &mut Connections, index: usize, condition: fn(&Host) -> bool) -> Result<()> {
+    await_value(
+        remote,
+        index,
+        |host| if condition(host) { Some(()) } else { None },
+    )
+}
+
 /// Polls the connections until `take` can extract a value from the state of host number `index`,
 /// and returns that value. Fails if a connection is lost, or if the host does not answer in time.
-fn await_host<T>(
+fn await_value<T>(
     remote: &mut Connections,
     index: usize,
     mut take: impl FnMut(&mut Host) -> Option<T>,
@@ -453,15 +461,15 @@ fn check_movable(job: &Job) -> Result<()> {
 fn check_drain(job: &Job, host: usize, status: &Status) -> Result<()> {
     check_movable(job)?;
     let name = &job.hosts[host];
-    let usable = job.usable_hosts(|it| it != host && is_connected(status, agent_number(it)));
+    let hosts = job.availability(|it| it != host && is_connected(status, agent_number(it)));
     ensure!(
-        usable.contains(&true),
+        hosts.contains(&Availability::Usable),
         Refused: "cannot drain {name}, which is the job's last usable host; run 'plurix add-host' \
          first"
     );
 
     // The heap needs another voter, or a spare: a store-only server that can become a voter.
-    let is_on_usable_host = |it: &Server| usable[it.host];
+    let is_on_usable_host = |it: &Server| hosts[it.host] == Availability::Usable;
     let has_other_voter = job.voters().any(|it| it.host != host);
     // A job that was started with a single voter is not replicated, and cannot promote a spare.
     let has_spare = job.voter_count > 1 && job.stores.iter().any(is_on_usable_host);

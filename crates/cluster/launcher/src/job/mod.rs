@@ -13,6 +13,7 @@ use plurix::net::Address;
 use plurix::{RaftRole, Status};
 use serde::{Deserialize, Serialize};
 
+use self::placement::Availability;
 use crate::cluster::{Cluster, role};
 use crate::config::Settings;
 use crate::error::Result;
@@ -153,10 +154,16 @@ impl Job {
     }
 
     /// Returns, for each host, whether it is active and `is_alive`, so that it can run stations.
-    pub(crate) fn usable_hosts(&self, is_alive: impl Fn(usize) -> bool) -> Vec<bool> {
+    pub(crate) fn availability(&self, is_alive: impl Fn(usize) -> bool) -> Vec<Availability> {
         let states = self.states.iter().enumerate();
-        let usable = states.map(|(host, state)| *state == HostState::Active && is_alive(host));
-        usable.collect()
+        let classify = |(host, state): (usize, &HostState)| {
+            if *state == HostState::Active && is_alive(host) {
+                Availability::Usable
+            } else {
+                Availability::Unusable
+            }
+        };
+        states.map(classify).collect()
     }
 
     /// Iterates over the voting page servers of the hosts that have not been drained.

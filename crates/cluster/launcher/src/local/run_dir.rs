@@ -182,7 +182,10 @@ impl RunDir {
 
     /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout).
     pub(super) fn record_layout(&self) -> Result<()> {
-        let Some(peers) = self.addresses().filter(|_| self.is_persistent) else {
+        if !self.is_persistent {
+            return Ok(());
+        }
+        let Some(peers) = self.addresses() else {
             return Ok(());
         };
         let path = self.heap.join(PEERS_FILE);

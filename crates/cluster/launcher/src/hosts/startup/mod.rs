@@ -388,8 +388,11 @@ impl Startup<'_, '_> {
         self.await_answers()?;
         let answer = |index: &usize| {
             let host = &mut self.run.remote.hosts[*index];
-            let answer = host.answer.take().filter(|_| host.state == State::Up);
-            Some((*index, answer?))
+            let answer = host.answer.take()?;
+            if host.state != State::Up {
+                return None;
+            }
+            Some((*index, answer))
         };
         Ok(recipients.iter().map(answer).collect())
     }
