@@ -54,8 +54,10 @@ fn standalone(example: &str, arguments: &str) -> Command {
 
 /// Returns the standard output and the files of an undisturbed run.
 fn expected(example: &str) -> &'static (String, Files) {
-    static RESULTS: [OnceLock<(String, Files)>; 2] = [const { OnceLock::new() }; 2];
-    RESULTS[usize::from(example == "heat")].get_or_init(|| {
+    static HEAT: OnceLock<(String, Files)> = OnceLock::new();
+    static OTHER: OnceLock<(String, Files)> = OnceLock::new();
+    let result = if example == "heat" { &HEAT } else { &OTHER };
+    result.get_or_init(|| {
         let out = Scratch::new();
         let output = assert_succeeds(&mut standalone(example, &arguments(example, &out)));
         let text = String::from_utf8(output.stdout).unwrap();

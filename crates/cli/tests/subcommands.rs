@@ -46,7 +46,8 @@ fn every_command_has_examples_and_supports_json() {
             helps.extend(nested.map(|name| text(&format!("{command} {name} --help"))));
         }
         assert!(helps.iter().any(|it| it.contains("Example")), "{command}");
-        for help in &helps[usize::from(is_group)..] {
+        let leaves = if is_group { &helps[1..] } else { &helps[..] };
+        for help in leaves {
             let is_exempt = WITHOUT_JSON.contains(&command.as_str());
             assert!(is_exempt || help.contains("--json"), "{help}");
         }

@@ -32,7 +32,11 @@ impl Program for Count {
         }
         sleep(Duration::from_millis(5));
         let stops = worker.broadcast(0, u8::from(self.0.exists()))?;
-        Ok([Phase::Continue, Phase::Done(())][usize::from(stops)])
+        Ok(if stops != 0 {
+            Phase::Done(())
+        } else {
+            Phase::Continue
+        })
     }
 }
 
@@ -59,7 +63,11 @@ impl Program for Fill {
         }
         // Leave time for checkpoints.
         sleep(Duration::from_millis(2));
-        Ok([Phase::Continue, Phase::Done(())][usize::from(phase == 10)])
+        Ok(if phase == 10 {
+            Phase::Done(())
+        } else {
+            Phase::Continue
+        })
     }
 }
 
@@ -107,7 +115,11 @@ impl Program for Stencil {
         if step > 0 && step.is_multiple_of(STEPS_PER_REPORT) && reporter == worker.index() {
             println!("step {step}: {}", from.iter().flatten().sum::<f64>());
         }
-        Ok([Phase::Continue, Phase::Done(())][usize::from(step == self.steps)])
+        Ok(if step == self.steps {
+            Phase::Done(())
+        } else {
+            Phase::Continue
+        })
     }
 }
 

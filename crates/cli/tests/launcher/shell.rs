@@ -49,7 +49,11 @@ impl Hosts {
 
     /// Returns a `plurix` command that uses the fake remote shell.
     pub(super) fn command(&self, arguments: &str) -> Command {
-        let group = ["", "cluster "][usize::from(arguments.starts_with("cluster "))].len();
+        let group = if arguments.starts_with("cluster ") {
+            "cluster ".len()
+        } else {
+            0
+        };
         let (name, arguments) = arguments.split_at(group + arguments[group..].find(' ').unwrap());
         let mut command = plurix(name);
         command.args(["--ssh", "sh shell"]);

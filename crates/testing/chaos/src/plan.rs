@@ -137,7 +137,11 @@ impl Scenario {
             seed,
             networks,
             servers,
-            durability: ["memory", "durable"][usize::from(random.chance(30))],
+            durability: if random.chance(30) {
+                "durable"
+            } else {
+                "memory"
+            },
             checkpoints: checkpoint_options(&mut Random::from_stream(seed, 2), servers),
             failure_timeout: Duration::from_millis(random.pick(&[300, 600, 1500])),
             workers: transports,

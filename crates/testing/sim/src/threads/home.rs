@@ -10,7 +10,7 @@ use plurix_coherence::{
 
 use super::history::History;
 use super::machine::{Page, decode, encode};
-use super::program::DATA;
+use super::program::{DATA, word_index};
 use super::{Message, World};
 use crate::CoveragePoint;
 use crate::oracle::{Result, Violation};
@@ -127,7 +127,7 @@ impl Call {
 /// Checks that `memory` has the latest version of a word.
 fn check(oracle: &'static str, memory: &PageMap, history: &History, address: u64) -> Result<()> {
     let page = memory.get(&(address & !DATA));
-    let index = page.map_or(0, |it| it[usize::from(address & DATA != 0)]);
+    let index = page.map_or(0, |it| it[word_index(address)]);
     if index == history.latest(address) {
         return Ok(());
     }

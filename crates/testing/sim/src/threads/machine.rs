@@ -6,7 +6,7 @@ use std::ops::Range;
 use plurix_coherence::{Access, Contents, Frames, Micros, Outcome, PAGE_BYTES, Pages, Phase};
 
 use super::history::History;
-use super::program::{BARRIER, DATA, Operation};
+use super::program::{BARRIER, DATA, Operation, word_index};
 use crate::oracle::{Result, Violation, require};
 use crate::{CoveragePoint, Random, RunStats};
 
@@ -159,7 +159,7 @@ impl Machine {
         let host = &mut self.hosts[node];
         let frames = &mut host.frames;
         let time = host.logical_time;
-        let index = &mut frame(frames, address & !DATA)?.1[usize::from(address & DATA != 0)];
+        let index = &mut frame(frames, address & !DATA)?.1[word_index(address)];
         let is_outdated = *index != self.history.latest(address);
         let old = match change {
             Some(change) => self.history.update(address, index, time, change),

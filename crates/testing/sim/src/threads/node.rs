@@ -188,7 +188,12 @@ impl World {
             let is_shared = pages.addresses().any(|it| {
                 // A new owner may have relayed copies, but only to nodes with higher ids.
                 let is_alone = is_moved && other < node || own.cache.permits(it, Access::Write);
-                cache.permits(it, [Access::Write, Access::Read][usize::from(is_alone)])
+                let access = if is_alone {
+                    Access::Read
+                } else {
+                    Access::Write
+                };
+                cache.permits(it, access)
             });
             require!(!is_shared, "nodes {node} and {other} share {pages:x?}");
         }

@@ -9,6 +9,11 @@ pub(super) const BARRIER: u64 = 0;
 /// The offset of the data word in a page.
 pub(super) const DATA: u64 = 8;
 
+/// Returns the index of the word at `address` among the two words of its page.
+pub(super) fn word_index(address: u64) -> usize {
+    ((address & DATA) / DATA) as usize
+}
+
 /// One instruction of a program.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Operation {

@@ -30,12 +30,12 @@ fn detects_lost_updates_stale_reads_and_aborted_reads() {
     for seed in 0..RUNS {
         let history = Run::draw(seed).history;
         let mut random = Random::new(seed, RandomStream::Audit);
-        for is_lost_update in [false, true] {
+        for (is_lost_update, count) in [false, true].into_iter().zip(&mut counts) {
             let pairs = pairs(&history, is_lost_update);
             let Some((first, second, (register, stale))) = random.pick_any(&pairs) else {
                 continue;
             };
-            counts[usize::from(is_lost_update)] += 1;
+            *count += 1;
             let (mut with_stale_read, mut with_abort) = (history.clone(), history.clone());
             let reads = &mut with_stale_read[second].reads;
             reads.retain(|read| read.0 != register);
