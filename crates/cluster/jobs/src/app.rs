@@ -96,14 +96,6 @@ impl Report {
         fact.map_or(&serde_json::Value::Null, |(_, value)| value)
     }
 
-    /// Creates a report that contains only the result of verification.
-    pub fn new(verified: bool) -> Self {
-        Self {
-            verified: Some(verified),
-            ..Self::default()
-        }
-    }
-
     /// Appends a fact. `name` must be in snake case.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<serde_json::Value>) -> Self {

@@ -358,7 +358,11 @@ impl App for BankApp {
             Some(_) => clients.iter().all(|client| client.is_done != 0),
         };
         let is_correct = self.failed_audits == 0 && is_complete;
-        let mut report = Report::new(is_correct).with("transfers", transfers);
+        let report = Report {
+            verified: Some(is_correct),
+            ..Report::default()
+        };
+        let mut report = report.with("transfers", transfers);
         if self.duration.is_none() {
             report = report.with("expected_transfers", self.expected_transfers());
         }

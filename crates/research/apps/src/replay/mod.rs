@@ -101,6 +101,10 @@ impl TeamProgram for Replay {
 
     fn verify_and_report(&self, replayed: &u64, _: bool) -> Result<Report, AppError> {
         let is_complete = *replayed == self.trace.events();
-        Ok(Report::new(is_complete).with("events", *replayed))
+        let report = Report {
+            verified: Some(is_complete),
+            ..Report::default()
+        };
+        Ok(report.with("events", *replayed))
     }
 }

@@ -328,7 +328,11 @@ impl App for Wordcount {
         self.write(&counts)?;
         let counted: u64 = counts.values().sum();
         let verified = counted == chunks.iter().map(|chunk| chunk.words).sum::<u64>();
-        Ok(Report::new(verified)
+        let report = Report {
+            verified: Some(verified),
+            ..Report::default()
+        };
+        Ok(report
             .with("bytes", self.text_bytes)
             .with("chunks", chunks.len())
             .with("words", counted)
