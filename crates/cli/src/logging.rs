@@ -75,8 +75,10 @@ fn parse_filter(text: &str) -> Result<Targets, &'static str> {
         is_level && !module.is_empty()
     };
     let text = text.replace(' ', "");
-    let filter = text.parse().ok().filter(|_| text.split(',').all(is_valid));
-    filter.ok_or("expected a level (off, error, warn, info, debug, trace) or MODULE=LEVEL")
+    match text.parse() {
+        Ok(filter) if text.split(',').all(is_valid) => Ok(filter),
+        _ => Err("expected a level (off, error, warn, info, debug, trace) or MODULE=LEVEL"),
+    }
 }
 
 #[cfg(test)]

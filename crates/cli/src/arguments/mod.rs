@@ -120,8 +120,10 @@ pub(crate) fn parse(
 /// Returns a better message than clap's for an option that belongs to another command.
 fn explain_run_error(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
     let context = |kind| error.get(kind).map(ContextValue::to_string);
-    let is_unknown = error.kind() == ErrorKind::UnknownArgument;
-    let option = context(ContextKind::InvalidArg).filter(|_| is_unknown)?;
+    if error.kind() != ErrorKind::UnknownArgument {
+        return None;
+    }
+    let option = context(ContextKind::InvalidArg)?;
     let lenient = definition().ignore_errors(true);
     let matches = lenient.try_get_matches_from(arguments).ok()?;
     let command = matches.subcommand_name()?;
@@ -131,7 +133,10 @@ fn explain_run_error(error: &clap::Error, arguments: &[OsString]) -> Option<Stri
             "{option} must follow the name of a built-in team, as in 'plurix demo jacobi {option}'"
         ));
     }
-    command_line::explain_rejected(&option).filter(|_| command == "run")
+    if command != "run" {
+        return None;
+    }
+    command_line::explain_rejected(&option)
 }
 
 #[cfg(test)]

@@ -115,7 +115,11 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     supervised.exit_with_supervisor(signals::SHUT_DOWN)?;
     directory_lease::renew_inherited()?;
     let config = server_options(options, matches)?;
-    let join = options.join.as_ref().filter(|_| options.store_only);
+    let join = if options.store_only {
+        options.join.as_ref()
+    } else {
+        None
+    };
     if join.is_none() {
         (options.settings).check_servers(config.servers.len(), "--peers")?;
     }

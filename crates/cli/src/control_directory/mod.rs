@@ -48,6 +48,14 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 /// A log of this size replaces its predecessor.
 const LOG_BYTES_MAX: u64 = 2 << 20;
 
+/// Whether written data must survive a power failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Durability {
+    Synced,
+    /// The data may remain in the page cache.
+    Cached,
+}
+
 /// The command that has last run a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Invocation {
@@ -88,17 +96,17 @@ impl Directory {
         loaded.context("cannot read the job's command; repeat it by hand")
     }
 
-    /// Replaces a file atomically. Syncs its contents first if it `is_durable`.
+    /// Replaces a file atomically.
     pub(crate) fn store(
         &self,
         (name, format): (&str, Format),
         value: &impl Serialize,
-        is_durable: bool,
+        durability: Durability,
     ) -> io::Result<()> {
         let temporary = self.path(name).with_extension("new");
         let mut file = private::create(&temporary)?;
         file.write_all(&format.wrap(&serde_json::to_vec(value)?))?;
-        if is_durable {
+        if durability == Durability::Synced {
             file.sync_data()?;
         }
         drop(file);

@@ -16,7 +16,8 @@ use plurix_launcher::UserRequest;
 use super::record::{Event, Owner, Record, State, unix_ms};
 use super::request;
 use super::{
-    Directory, EVENTS, INVOCATION, Invocation, OUTPUT, REQUESTS, STATUS, UPDATE_PERIOD, read,
+    Directory, Durability, EVENTS, INVOCATION, Invocation, OUTPUT, REQUESTS, STATUS, UPDATE_PERIOD,
+    read,
 };
 use crate::threads::lock;
 
@@ -102,7 +103,7 @@ impl Publisher {
         private::create(&directory.path(REQUESTS))?;
         if let Some(mut invocation) = invocation {
             invocation.dir = dir.canonicalize()?.into();
-            directory.store(INVOCATION, &invocation, true)?;
+            directory.store(INVOCATION, &invocation, Durability::Synced)?;
         }
         let previous = directory.load::<Record>(STATUS).ok();
         let mut events = Vec::new();
@@ -201,7 +202,12 @@ impl Writer {
                 record.next_sequence = self.next_sequence;
                 record.updated_unix_ms = unix_ms();
                 self.updated_at = Some(Instant::now());
-                result = result.and(self.directory.store(STATUS, &record, is_last));
+                let durability = if is_last {
+                    Durability::Synced
+                } else {
+                    Durability::Cached
+                };
+                result = result.and(self.directory.store(STATUS, &record, durability));
             }
             if is_last {
                 return result;

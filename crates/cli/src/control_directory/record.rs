@@ -151,11 +151,8 @@ impl Record {
         }
     }
 
-    /// Takes over the totals of the `previous` run, and its command unless this one `is_explicit`.
-    pub(crate) fn continue_from(&mut self, previous: Self, is_explicit: bool) {
-        if !is_explicit {
-            self.command = previous.command;
-        }
+    /// Takes over the totals of the `previous` run.
+    pub(crate) fn continue_from(&mut self, previous: Self) {
         *self = Self {
             checkpoints: previous.checkpoints,
             checkpoint_cost_ms: previous.checkpoint_cost_ms,

@@ -71,14 +71,15 @@ impl WatchedFile {
 }
 
 impl Inputs {
-    /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
+    /// Collects the inputs. Files are skipped unless the job is resumable, because reading them
     /// takes time. `input_file` is the path and the offset of a file on standard input.
     pub(crate) fn collect(
         submission: &Submission,
         executable: &[u8],
         input_file: Option<&(PathBuf, u64)>,
-        is_resumable: bool,
+        start: &super::StartOptions,
     ) -> Self {
+        let is_resumable = !start.is_temporary;
         let input = input_file.map_or_else(
             || digest([&submission.input[..]]),
             |(_, offset)| format!("a file from byte {offset}"),

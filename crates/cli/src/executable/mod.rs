@@ -27,7 +27,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::output::eprint_line;
 use changed_inputs::Inputs;
 use delivery::Delivery;
-pub(crate) use options::{ConflictAction, Intent, Options, StartOptions, find_program};
+pub(crate) use options::{Attachment, ConflictAction, Intent, Options, StartOptions, find_program};
 use unmodified::Unmodified;
 
 /// The heap root of the [`JobRecord`].
@@ -100,12 +100,16 @@ impl JobApp {
         let stations = placement.stations.min(plurix_jobs::SLOTS_MAX as u32) as u16;
         let start = &options.start;
         let checkpoints = placement.checkpoints;
-        let is_attached = !options.keeps_output;
+        let attachment = if options.keeps_output {
+            Attachment::Detached
+        } else {
+            Attachment::Attached
+        };
         let (submission, unmodified) =
-            start.submission(&options.command, stations, checkpoints, is_attached)?;
+            start.submission(&options.command, stations, checkpoints, attachment)?;
         let bytes = std::fs::read(&submission.path).unwrap_or_default();
         let input_file = unmodified.as_ref().and_then(Unmodified::input_file);
-        let mut inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
+        let mut inputs = Inputs::collect(&submission, &bytes, input_file, start);
         inputs.ignore(&start.shared);
         Ok(Self {
             options: options.clone(),
@@ -154,13 +158,13 @@ impl JobApp {
     }
 
     /// Continues the stored job `number`, which was started with the `original` inputs. Returns
-    /// whether it has already finished.
+    /// its state.
     fn continue_job(
         &mut self,
         station: &mut Station,
         number: u64,
         original: Inputs,
-    ) -> Result<bool, AppError> {
+    ) -> Result<State, AppError> {
         let job = find(station, number).map_err(to_app_error)?;
         self.check_same_command(&job, &original)?;
         self.spool(station, number)?;
@@ -168,7 +172,7 @@ impl JobApp {
             unmodified.resume(station, number, &self.submission.directory)?;
         }
         self.stored = original;
-        Ok(job.state != State::Running)
+        Ok(job.state)
     }
 
     /// Fails if this command differs from the `original` one of `job` in a way that could change
@@ -212,15 +216,15 @@ impl JobApp {
         Ok(())
     }
 
-    /// Connects the job's output to this process's standard streams. `has_finished` is set if the
-    /// job had ended before this command.
-    fn attach_output(&mut self, station: &mut Station, has_finished: bool) -> Result<(), AppError> {
+    /// Connects the job's output to this process's standard streams. `state` is the one in which
+    /// this command has found the job.
+    fn attach_output(&mut self, station: &mut Station, state: State) -> Result<(), AppError> {
         if !self.options.start.is_temporary {
             station.transaction(|tx| make_resumable(tx, self.number))?;
         }
         self.spool(station, self.number)?;
         if let Some(unmodified) = &self.unmodified {
-            let is_written_by_job = unmodified.attach_output(station, self.number, has_finished)?;
+            let is_written_by_job = unmodified.attach_output(station, self.number, state)?;
             self.output.leave_to_job(is_written_by_job);
         }
         self.output.attach(station, self.number)?;
@@ -236,7 +240,7 @@ impl JobApp {
         let Some(unmodified) = &mut self.unmodified else {
             return Ok(());
         };
-        unmodified.forward(station, self.number, state == State::Running)?;
+        unmodified.forward(station, self.number, state)?;
         let streams = station.transaction(|tx| UnmodifiedState::get(tx, self.number))?;
         let bytes = streams.input.end + streams.output.end;
         if bytes >= self.streamed_bytes + STREAMING_BYTES {
@@ -314,7 +318,7 @@ impl App for JobApp {
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
         let stored = station.transaction(load_stored_job)?;
-        let mut has_finished = false;
+        let mut state = State::Running;
         match (self.options.intent, stored) {
             (Intent::Discard, None) => return Ok(()),
             (Intent::Discard, Some((number, _))) => {
@@ -327,14 +331,14 @@ impl App for JobApp {
             }
             (Intent::Run, None) => self.number = self.submit(station)?,
             (Intent::Run | Intent::Resume, Some((number, original))) => {
-                has_finished = self.continue_job(station, number, original)?;
+                state = self.continue_job(station, number, original)?;
                 self.number = number;
             }
         }
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.reader.number() != self.number {
-            self.attach_output(station, has_finished)?;
+            self.attach_output(station, state)?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The options for running an executable, and the job submission that results from them.
 
 use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use plurix::team::{CheckpointPolicy, Consistency};
 use plurix_jobs::app::AppError;
@@ -44,6 +44,13 @@ pub(crate) enum Intent {
     Resume,
     /// Cancel it, and delete the backups of its files.
     Discard,
+}
+
+/// Whether the command that submits a job prints its output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attachment {
+    Attached,
+    Detached,
 }
 
 /// The configuration of a job, apart from its command line.
@@ -159,13 +166,13 @@ impl StartOptions {
     }
 
     /// Builds the job submission for `command`, capturing this process's environment, working
-    /// directory and standard input. `is_attached` is `true` if this process will print the output.
+    /// directory and standard input.
     pub(crate) fn submission(
         &self,
         command: &[OsString],
         stations: u16,
         checkpoints: Option<CheckpointPolicy>,
-        is_attached: bool,
+        attachment: Attachment,
     ) -> Result<(Submission, Option<Unmodified>), AppError> {
         let (name, arguments) = command
             .split_first()
@@ -204,7 +211,7 @@ impl StartOptions {
             submission.input = stdin::read_all().map_err(AppError::file("standard input"))?;
             return Ok((submission, None));
         }
-        let unmodified = Unmodified::prepare(&mut submission, bytes.as_deref(), is_attached, self)?;
+        let unmodified = Unmodified::prepare(&mut submission, bytes.as_deref(), attachment, self)?;
         Ok((submission, Some(unmodified)))
     }
 }
@@ -222,11 +229,11 @@ pub(crate) fn find_program(name: &OsStr) -> PathBuf {
 
 impl Options {
     /// Returns whether the program is not linked with Plurix. Only such a job can be resumed
-    /// after its executable was deleted, so a missing file counts if the run `has_dir`.
-    pub(crate) fn is_unmodified(&self, has_dir: bool) -> bool {
+    /// after its executable was deleted, so a missing file counts if the run has a `dir`.
+    pub(crate) fn is_unmodified(&self, dir: Option<&Path>) -> bool {
         let path = find_program(&self.command[0]);
         let is_unmodified =
             |bytes: Vec<u8>| matches!(check_executable(&path, &bytes), Ok(Language::Unmodified));
-        std::fs::read(&path).map_or(has_dir, is_unmodified)
+        std::fs::read(&path).map_or(dir.is_some(), is_unmodified)
     }
 }

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use plurix::{Station, Transaction};
-use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
+use plurix_jobs::unmodified::DirectStreams;
+use plurix_jobs::{State, Submission};
 
-use super::StartOptions;
+use super::{Attachment, StartOptions};
 
 const UNSUPPORTED: &str = "unmodified executables run only on x86-64";
 
@@ -17,7 +18,7 @@ impl Unmodified {
     pub(super) fn prepare(
         _: &mut Submission,
         _: Option<&[u8]>,
-        _: bool,
+        _: Attachment,
         _: &StartOptions,
     ) -> Result<Self, AppError> {
         Err(AppError::Input(UNSUPPORTED.to_owned()))
@@ -39,12 +40,12 @@ impl Unmodified {
         &self,
         _: &mut Station,
         _: u64,
-        _: bool,
-    ) -> Result<[bool; 2], AppError> {
+        _: State,
+    ) -> Result<DirectStreams, AppError> {
         match *self {}
     }
 
-    pub(super) fn forward(&mut self, _: &mut Station, _: u64, _: bool) -> Result<(), AppError> {
+    pub(super) fn forward(&mut self, _: &mut Station, _: u64, _: State) -> Result<(), AppError> {
         match *self {}
     }
 

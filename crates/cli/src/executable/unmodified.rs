@@ -12,12 +12,12 @@ use plurix_companion::{
     BundleOptions, ClientError, ClientFiles, Input, Invalidation, JobHosts, OnConflict,
     OutputAccess, Policy, ReadAhead,
 };
-use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
-use plurix_jobs::unmodified::UnmodifiedState;
+use plurix_jobs::unmodified::{DirectStreams, UnmodifiedState};
+use plurix_jobs::{State, Submission};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
-use super::options::{ConflictAction, InvalidationPolicy, StartOptions};
+use super::options::{Attachment, ConflictAction, InvalidationPolicy, StartOptions};
 use crate::output;
 use crate::signals::IS_STOPPING;
 
@@ -43,11 +43,11 @@ impl Unmodified {
     pub(super) fn prepare(
         submission: &mut Submission,
         executable: Option<&[u8]>,
-        is_attached: bool,
+        attachment: Attachment,
         start: &StartOptions,
     ) -> Result<Self, AppError> {
         reject_descriptor_arguments(&submission.arguments)?;
-        check_mpi_rank(start.require_checkpoints)?;
+        check_mpi_rank(start)?;
         let hosts = if start.is_local {
             JobHosts::Local
         } else {
@@ -55,7 +55,7 @@ impl Unmodified {
         };
         let (input, stored) = Input::open(hosts).map_err(AppError::file("standard input"))?;
         if let Some(executable) = executable {
-            let options = bundle_options(start, is_attached);
+            let options = bundle_options(start, attachment);
             let bundle = plurix_companion::bundle(&submission.path, executable, &input, options);
             submission.bundle = Some(bundle.map_err(|it| AppError::Input(it.to_string()))?);
         }
@@ -67,7 +67,7 @@ impl Unmodified {
             let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
             flag
         });
-        let access = output_access(start, is_attached);
+        let access = output_access(start, attachment);
         let files = ClientFiles::new(file_policy(start, &submission.directory), access);
         if let Some(prefix) = files.message_prefix() {
             output::set_message_prefix(prefix);
@@ -109,7 +109,7 @@ impl Unmodified {
             // An input that a stop signal has cut short is verified by the next run.
             std::thread::sleep(self.end_delay);
             let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
-            if IS_STOPPING.load(Ordering::Relaxed) && job.state == plurix_jobs::State::Running {
+            if IS_STOPPING.load(Ordering::Relaxed) && job.state == State::Running {
                 return Ok(());
             }
         }
@@ -117,18 +117,18 @@ impl Unmodified {
     }
 
     /// Returns whether job `number` writes the files on standard output and standard error itself.
-    /// If it `has_finished` before this command, prints them again.
+    /// If the job's `state` shows that it had ended before this command, prints them again.
     pub(super) fn attach_output(
         &self,
         station: &mut Station,
         number: u64,
-        has_finished: bool,
-    ) -> Result<[bool; 2], AppError> {
-        let attached = if has_finished {
+        state: State,
+    ) -> Result<DirectStreams, AppError> {
+        let attached = if state == State::Running {
+            self.files.attach(station, number)
+        } else {
             let is_written_by_job = self.files.attach_finished(station, number);
             is_written_by_job.map(|streams| (streams, None))
-        } else {
-            self.files.attach(station, number)
         };
         let (is_written_by_job, former) = attached.map_err(to_app_error)?;
         if let Some(path) = former {
@@ -140,14 +140,15 @@ impl Unmodified {
         Ok(is_written_by_job)
     }
 
-    /// Passes the available input and the received signals to a job that `is_running`.
+    /// Passes the available input and the received signals to a running job. In any other `state`,
+    /// closes its input.
     pub(super) fn forward(
         &mut self,
         station: &mut Station,
         number: u64,
-        is_running: bool,
+        state: State,
     ) -> Result<(), AppError> {
-        if !is_running {
+        if state != State::Running {
             if self.input.take_outdated() {
                 output::eprint_line(
                     "warning: the file on standard input has changed, but the program has read a \
@@ -182,9 +183,7 @@ impl Unmodified {
     pub(crate) fn upload_all(&mut self, station: &mut Station, number: u64) -> anyhow::Result<()> {
         self.input.close_terminal(station, number)?;
         let mut start = Some(Instant::now());
-        while self.input.is_open()
-            && plurix_jobs::poll(station, number)?.state == plurix_jobs::State::Running
-        {
+        while self.input.is_open() && plurix_jobs::poll(station, number)?.state == State::Running {
             let is_due = |it: &mut Instant| it.elapsed() >= INPUT_NOTICE_AFTER;
             if start.take_if(is_due).is_some() {
                 output::eprint_line(
@@ -221,9 +220,9 @@ fn reject_descriptor_arguments(arguments: &[OsString]) -> Result<(), AppError> {
 }
 
 /// Returns the options that are stored with the job's code, for its companion.
-fn bundle_options(start: &StartOptions, is_attached: bool) -> BundleOptions {
+fn bundle_options(start: &StartOptions, attachment: Attachment) -> BundleOptions {
     BundleOptions {
-        is_attached,
+        is_attached: attachment == Attachment::Attached,
         holds_output: start.hold_output,
         requires_checkpoints: start.require_checkpoints,
         is_temporary: start.is_temporary,
@@ -240,10 +239,10 @@ fn bundle_options(start: &StartOptions, is_attached: bool) -> BundleOptions {
 }
 
 /// Decides whether the job may write the files on this process's standard streams itself.
-fn output_access(start: &StartOptions, is_attached: bool) -> OutputAccess {
+fn output_access(start: &StartOptions, attachment: Attachment) -> OutputAccess {
     // A copy of the heap must contain the output.
     let is_heap_copied = start.is_replicated || start.has_backups;
-    if !is_attached || start.hold_output || is_heap_copied {
+    if attachment == Attachment::Detached || start.hold_output || is_heap_copied {
         OutputAccess::None
     } else if start.is_local {
         OutputAccess::Inherited
@@ -286,7 +285,7 @@ fn canonicalize_existing(path: &Path) -> PathBuf {
 }
 
 /// Warns or fails if an MPI launcher has started this process as one of several ranks.
-fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
+fn check_mpi_rank(start: &StartOptions) -> Result<(), AppError> {
     let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
     let size = number("OMPI_COMM_WORLD_SIZE").or(number("PMI_SIZE"));
     let Some(size @ 2..) = size.or(number("PMIX_RANK").and(number("SLURM_STEP_NUM_TASKS"))) else {
@@ -296,7 +295,7 @@ fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
         "this is one of {size} MPI ranks, which cannot be restored separately if they communicate; \
          MPI across hosts is not supported, so use 'plurix run mpirun -np {size} PROGRAM' on one host"
     );
-    if is_fatal {
+    if start.require_checkpoints {
         return Err(AppError::Input(text));
     }
     output::eprint_line(format_args!("warning: {text}"));

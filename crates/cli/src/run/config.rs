@@ -47,7 +47,7 @@ pub(super) fn resolve(
 ) -> anyhow::Result<Config> {
     let kind = match app.executable() {
         None => ProgramKind::BuiltIn,
-        Some(program) if program.is_unmodified(options.dir.is_some()) => ProgramKind::Unmodified,
+        Some(program) if program.is_unmodified(options.dir.as_deref()) => ProgramKind::Unmodified,
         Some(_) => ProgramKind::Linked,
     };
     let hosts = apply_defaults(kind, options, matches)?;

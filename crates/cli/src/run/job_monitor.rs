@@ -191,7 +191,10 @@ impl JobMonitor {
         let is_original = self.invocation.is_some();
         let continued = |previous: Record| {
             *seen_at = previous.updated_unix_ms;
-            record.continue_from(previous, is_original);
+            if !is_original {
+                record.command.clone_from(&previous.command);
+            }
+            record.continue_from(previous);
             record.clone()
         };
         match Publisher::start(dir, self.invocation.take(), self.tail.clone(), continued) {
@@ -230,7 +233,11 @@ impl JobMonitor {
         let health = &stats.team;
         let program = health.program.clone().unwrap_or_default();
         // A team's warning explains missing checkpoints only if one is overdue.
-        let warning = (health.warning.clone()).filter(|_| health.checkpoint_overdue_ms > 0);
+        let warning = if health.checkpoint_overdue_ms > 0 {
+            health.warning.clone()
+        } else {
+            None
+        };
         self.record.conflicts = program.conflicts;
         self.record.obstacle = program.obstacle.or(warning);
         self.on_transfer(program.transfer, now, view);
@@ -454,7 +461,11 @@ impl JobMonitor {
         }
         Ending {
             is_executable: self.is_set_up,
-            expired: self.allocation.filter(|_| self.is_expired),
+            expired: if self.is_expired {
+                self.allocation
+            } else {
+                None
+            },
             has_progressed: self.has_progressed,
         }
     }

@@ -37,12 +37,11 @@ pub(crate) fn run(
 ) -> anyhow::Result<Exit> {
     options.forwarded = options::ForwardedArgs::from_matches(matches);
     let program = app.name();
-    let is_executable = app.executable().is_some();
-    if !is_executable {
+    if app.executable().is_none() {
         // A built-in application has no output of its own.
         options.verbose = true;
     }
-    let allocation = requeue::prepare(&mut options, is_executable)?;
+    let allocation = requeue::prepare(&mut options, app.executable().as_deref())?;
     let mut job = app
         .executable()
         .and_then(|program| JobMonitor::new(program, &options, matches, allocation));
@@ -122,7 +121,10 @@ fn conclude_unfinished(
         Ok(_) => Exit::Interrupted,
     };
     if let Some(allocation) = ending.expired {
-        return allocation.requeue(ending.has_progressed, &monitor.view);
+        if !ending.has_progressed {
+            return Err(allocation.no_progress_error());
+        }
+        return allocation.requeue(&monitor.view);
     }
     match &options.dir {
         Some(dir) if exit == Exit::Code(EXIT_PREEMPTED) => monitor.view.info(format_args!(

@@ -173,7 +173,9 @@ impl<'a> Monitor<'a> {
                 }
             }
             Report::Line(line) => match serde_json::from_str(&line) {
-                Ok(MemberLine::Event(event)) => self.on_member_event(member, host.is_none(), event),
+                Ok(MemberLine::Event(event)) => {
+                    self.on_member_event(member, host.as_deref(), event);
+                }
                 _ if self.ended.is_some() => {}
                 Ok(MemberLine::Ready(ready)) => self.on_ready(at, member, &ready),
                 Err(_) => self.view.forward(member, &line),
@@ -185,9 +187,10 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Prints or measures an event that a member has reported. `is_local` is set if the member uses
+    /// Prints or measures an event that a member has reported. A member without a `host` uses
     /// this host's clock.
-    fn on_member_event(&mut self, member: MemberId, is_local: bool, event: MemberEvent) {
+    fn on_member_event(&mut self, member: MemberId, host: Option<&str>, event: MemberEvent) {
+        let is_local = host.is_none();
         if self.options.timeline.is_some() {
             event.record(self.track(member));
         }

@@ -10,7 +10,7 @@ use signal_hook::consts::SIGTERM;
 
 use super::options::Options;
 use super::progress::ProgressView;
-use crate::{Exit, UsageError};
+use crate::{Exit, UsageError, executable};
 
 /// The job stops this long before its time limit, in addition to the time for its checkpoint.
 const MARGIN: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(super) struct Allocation {
 /// Returns the allocation if the run has `--requeue`, and then sets the default directory.
 pub(super) fn prepare(
     options: &mut Options,
-    is_executable: bool,
+    program: Option<&executable::Options>,
 ) -> anyhow::Result<Option<Allocation>> {
     if !options.requeue {
         return Ok(None);
@@ -45,7 +45,8 @@ pub(super) fn prepare(
     let task = task.map(|(job, task)| format!("{job}_{task}"));
     let id = task.or(variable("JOB_ID"));
     let usage = || UsageError::new("--requeue applies only to a program in a script of sbatch");
-    let id = id.filter(|_| is_executable).ok_or_else(usage)?;
+    ensure!(program.is_some(), usage());
+    let id = id.ok_or_else(usage)?;
 
     let queried_at = Instant::now();
     let job = scontrol(&["show", "job", &id])?;
@@ -70,15 +71,19 @@ impl Allocation {
         self.remaining.is_some_and(is_over)
     }
 
-    /// Requeues the job, which has stopped because of its time limit.
-    pub(super) fn requeue(self, has_progressed: bool, view: &ProgressView) -> anyhow::Result<Exit> {
+    /// Returns the error for a job that has reached its time limit without saving new work.
+    pub(super) fn no_progress_error(&self) -> anyhow::Error {
         let id = &self.id;
-        ensure!(
-            has_progressed,
+        anyhow::anyhow!(
             "job {id} is not requeued, because it has saved no new work in this allocation; \
              'plurix status' shows whether checkpoints are possible, and otherwise it needs a \
              longer time limit"
-        );
+        )
+    }
+
+    /// Requeues the job, which has stopped because of its time limit.
+    pub(super) fn requeue(self, view: &ProgressView) -> anyhow::Result<Exit> {
+        let id = &self.id;
         let job = scontrol(&["show", "job", id])?;
         let has_time = remaining_time(&job) != Some(Some(Duration::ZERO));
         if has_time && field(&job, "JobState") != Some("RUNNING") {

@@ -42,7 +42,7 @@ pub use error::JobError;
 pub use executable_check::{INTERFACE, Language, check as check_executable};
 pub use garbage_collector::{RETAINED_BYTES, RETAINED_JOBS, cancel_with, collect_now};
 pub use host_obstacle::Obstacle;
-pub use output_reader::{Entry, OutputReader, Stream};
+pub use output_reader::{Entry, OutputBatch, OutputReader, Stream};
 pub use plurix::cgroup::OomWatch;
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{

@@ -14,6 +14,22 @@ use crate::{record, rust_job, unmodified};
 /// The sequence number of the first entry of a tail.
 const TAIL: u64 = 1 << 63;
 
+/// The result of [`OutputReader::read_some`].
+#[derive(Debug)]
+pub struct OutputBatch {
+    /// The new entries, in sequence order.
+    pub entries: Vec<Entry>,
+    /// Whether nothing more is available now.
+    pub is_at_end: bool,
+}
+
+impl OutputBatch {
+    const EMPTY: Self = Self {
+        entries: Vec::new(),
+        is_at_end: true,
+    };
+}
+
 /// The stream that an entry was printed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stream {
@@ -130,24 +146,18 @@ impl OutputReader {
     /// Returns the entries that have become final since the last call, in sequence order. After an
     /// error nothing is consumed, so the call can be repeated, also with another station.
     pub fn read(&mut self, station: &mut Station) -> Result<Vec<Entry>> {
-        let (entries, _) = self.read_some(station, u64::MAX)?;
-        Ok(entries)
+        Ok(self.read_some(station, u64::MAX)?.entries)
     }
 
     /// Returns the job's output since the last call, as far as no rollback can undo it. Stops after
-    /// about `bytes_max` for an unmodified job. The flag is `true` if nothing more is available
-    /// now.
-    pub fn read_some(
-        &mut self,
-        station: &mut Station,
-        bytes_max: u64,
-    ) -> Result<(Vec<Entry>, bool)> {
+    /// about `bytes_max` for an unmodified job.
+    pub fn read_some(&mut self, station: &mut Station, bytes_max: u64) -> Result<OutputBatch> {
         let number = self.number;
         let load_job = |tx: &mut plurix::Transaction<'_>| record::load(tx, number);
         let job = match station.transaction(load_job)? {
             Some(job) if !self.is_finished => job,
             // The job no longer exists, or all of its output has been read.
-            _ => return Ok((Vec::new(), true)),
+            _ => return Ok(OutputBatch::EMPTY),
         };
 
         // Each of the two functions reads nothing for the other kind of job.
@@ -171,10 +181,10 @@ impl OutputReader {
 
         // If the job has been deleted meanwhile, the bytes may have come from freed memory.
         if station.transaction(load_job)?.is_none() {
-            return Ok((Vec::new(), true));
+            return Ok(OutputBatch::EMPTY);
         }
         self.next_sequence = next;
         self.is_finished = is_at_end && !job.is_running();
-        Ok((entries, is_at_end))
+        Ok(OutputBatch { entries, is_at_end })
     }
 }

@@ -8,7 +8,7 @@ use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamOptions};
 use super::join_observer;
 use crate::checkpoint_options::{TeamCheckpointArgs, parse_schedule};
 use crate::client::args::ConnectArgs;
-use crate::executable::StartOptions;
+use crate::executable::{Attachment, StartOptions};
 use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
@@ -45,8 +45,12 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     let checkpoints = checkpoint_policy(options)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, plurix_jobs::SLOTS_MAX as _) as u16;
-    let (submission, mut unmodified) =
-        (options.start).submission(&options.command, stations, checkpoints, false)?;
+    let (submission, mut unmodified) = (options.start).submission(
+        &options.command,
+        stations,
+        checkpoints,
+        Attachment::Detached,
+    )?;
     let on_create = |tx: &mut plurix::Transaction<'_>, number| match &unmodified {
         Some(unmodified) => unmodified.on_create(tx, number),
         None => Ok(()),

@@ -75,7 +75,7 @@ impl Team {
         let before = before.iter().find(|it| it.name == now.name && !now.is_over);
         let stations = Vec::from_iter(now.stations.iter().map(|station| {
             let before = before.and_then(|team| team.stations.get(usize::from(station.rank)));
-            Station::new(before, station, now.is_over)
+            Station::new(before, station, now)
         }));
         let totals = || stations.iter().filter_map(|station| station.total);
         let recent = combine(&stations);
@@ -98,7 +98,11 @@ impl Team {
             phases: totals().map(|total| total.phases).min(),
             workers: totals().map(|total| u64::from(total.workers)).sum(),
             elapsed_ms: totals().map(|total| total.elapsed.as_millis() as u64).max(),
-            imbalance: recent.as_ref().filter(|_| busiest > 0.0).map(imbalance),
+            imbalance: if busiest > 0.0 {
+                recent.as_ref().map(imbalance)
+            } else {
+                None
+            },
             recent,
             stations,
             regions: regions.collect(),
@@ -137,12 +141,16 @@ impl Team {
 
 impl Station {
     /// Computes a station's rates between the samples `before` and `now`. Its team may be over.
-    fn new(before: Option<&StationStatistics>, now: &StationStatistics, is_over: bool) -> Self {
+    fn new(
+        before: Option<&StationStatistics>,
+        now: &StationStatistics,
+        team: &TeamStatistics,
+    ) -> Self {
         let mut station = Self {
             rank: now.rank,
             incarnation: now.incarnation,
             state: match now.sample {
-                _ if is_over => "done",
+                _ if team.is_over => "done",
                 _ if now.incarnation.is_none() => "absent",
                 _ if !now.is_alive => "failed",
                 None => "starting",

@@ -15,8 +15,9 @@ use rustix::pipe::PIPE_BUF;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use super::overlap::Overlap;
+use super::overlap::{Match, Overlap};
 use super::revision::RevisionStore;
+use crate::control_directory::Durability;
 
 /// Number of bytes before a [`Mark`] that its checksum covers.
 const CHECKED_BYTES: u64 = 4096;
@@ -77,11 +78,20 @@ impl History {
     }
 }
 
-/// Whether a file is known to continue with the job's output at some offset.
+/// What this run writes to a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Match {
-    Confirmed,
-    Uncertain,
+pub(super) enum Content {
+    Output,
+    /// The job's output, and the messages of Plurix.
+    OutputAndMessages,
+}
+
+/// Whether the [`Record`] covers all runs that have written to a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordAge {
+    Current,
+    /// A newer copy of the heap has written to the file.
+    Outdated,
 }
 
 /// Standard output or standard error.
@@ -162,8 +172,8 @@ impl Destination {
     }
 
     /// Accounts for what the run with the `old` history has written since [`open`](Self::open),
-    /// while it still held `--dir`. If the file `has_messages` of this run, they also enlarge it.
-    pub(super) fn catch_up(&mut self, old: &History, has_messages: bool) -> io::Result<()> {
+    /// while it still held `--dir`. This run's messages also enlarge a file that receives them.
+    pub(super) fn catch_up(&mut self, old: &History, content: Content) -> io::Result<()> {
         if self.history.path.is_none() {
             return Ok(());
         }
@@ -176,7 +186,7 @@ impl Destination {
             // The shell has truncated the file, and the other run has continued at its old offset.
             self.file.set_len(position)?;
             self.initial_length = self.initial_length.min(position);
-        } else if !has_messages
+        } else if content == Content::Output
             || (is_intact && (self.initial_length + 1..=length).contains(&old.length))
         {
             self.initial_length = length;
@@ -185,21 +195,20 @@ impl Destination {
     }
 
     /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
-    /// the rest, if entries before `retained` would be needed. The record `is_outdated` if a newer
-    /// copy of the heap has written to this file.
+    /// the rest, if entries before `retained` would be needed.
     pub(super) fn resume(
         &mut self,
         old: &History,
         record: &Record,
         retained: u64,
-        is_outdated: bool,
+        age: RecordAge,
     ) -> io::Result<bool> {
         let is_same = self.history.path.is_some() && self.history.path == old.path;
         let may_be_moved = old.has_output && self.contents.is_some() && old.synced.length > 0;
         // A finished job prints all of its output again, if the file got only the end of it.
         let is_partial = record.is_complete && old.first.position != Position::default();
         if (is_same || may_be_moved) && self.has(old.synced) && !is_partial && !old.is_damaged {
-            self.continue_file(old, record, is_outdated)?;
+            self.continue_file(old, record, age)?;
             return Ok(true);
         }
 
@@ -240,12 +249,7 @@ impl Destination {
 
     /// Continues the `old` history in a file that still has the synced part of the output. The file
     /// may have further output, which is then recognized and not written again.
-    fn continue_file(
-        &mut self,
-        old: &History,
-        record: &Record,
-        is_outdated: bool,
-    ) -> io::Result<()> {
+    fn continue_file(&mut self, old: &History, record: &Record, age: RecordAge) -> io::Result<()> {
         self.history = History {
             path: self.history.path.clone(),
             ..old.clone()
@@ -269,7 +273,7 @@ impl Destination {
         }
         self.history.is_ahead = false;
         if let Some(overlap) = &mut self.overlap
-            && (is_outdated || old.is_ahead)
+            && (age == RecordAge::Outdated || old.is_ahead)
         {
             self.history.is_ahead = true;
             overlap.expect_later_run();
@@ -388,11 +392,11 @@ impl Destination {
         }
     }
 
-    /// Advances the synced mark, after flushing a file to disk if the mark `is_recorded`.
-    pub(super) fn sync(&mut self, is_recorded: bool) -> io::Result<()> {
+    /// Advances the synced mark, after flushing a file to disk if `durability` requires it.
+    pub(super) fn sync(&mut self, durability: Durability) -> io::Result<()> {
         self.detect_truncation()?;
         if self.history.synced.position != self.history.written {
-            if is_recorded {
+            if durability == Durability::Synced {
                 crate::output::sync(&self.file)?;
             }
             self.history.synced = self.mark(self.history.written)?;
@@ -434,8 +438,7 @@ impl Destination {
             && offset < self.initial_length
         {
             let range = offset..self.initial_length;
-            let is_confirmed = found == Match::Confirmed;
-            self.overlap = Some(Overlap::new(contents.try_clone()?, range, is_confirmed)?);
+            self.overlap = Some(Overlap::new(contents.try_clone()?, range, found)?);
             self.file.seek(SeekFrom::End(0))?;
         }
         Ok(())

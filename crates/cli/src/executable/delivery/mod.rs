@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use plurix::envelope::Format;
 use plurix::{ErrorKind, Station, Transaction};
 use plurix_jobs::app::AppError;
-use plurix_jobs::unmodified::UnmodifiedState;
+use plurix_jobs::unmodified::{DirectStreams, UnmodifiedState};
 use plurix_jobs::{Entry, OutputReader, Stream};
 use serde::{Deserialize, Serialize};
 
-use crate::control_directory::OutputTail;
+use crate::control_directory::{Durability, OutputTail};
 use crate::output;
-use destination::{Destination, History, Position};
+use destination::{Content, Destination, History, Position, RecordAge};
 use revision::RevisionStore;
 
 /// The heap root of the [`Record`], encoded as JSON.
@@ -123,11 +123,14 @@ impl Delivery {
 
     /// Stops tracking the contents of the streams that the job writes itself. They then receive
     /// only the messages of Plurix.
-    pub(super) fn leave_to_job(&mut self, is_written_by_job: [bool; 2]) {
-        for (destination, is_written) in self.destinations.iter_mut().zip(is_written_by_job) {
-            if is_written {
-                destination.leave_to_job();
-            }
+    pub(super) fn leave_to_job(&mut self, direct: DirectStreams) {
+        if direct.stdout {
+            self.destinations[0].leave_to_job();
+        }
+        if direct.stderr
+            && let Some(stderr) = self.destinations.get_mut(1)
+        {
+            stderr.leave_to_job();
         }
     }
 
@@ -171,12 +174,19 @@ impl Delivery {
                 destination.start_at(old.written).map_err(file_error)?;
                 continue;
             }
-            destination
-                .catch_up(old, index == stderr_index)
-                .map_err(file_error)?;
+            let content = if index == stderr_index {
+                Content::OutputAndMessages
+            } else {
+                Content::Output
+            };
+            destination.catch_up(old, content).map_err(file_error)?;
             record.revision = record.revision.max(revision.unwrap_or(0));
-            let is_outdated = revision > Some(stored_revision);
-            let resumed = destination.resume(old, record, retained, is_outdated);
+            let age = if revision > Some(stored_revision) {
+                RecordAge::Outdated
+            } else {
+                RecordAge::Current
+            };
+            let resumed = destination.resume(old, record, retained, age);
             let is_possible = resumed.map_err(file_error)?;
 
             // Only gaps in standard output are reported.
@@ -184,7 +194,7 @@ impl Delivery {
                 continue;
             }
             if !is_possible {
-                return Err(AppError::Input(describe_loss(record.is_complete)));
+                return Err(AppError::Input(describe_loss(record)));
             }
             if revision.is_none() && destination.history.has_output && !destination.is_exact() {
                 output::eprint_line(
@@ -193,7 +203,7 @@ impl Delivery {
                 );
             }
             if destination.lacks_start() {
-                warn_of_rest(old, retained == 0);
+                warn_of_rest(old, retained);
             }
         }
         if let ([_], [stdout, stderr]) = (&record.histories[..], &mut self.destinations[..]) {
@@ -215,9 +225,9 @@ impl Delivery {
         loop {
             let mut is_all = false;
             if self.queue.is_empty() {
-                let (entries, is_at_end) = self.reader.read_some(station, READ_BYTES)?;
-                self.queue = entries.into();
-                is_all = is_at_end;
+                let batch = self.reader.read_some(station, READ_BYTES)?;
+                self.queue = batch.entries.into();
+                is_all = batch.is_at_end;
             }
             let mut written = self.write_queue(deadline);
             let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
@@ -280,8 +290,14 @@ impl Delivery {
     }
 
     fn sync(&mut self) -> Result<(), AppError> {
+        // Only a mark that a later run relies on must survive a power failure.
+        let durability = if self.record.is_some() {
+            Durability::Synced
+        } else {
+            Durability::Cached
+        };
         for (destination, name) in self.destinations.iter_mut().zip(NAMES) {
-            let synced = destination.sync(self.record.is_some());
+            let synced = destination.sync(durability);
             synced.map_err(AppError::file(name))?;
         }
         self.synced_at = Instant::now();
@@ -294,7 +310,10 @@ impl Delivery {
             .changed_at
             .is_some_and(|at| at.elapsed() >= REVISION_PERIOD);
         let is_new_revision = (stage != Stage::Printing || is_due) && self.record.is_some();
-        let record = self.updated_record(stage, is_new_revision);
+        let mut record = self.updated_record(stage);
+        if is_new_revision && let Some(record) = &mut record {
+            record.revision += 1;
+        }
         let synced = self
             .destinations
             .iter()
@@ -336,7 +355,7 @@ impl Delivery {
     }
 
     /// Returns the record with the current histories, or `None` if the run keeps no record.
-    fn updated_record(&self, stage: Stage, is_new_revision: bool) -> Option<Record> {
+    fn updated_record(&self, stage: Stage) -> Option<Record> {
         let old = self.record.as_ref()?;
         let is_closed = stage == Stage::Closed;
         let histories = self.destinations.iter().map(|it| it.history.clone());
@@ -344,7 +363,7 @@ impl Delivery {
             histories: histories.collect(),
             is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
             is_complete: old.is_complete || (is_closed && self.is_finished()),
-            revision: old.revision + u64::from(is_new_revision),
+            revision: old.revision,
         })
     }
 }
@@ -358,8 +377,8 @@ fn first_retained_entry(tx: &mut Transaction<'_>, number: u64) -> plurix::Result
 }
 
 /// Returns the error message for output that standard output lacks, and the heap has freed.
-fn describe_loss(is_complete: bool) -> String {
-    let remedy = if is_complete {
+fn describe_loss(record: &Record) -> String {
+    let remedy = if record.is_complete {
         "use a new --dir to compute it again"
     } else {
         "put the earlier file back and resume with >>, redirect to another file to get only \
@@ -370,11 +389,11 @@ fn describe_loss(is_complete: bool) -> String {
     )
 }
 
-/// Warns that the start of the output went to the `old` destination. The output `is_retained` if
-/// the heap still has all of it.
-fn warn_of_rest(old: &History, is_retained: bool) {
+/// Warns that the start of the output went to the `old` destination. The heap has freed the entries
+/// before `retained`.
+fn warn_of_rest(old: &History, retained: u64) {
     let place = old.path.as_deref().unwrap_or("a pipe or a device");
-    let remedy = if is_retained {
+    let remedy = if retained == 0 {
         "; to get all of it, repeat the command after the job has finished"
     } else {
         ""

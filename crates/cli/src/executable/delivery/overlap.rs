@@ -16,6 +16,13 @@ const MISSES_MAX: u32 = 100;
 /// Maximum number of bytes with which another writer's line may start like the rest of a line.
 const COINCIDENCE_BYTES_MAX: usize = 3;
 
+/// Whether a file is known to continue with the job's output at some offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Match {
+    Confirmed,
+    Uncertain,
+}
+
 /// The part of a file that may contain the next output.
 #[derive(Debug)]
 pub(super) struct Overlap {
@@ -30,8 +37,9 @@ pub(super) struct Overlap {
 }
 
 impl Overlap {
-    /// Unless the file `is_confirmed` to be the job's, `range` must start with the next output.
-    pub(super) fn new(mut file: File, range: Range<u64>, is_confirmed: bool) -> io::Result<Self> {
+    /// Unless `found` confirms that the file is the job's, `range` must start with the next output.
+    pub(super) fn new(mut file: File, range: Range<u64>, found: Match) -> io::Result<Self> {
+        let is_confirmed = found == Match::Confirmed;
         file.seek(SeekFrom::Start(range.start))?;
         Ok(Self {
             file: BufReader::new(file),

@@ -31,6 +31,13 @@ const THREADS: &str = "OMP_NUM_THREADS";
 /// The file in the output directory that has the checksums of the executables.
 pub(super) const CHECKSUMS: &str = "programs/checksums.json";
 
+/// Whether a built-in application checks its own result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verification {
+    Required,
+    Skipped,
+}
+
 /// Executes the runs of a plan.
 pub(super) struct Measurer<'m> {
     runner: &'m Runner,
@@ -121,9 +128,13 @@ impl<'m> Measurer<'m> {
             failure_free_s: failure_free.map_or(0.0, |it| it.work_s),
             ..Context::default()
         };
+        let verification = if expected.is_none() {
+            Verification::Required
+        } else {
+            Verification::Skipped
+        };
         let start = Instant::now();
-        let (command, mut result) =
-            self.execute(configuration, &program, context, expected.is_none())?;
+        let (command, mut result) = self.execute(configuration, &program, context, verification)?;
         outcome.command = command;
         outcome.wall_s = start.elapsed().as_secs_f64();
         outcome.is_oversubscribed = configuration.is_oversubscribed(processors());
@@ -175,14 +186,13 @@ impl<'m> Measurer<'m> {
         Some(&self.executables[program.path.as_deref()?])
     }
 
-    /// Runs `plurix demo`. Returns its command line and its result. A built-in application checks
-    /// its own result only if it `must_verify`.
+    /// Runs `plurix demo`. Returns its command line and its result.
     fn execute(
         &self,
         configuration: &Configuration,
         program: &Program,
         context: Context<'_>,
-        must_verify: bool,
+        verification: Verification,
     ) -> anyhow::Result<(String, Result<Value, String>)> {
         let executable = self.executable(program);
         let mut command = self.runner.plurix();
@@ -191,7 +201,7 @@ impl<'m> Measurer<'m> {
         if executable.is_some() {
             command.env(THREADS, configuration.stations.to_string());
             line.push(format!("{THREADS}={}", configuration.stations));
-        } else if !must_verify {
+        } else if verification == Verification::Skipped {
             options.push("--no-verify".to_owned());
         }
         if configuration.network == HOSTS {
@@ -237,8 +247,12 @@ impl<'m> Measurer<'m> {
         if !self.sizes.contains_key(&name) {
             let time = |size| {
                 let program = baseline.sized_program(size);
-                let (command, result) =
-                    self.execute(&baseline, &program, Context::default(), false)?;
+                let (command, result) = self.execute(
+                    &baseline,
+                    &program,
+                    Context::default(),
+                    Verification::Skipped,
+                )?;
                 let result =
                     result.map_err(|reason| anyhow!("'{command}' has failed: {reason}"))?;
                 result["work_s"].as_f64().context("a run reported no time")

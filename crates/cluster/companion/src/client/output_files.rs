@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use plurix::Transaction;
 use plurix_checkpointer::{Policy, path_of};
-use plurix_jobs::unmodified::{UnmodifiedState, output_copies};
+use plurix_jobs::unmodified::{DirectStreams, UnmodifiedState, output_copies};
 use plurix_undo::{MESSAGE_PREFIX, OUTPUT_BYTES_MAX};
 use rustix::stdio::{stderr, stdout};
 
@@ -112,7 +112,7 @@ impl ClientFiles {
         &self,
         station: &mut plurix::Station,
         number: u64,
-    ) -> Result<([bool; 2], Option<PathBuf>), ClientError> {
+    ) -> Result<(DirectStreams, Option<PathBuf>), ClientError> {
         let stored = load_settings(station, number)?;
         let former_path = stored
             .former_output
@@ -131,21 +131,20 @@ impl ClientFiles {
         &self,
         station: &mut plurix::Station,
         number: u64,
-    ) -> Result<[bool; 2], ClientError> {
+    ) -> Result<DirectStreams, ClientError> {
         let stored = load_settings(station, number)?;
         if let Some(file) = &stored.former_output {
             // An earlier command has sent the start of the output to another file.
             return Err(ClientError::OutputSplit(file.path().to_owned()));
         }
 
-        let leads_to_job_file = self.continued_streams(&stored);
         // A job without a `--dir` has no copies.
         if let Some(dir) = stored.job_directory() {
             let streams = [stdout(), stderr()];
             // If the job has written both streams to the same file, print that only once.
             for (index, _) in stored.distinct_outputs() {
                 let copy = &output_copies(dir)[index];
-                let destination = if leads_to_job_file[index] {
+                let destination = if self.continued_output(&stored, index).is_some() {
                     Destination::JobFile
                 } else {
                     Destination::Elsewhere
@@ -157,13 +156,16 @@ impl ClientFiles {
                 }
             }
         }
-        Ok(leads_to_job_file)
+        Ok(self.continued_streams(&stored))
     }
 
     /// Returns for standard output and standard error whether this command's file takes the place
     /// of the one in the job's `stored` settings.
-    fn continued_streams(&self, stored: &FileSettings) -> [bool; 2] {
-        [STDOUT, STDERR].map(|index| self.continued_output(stored, index).is_some())
+    fn continued_streams(&self, stored: &FileSettings) -> DirectStreams {
+        DirectStreams {
+            stdout: self.continued_output(stored, STDOUT).is_some(),
+            stderr: self.continued_output(stored, STDERR).is_some(),
+        }
     }
 }
 

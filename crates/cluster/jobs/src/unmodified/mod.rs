@@ -85,6 +85,15 @@ pub struct UnmodifiedState {
     directory: Ptr<[u8]>,
 }
 
+/// Which of a command's standard streams lead to files that the job writes itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DirectStreams {
+    /// Whether the job writes the file on standard output.
+    pub stdout: bool,
+    /// Whether the job writes the file on standard error.
+    pub stderr: bool,
+}
+
 /// Where the large entries of a job's input and output are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamStorage {
