@@ -73,9 +73,9 @@ impl Mesh {
 
     /// Applies `operation` to the direct connection to `node`.
     ///
-    /// If that fails, or the connection is gone, drops it, reports the failure to the *home* (the
-    /// coordinating host), and returns `T::default()`. Only the home knows whether the failure
-    /// matters: it is harmless while no threads run on the nodes.
+    /// If that fails, or the connection is gone, drops it, reports the failure to the home, and
+    /// returns `T::default()`. Only the home knows whether the failure matters: it is harmless
+    /// while no threads run on the nodes.
     fn with_connection_to<T: Default>(
         &mut self,
         node: usize,
@@ -97,8 +97,7 @@ impl Mesh {
     }
 
     /// Queues `message` until the next `flush`. A message for another remote node takes the direct
-    /// connection to it. All others go to the *home*, the host of the original process, including
-    /// those for its node and for that process's memory.
+    /// connection to it. All others go to the home.
     pub(super) fn queue(&mut self, mut message: ToHome) -> Result<()> {
         if let ToHome::Peer(envelope) = &mut message {
             // Compress any page contents for the network.

@@ -56,7 +56,7 @@ pub(super) struct Setup {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToNode {
     Peer(Envelope),
-    /// Discards all threads, pages and mappings, and the messages of the rounds before this one.
+    /// Discards all threads, pages and mappings, and the messages of the rounds up to this one.
     /// The node answers with [`ToHome::Cleared`].
     Clear(u64),
     Prepare(Box<Setup>),

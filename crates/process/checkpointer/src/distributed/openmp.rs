@@ -137,7 +137,7 @@ impl Team {
             return HOME_NODE;
         }
 
-        // The word is nonzero, so it is not among the trailing zeros that the vector omits.
+        // The index is in bounds: the vector omits only trailing zeros, and this word is nonzero.
         self.0[SERIAL] = if wanted == HOME_NODE {
             AT_HOME
         } else {

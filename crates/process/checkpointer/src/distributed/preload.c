@@ -165,6 +165,7 @@ static void wake_sleepers(void) {
 /* Advances the thread by `count` phases, and returns whether its node must report that. A `site` of
  * zero marks a join. */
 static bool arrive(uint64_t count, uintptr_t site) {
+    /* `all` becomes the lowest phase of the team, and `local` that of this node's threads. */
     uint64_t phase = self.phase += count, all = phase, local = phase, released = TEAM->released;
     TEAM->slots[self.task.id].site = site;
     TEAM->slots[self.task.id].phase = phase;
@@ -244,6 +245,7 @@ static void GOMP_single_copy_end(void *data) {
  * backwards, so it uses a shared counter instead.
  */
 
+/* Divides a loop into units of `chunk` iterations, or of a multiple if there would be too many. */
 static struct loop divide(bool is_up, bool is_empty, uint64_t start, uint64_t end,
                           uint64_t increment, uint64_t chunk, const char *schedule) {
     if (is_empty) return (struct loop){0};
@@ -281,6 +283,7 @@ static void begin_loop(struct loop loop) {
 static bool take(unsigned owner, uint64_t *unit) {
     for (uint64_t old = shares[owner].value;;) {
         uint64_t next = old >> 24 & UNITS_MAX, end = old & UNITS_MAX;
+        /* The share belongs to another loop, or is empty. */
         if (old != share(next, end) || next == end) return false;
         bool is_own = owner == self.task.id;
         *unit = is_own ? next : (next + end) / 2;
@@ -303,6 +306,7 @@ static bool next_unit(uint64_t *unit) {
     }
     *unit = task->first_unit;
     if (task->stage == FIRST_UNIT) return task->stage = OWN_UNITS, true;
+    /* Try the thread's own share, and then steal from those at distances 1, 2, 4 and so on. */
     for (unsigned distance = 0; distance < task->size; distance = distance ? 2 * distance : 1)
         if (take((task->id + distance) % task->size, unit)) return true;
     task->stage = NO_UNITS;
@@ -383,9 +387,11 @@ static void leave_serial_code(void) {
     if (atomic_exchange(&TEAM->serial, PARALLEL) == SERIAL_ELSEWHERE) announce_team(TEAM->size);
 }
 
+/* Runs the program's regions in a thread other than the primary, until one has no body. */
 static void serve(void *phase) {
     self.task = (struct task){.id = CALL(omp_get_thread_num), .size = CALL(omp_get_num_threads)};
     self.phase = (uintptr_t)phase;
+    /* `start_team` collects the thread ids from `shares` between the two barriers. */
     shares[self.task.id].value = system_call(SYS_gettid, NULL, 0, 0, 0);
     CALL(GOMP_barrier);
     CALL(GOMP_barrier);
@@ -426,6 +432,7 @@ static void stop_team(void) {
 static void start_team(unsigned requested_size) {
     int max_threads = CALL(omp_get_max_threads);
     CALL(GOMP_parallel_start, serve, (void *)self.phase, self.requested_size = requested_size);
+    /* Each thread passes its id in `shares`, and the others wait until the second barrier. */
     shares[0].value = system_call(SYS_gettid, NULL, 0, 0, 0);
     CALL(GOMP_barrier);
     unsigned size = CALL(omp_get_num_threads);
@@ -628,6 +635,7 @@ static int visit(struct dl_phdr_info *object, size_t size, void *argument) {
     const Elf64_Phdr *headers = object->dlpi_phdr;
     for (const Elf64_Phdr *it = headers; it < headers + object->dlpi_phnum; it++) {
         uintptr_t start = base + it->p_vaddr;
+        /* Skip this library and libgomp. */
         if (it->p_type == PT_LOAD && ((uintptr_t)visit - start < it->p_memsz ||
                                       (uintptr_t)libgomp.GOMP_parallel - start < it->p_memsz))
             return 0;
@@ -661,6 +669,7 @@ static int visit(struct dl_phdr_info *object, size_t size, void *argument) {
     return (void)size, 0;
 }
 
+/* Returns nonzero if `object` is libgomp, and `switch_context` can exchange its TLS block. */
 static int find_context(struct dl_phdr_info *object, size_t size, void *unused) {
     bool is_libgomp = false;
     size_t bytes = 0;

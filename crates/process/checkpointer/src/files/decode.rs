@@ -89,6 +89,7 @@ impl<'a> Paths<'a> {
         resolver.entry(&path)
     }
 
+    /// Looks up `argument`. A null path names the descriptor `argument.directory` itself.
     fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
         let path = match argument.address {
             0 => None,

@@ -198,8 +198,8 @@ impl Listing {
             name = mapped.into_os_string().into_vec();
         }
         let kind = match entry.file_type() {
-            // A `DT_*` value is the file type bits of the mode, shifted down.
             FileType::Unknown => libc::DT_UNKNOWN,
+            // A `DT_*` value is the file type bits of the mode, shifted down.
             known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
         };
         Entry { inode, kind, name }

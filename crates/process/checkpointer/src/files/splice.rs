@@ -102,6 +102,7 @@ impl Splice {
 
     /// Limits a call whose target is a pipe or a terminal to the available bytes.
     pub(crate) fn prepare_for_stream(&mut self) -> io::Result<Readiness> {
+        // The kernel rejects both for such a target.
         if self.number == SYS_copy_file_range || self.target.offset.is_some() {
             return Ok(Readiness::HasNoEffect);
         }
@@ -110,6 +111,7 @@ impl Splice {
 
     /// Limits a call whose target is a regular file to the available bytes.
     pub(crate) fn prepare_for_file(&mut self) -> io::Result<Readiness> {
+        // The kernel rejects all three calls for a target with `O_APPEND`.
         if fcntl_getfl(&self.target.file)?.contains(OFlags::APPEND) {
             return Ok(Readiness::HasNoEffect);
         }

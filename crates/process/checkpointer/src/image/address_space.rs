@@ -119,6 +119,7 @@ impl<'a> MemoryRestorer<'a> {
     /// The choice, which is recorded in `self.unloaded`, is all the stored pages in the large
     /// anonymous mappings of a single process: the one that has the most such pages.
     pub(super) fn choose_unloaded_pages(&mut self, room: u64) {
+        // The `len` of a set of pages is in bytes.
         if self.index.pages.len() <= room {
             return;
         }
@@ -160,7 +161,7 @@ impl<'a> MemoryRestorer<'a> {
         let segments = mappings.filter_map(|mapping| mapping.segment().zip(mapping.object()));
         // The map removes duplicates, so that a segment with several mappings is loaded once.
         for (id, object) in BTreeMap::from_iter(segments) {
-            // Attach the segment to this process, in order to fill it.
+            // Attach the segment to the restorer's own process, which fills it directly.
             let mut segment = Attachment::new(id).context(ACTION)?;
             // These are the checkpoint addresses of the segment's pages.
             let addresses = &self.index.objects[object];
@@ -224,7 +225,6 @@ impl<'a> MemoryRestorer<'a> {
         process.run(&mut batch)?;
         self.staging_area = start..end;
 
-        // Write the stored pages into the staging area.
         let pages = self.index.pages.intersection(&pool_ranges);
         memory::load(self.source, &pages, |range, bytes| {
             let address = staging_address(&self.staging_addresses, range.start);
@@ -350,13 +350,11 @@ impl<'a> MemoryRestorer<'a> {
             }
         }
 
-        // Unmap what remains of the staging area, if there is one.
         let Range { start, end } = self.staging_area;
         if start < end {
             calls.push((SYS_munmap, vec![start, end - start]));
         }
 
-        // Make the process run the calls, in batches of a limited size.
         for calls in calls.chunks(MAPPINGS_PER_BATCH) {
             let mut batch = Batch::default();
             for (number, arguments) in calls {
@@ -397,12 +395,12 @@ impl<'a> MemoryRestorer<'a> {
             .context(ACTION)?;
         self.load_file(&file, addresses.start)?;
 
-        // An id has the device and the inode, and for a code file also the path.
         let new_id = id.of_copy(&file).context(ACTION)?;
         self.created_objects
             .insert(new_id.clone(), addresses.clone());
         // Checkpoints read code from the open files in `process.code`. Add the memfd, which they
-        // could not open by name. Shared memory is read through its mappings instead.
+        // could not open by name. Shared memory, whose id has no name, is read through its mappings
+        // instead.
         let is_code = !new_id.name.is_empty();
         if is_code {
             process.code.insert(new_id, Arc::clone(&file));

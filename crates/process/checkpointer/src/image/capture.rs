@@ -183,7 +183,7 @@ impl ProcessImage {
 
 /// Fails if a running process has a descriptor that cannot be restored.
 pub(crate) fn check_running(process: &Target<'_>) -> Result<()> {
-    // Without that call, only a stopped process can pass its descriptors.
+    // Without `pidfd_getfd(2)`, the descriptors of a running process cannot be duplicated.
     if !*HAS_PIDFD_GETFD {
         return Ok(());
     }

@@ -60,8 +60,8 @@ impl Descriptors {
     ) -> Result<()> {
         let mut batch = Batch::default();
         for descriptor in &self.0 {
-            // If another descriptor shares the open file description, the opener fetches it from
-            // this one. The move below must therefore run before the next iteration.
+            // The opener keeps no copy of the file, and duplicates `destination` if a later
+            // descriptor shares it. So `renumber` must have run before the next iteration.
             let destination = ProcessFd {
                 pid: process.pid,
                 number: descriptor.number,

@@ -77,7 +77,7 @@ impl Attributes {
                 "gd" => attributes.flags |= MAP_GROWSDOWN,
                 "dc" => attributes.advice.push(MADV_DONTFORK),
                 "wf" => attributes.advice.push(MADV_WIPEONFORK),
-                // A locked mapping has the `mlock2` flags 0, unless "lf" also appears.
+                // "lo" means locked, and an additional "lf" that pages are locked only on a fault.
                 "lo" => attributes.lock = attributes.lock.or(Some(0)),
                 "lf" => attributes.lock = Some(MLOCK_ONFAULT),
                 "dp" => attributes.is_droppable = true,

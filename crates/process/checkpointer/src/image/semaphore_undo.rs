@@ -64,6 +64,7 @@ impl Semaphore {
 
     /// Adds a call that always fails. Its error shows whether the adjustment is below `bound`.
     fn probe_is_below(self, batch: &mut Batch, bound: i32) -> impl Fn(&Batch) -> bool + use<> {
+        // `adjustment + i16::MIN - bound` underflows, with `ERANGE`, if `adjustment < bound`.
         let arguments = self.semop_arguments(batch, i32::from(i16::MIN) - bound, -1);
         let call = batch.try_call(SYS_semop, &arguments);
         move |batch| matches!(batch.result(call), Err(it) if it.raw_os_error() == Some(ERANGE))

@@ -50,6 +50,7 @@ pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
     } else {
         info.sender
     };
+    // Without this record, a termination signal could seem to come from outside the job.
     add_sender(sender);
     SignalInfo { sender, ..*info }
 }

@@ -49,6 +49,7 @@ impl Threads {
         let flags =
             CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
         for Thread { tid, .. } in &self.0[1..] {
+            // Ask for the id that the program knows, and record the id that the new thread gets.
             let wanted = ids.visible(*tid);
             on_restored(
                 *tid,
@@ -222,7 +223,7 @@ impl Thread {
         let mut batch = Batch::default();
         let name = batch.put(&self.name);
         batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
-        // The kernel derives this flag from the stack pointer.
+        // `SS_ONSTACK` is no setting: the kernel derives it from the stack pointer.
         let signal_stack = batch.put(&SignalStack {
             flags: self.signal_stack.flags & !SS_ONSTACK,
             ..self.signal_stack
@@ -247,7 +248,8 @@ impl Thread {
         for setting in &self.settings {
             setting.restore(&mut batch);
         }
-        // This fails if the station runs with a lower priority.
+        // The raw `getpriority` has returned 20 minus the nice value. Setting it may fail if the
+        // thread has inherited a higher nice value from the tracer.
         let nice = 20_u64.wrapping_sub(self.priority);
         batch.try_call(SYS_setpriority, &[0, 0, nice]);
         if self.may_use_optional_registers {

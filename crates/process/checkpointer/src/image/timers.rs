@@ -132,8 +132,8 @@ impl Timer {
     /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
     /// one of the process's `threads`. Refuses the checkpoint if that thread is unknown.
     fn bind_clock_to_thread(&mut self, threads: &[Pid]) -> Result<()> {
-        // The calling thread's clock has two names. Use the encoded one (id 0, with `PER_THREAD`),
-        // so that one test finds both.
+        // A CPU-time clock is encoded as `!id << 3 | flags`, with the id 0 for the caller. Convert
+        // `CLOCK_THREAD_CPUTIME_ID` to that form, so that one test finds both.
         const CALLING_THREAD_CLOCK: i32 = -2;
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;

@@ -78,7 +78,8 @@ impl Vdso {
         }
 
         // The restore has parked the kernel's vDSO at the address `VDSO`: first its data pages, and
-        // then its code. The data would have to move along, so it needs room in front of the copy.
+        // then its code. The code finds the data at a fixed distance, so moving the code over the
+        // copy needs room for the data below it.
         let data_bytes = new.range.start.saturating_sub(VDSO);
         let data_target = self.range.start.saturating_sub(data_bytes)..self.range.start;
         let has_room = !maps.iter().any(|vma| vma.overlaps(&data_target));

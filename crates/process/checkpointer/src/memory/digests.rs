@@ -46,6 +46,7 @@ fn position(address: u64) -> (u64, usize) {
 
 impl Digests {
     fn digest(&self, page: &[u8]) -> Option<NonZeroU128> {
+        // The result is never `None`, which marks an unknown page in a `Block`.
         NonZeroU128::new(XxHash3_128::oneshot_with_seed(self.key, page).max(1))
     }
 

@@ -228,7 +228,7 @@ impl Fork {
     }
 }
 
-/// Unmaps those of the `ranges` that are not sealed.
+/// Makes the stopped process `pid` unmap `ranges`. A sealed range (`mseal`) stays mapped.
 fn unmap(events: &mut Events, pid: Pid, ranges: impl Iterator<Item = Range<u64>>) -> Result<()> {
     let mut batch = Batch::default();
     for range in ranges {
@@ -259,7 +259,8 @@ fn fork_detached(events: &mut Events, pid: Pid, helper_flags: c_int) -> Result<P
     batch.call(ACTION, SYS_chdir, &[root]);
     batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
     let detached = events.run(Tracee::main(helper), &mut batch);
-    // Without any flags, the clone is a plain fork. An error is returned after the cleanup.
+    // Without flags, the clone is a plain fork. There is no `?`, because the helper must be killed
+    // even after an error.
     let fork = detached.and_then(|()| spawn_stopped(events, helper, 0));
 
     // Killing the helper orphans the fork, which the companion adopts. Process `pid` must then

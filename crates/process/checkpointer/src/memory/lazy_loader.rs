@@ -209,6 +209,7 @@ impl Loader {
             self.install(zeros, &[]).context(ACTION)?;
         }
         let stored = pages.intersection(&self.stored);
+        // `run` fetches all of `self.stored`, and must not fetch these pages again.
         self.stored = self.stored.difference(&pages);
         load(source, &stored, |range, bytes| self.install(range, bytes))
     }
@@ -335,7 +336,7 @@ impl Loader {
                 continue;
             }
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
-            // `get` fails only for empty `bytes`.
+            // Empty `bytes` have nothing at `offsets`, which selects `Fill::Zeros`.
             let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
             let is_write_protected = false;
             self.userfault.fill_all(part, fill, is_write_protected)?;

@@ -275,8 +275,6 @@ impl Objects {
     /// checkpoint. Returns the number of bytes, which may be less than `buffer` holds, and is zero
     /// beyond the end of the object.
     pub(super) fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        // A source is a range of addresses that is read from one file: a code file, or the
-        // `/proc/PID/mem` of a process that maps the shared memory.
         let source = self.sources.get_key_value(&address);
         let (range, source) = source.ok_or(io::ErrorKind::NotFound)?;
         let count = buffer.len().min((range.end - address) as usize);

@@ -479,6 +479,7 @@ impl Tracker {
     ) -> impl Iterator<Item = (u64, RangeSet)> {
         self.spaces.iter().filter_map(move |(&base, space)| {
             let pages = RangeSet::from_iter(relative_to(pages, base)).intersection(&space.forkable);
+            // Forking a page is about `COPY_COST` times as fast as copying it.
             (pages.len() >= bytes_min.max(space.needed.len() / COPY_COST)).then_some((base, pages))
         })
     }

@@ -41,8 +41,8 @@ const RANGES_PER_READ: usize = 1024;
 const DENSE_BYTES_MIN: u64 = 4 << 20;
 /// Number of pages whose entries are read from `/proc/PID/pagemap` at a time.
 const PAGEMAP_BATCH: u64 = 1 << 14;
-/// The empty set of page categories: only pages that were really written are reported as written.
-const NO_SUSPECTS: u32 = 0;
+/// Makes `scan_private` count no further page categories as written.
+const NO_CATEGORIES: u32 = 0;
 
 /// The write tracking of one address space. Addresses are those of the process.
 #[derive(Debug)]
@@ -358,7 +358,7 @@ impl Space {
             // a swapped page. So count all swapped pages as written.
             self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
         } else if job == JobState::Running {
-            self.scan_private(range.clone(), NO_SUSPECTS, visit)
+            self.scan_private(range.clone(), NO_CATEGORIES, visit)
         } else {
             self.scan_private_fast(range, visit)
         }
@@ -391,7 +391,8 @@ impl Space {
         }
     }
 
-    /// Clears all soft-dirty bits, and then sets that of the stub, for [`has_soft_dirty_bits`].
+    /// Clears all soft-dirty bits, and then dirties the tracer's code page in the process, from
+    /// which [`has_soft_dirty_bits`] can tell whether the program has cleared the bits since.
     fn clear_soft_dirty(&self) -> io::Result<()> {
         fs::write(format!("/proc/{}/clear_refs", self.pid), "4")?;
         Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
@@ -419,17 +420,19 @@ impl Space {
     /// last scan, and write-protects them again. A page is private if it is present or swapped, and
     /// is neither a file's page nor the shared zero page.
     ///
-    /// Pages in the `PAGE_IS_*` categories `suspect` are reported as written even if they are not.
+    /// `also_written` is a mask of `PAGE_IS_*` categories whose pages always count as written,
+    /// because they may have changed without a write. For example, a discarded page of a file
+    /// mapping reverts to the file's contents, and is reported as `PAGE_IS_SWAPPED`.
     fn scan_private(
         &self,
         range: Range<u64>,
-        suspect: u32,
+        also_written: u32,
         visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let query = Query {
             none_of: PAGE_IS_FILE | PAGE_IS_PFNZERO,
             any_of: PAGE_IS_PRESENT | PAGE_IS_SWAPPED,
-            suspect,
+            suspect: also_written,
             protects: true,
             ..Query::default()
         };
@@ -458,7 +461,7 @@ impl Space {
         let private = self.private.within(range.clone());
         for dense in private.filter(|it| it.end - it.start >= DENSE_BYTES_MIN) {
             // The gap before the dense range needs the ordinary scan.
-            self.scan_private(scanned_to..dense.start, NO_SUSPECTS, &mut visit)?;
+            self.scan_private(scanned_to..dense.start, NO_CATEGORIES, &mut visit)?;
             // Report the whole range as unwritten first. The visits below add the written parts.
             visit(dense.clone(), PageState::Clean);
             scanned_to = dense.end;
@@ -468,7 +471,7 @@ impl Space {
             self.find_discarded_tables(&dense, |span| visit(span, PageState::Written))?;
             pagemap::scan(&self.pagemap, dense, written_pages, &mut visit)?;
         }
-        self.scan_private(scanned_to..range.end, NO_SUSPECTS, visit)
+        self.scan_private(scanned_to..range.end, NO_CATEGORIES, visit)
     }
 
     /// Calls `visit` for each part of `range` that may have lost its page table. Such a part is

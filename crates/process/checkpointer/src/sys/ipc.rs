@@ -37,7 +37,8 @@ impl Class {
             Self::Queue => libc::SYS_msgctl,
             Self::Segment => libc::SYS_shmctl,
         };
-        // SAFETY: the command takes no pointers. `semctl` expects it one position later.
+        // SAFETY: the command takes no pointers. It is passed twice, because `semctl` expects it
+        // third, and the others second.
         check(unsafe { libc::syscall(call, id, libc::IPC_RMID, libc::IPC_RMID) }).map(drop)
     }
 }

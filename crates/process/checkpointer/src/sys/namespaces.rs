@@ -178,7 +178,6 @@ fn succeeds_in_child(attempt: impl FnOnce() -> bool) -> bool {
     // SAFETY: the process has one thread.
     let child = unsafe { libc::fork() };
     if child == 0 {
-        // Exit code 0 stands for success.
         // SAFETY: the child must not run the parent's exit handlers.
         unsafe { libc::_exit((!attempt()).into()) }
     }
@@ -209,6 +208,7 @@ fn create_namespaces() -> io::Result<Privilege> {
 }
 
 fn mount_proc() -> io::Result<()> {
+    // Keep the new mount from propagating to the host's namespace.
     mount(c"/", libc::MS_REC | libc::MS_SLAVE)?;
     mount(c"/proc", libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC)
 }
@@ -235,6 +235,7 @@ pub(crate) fn unshare(kinds: c_int) -> io::Result<()> {
 fn enter_user_namespace(kinds: c_int) -> io::Result<()> {
     let (user, group) = (process::geteuid().as_raw(), process::getegid().as_raw());
     unshare(libc::CLONE_NEWUSER | kinds)?;
+    // The kernel requires this before an unprivileged process may write `gid_map`.
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))

@@ -310,7 +310,7 @@ pub(crate) fn resume(tid: Pid, signal: i32) -> io::Result<()> {
 /// Like [`resume`], but the thread stops again at the next entry or exit of a system call.
 pub(crate) fn resume_to_syscall(tid: Pid, signal: i32) -> io::Result<()> {
     if *HAS_INHERITED_FILTER && complete_skipped_call(tid)? {
-        // The caller is about to receive the stop at the call's exit.
+        // The thread has run to the call's exit already, and that stop is still pending.
         return Ok(());
     }
     control(libc::PTRACE_SYSCALL, tid, 0, signal as u64)

@@ -30,7 +30,7 @@ pub(crate) fn is_outside(sender: Pid) -> bool {
     let is_inside = || {
         sender as u32 == std::process::id() || SENDERS.lock().is_ok_and(|it| it.contains(&sender))
     };
-    // A sender outside the PID namespace has no id.
+    // With a private PID namespace, exactly the outside senders have the id zero.
     sender == 0 || !namespaces::is_isolated() && !is_inside()
 }
 

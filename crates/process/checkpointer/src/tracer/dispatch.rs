@@ -264,8 +264,8 @@ impl ProcessTree {
     /// mistaken for one from outside the job. From outside, a termination signal would be hidden
     /// from the program, and a SIGKILL would count as a failure that needs a rollback.
     fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
-        // Add the process to the known senders inside the job, under both of its ids. `sigqueue`
-        // reports the one under which it knows itself (`visible`), which a restore can change.
+        // Register both of the sender's ids as inside the job. A signal from `kill` names the
+        // kernel's id, and one from `sigqueue` the id that a restored process knows (`visible`).
         add_sender(sender.pid);
         add_sender(translation::visible(sender.pid));
 

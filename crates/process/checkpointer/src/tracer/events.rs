@@ -43,7 +43,7 @@ impl Events {
     }
 
     /// Waits for a ptrace stop of thread `tid` alone, and fails with `ESRCH` if the thread has
-    /// died. The `Option` is that of `ptrace::wait_for`, which is called once a stop is pending.
+    /// died.
     ///
     /// This polls, because a blocking wait could deadlock: the kernel reports the death of a main
     /// thread only after the other threads have been reaped, which this function does not do.
@@ -76,12 +76,12 @@ impl Events {
             return Ok(None);
         };
 
-        // Checkpoints and signal handlers must find a thread in the program's own code. Checking
-        // that costs a ptrace request, so it is left to the caller where that reads the address of
-        // the system call anyway: at a seccomp stop, and if the thread's calls are emulated.
-        let caller_leaves_handler =
+        // Checkpoints and signal handlers must find a thread in the program's own code. That check
+        // costs a ptrace request for the thread's address. At a seccomp stop or an emulated call,
+        // the caller reads that address anyway, so it makes the check itself.
+        let is_checked_by_caller =
             stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
-        if caller_leaves_handler {
+        if is_checked_by_caller {
             return Ok(Some((tid, stop)));
         }
         Ok(Some((tid, self.leave_handler(tid, stop))))
@@ -181,6 +181,7 @@ impl Events {
 
     /// Waits until thread `tid`, which is about to exit, has done so, and discards that event.
     pub(crate) fn wait_for_exit(&mut self, tid: Pid) -> Result<()> {
+        // `wait_for` fails at the exit, and leaves that event queued.
         while self.wait_for(tid).is_ok() {
             ptrace::resume(tid, 0).context("end a process")?;
         }

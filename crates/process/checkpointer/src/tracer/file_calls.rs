@@ -46,7 +46,8 @@ impl ProcessTree {
         // The descriptor that a `write` or a variant of it writes to. For a splice, `action`
         // replaces this value, and other calls do not use it.
         let descriptor = call.arguments[0] as c_int;
-        // The output of a job with only one thread has the same order after a rollback.
+        // The undo log needs to know whether output will repeat in the same order after a rollback,
+        // which it assumes only for a single thread.
         let is_alone = self.tasks.by_id.len() == 1;
         // The undo log acts in a thread's place only if both have the same rights, and caches that
         // comparison here. `/proc` does not show which threads are in a sandbox, so preset it to
@@ -84,8 +85,8 @@ impl ProcessTree {
 
         let is_in_user_namespace = self.namespaces.is_unprivileged;
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {
-            // Look up the paths, without a cache. No operation results if the call will fail or
-            // change nothing.
+            // `None` and `&[]`: only the mailbox has cached directories and copied paths. No
+            // operation results if the call will fail or change nothing.
             let Some(operation) = request.resolve(tracee, None, &[])? else {
                 return Ok(Outcome::Proceed);
             };

@@ -159,7 +159,6 @@ impl Events {
             return unsupported("has too many kernel objects");
         }
 
-        // The batch exceeds the memory that is always mapped.
         let mut extend = Batch::default();
         extend.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
         let mut shrink = Batch::default();

@@ -116,7 +116,8 @@ pub(crate) struct TimedWait {
 }
 
 impl TimedWait {
-    /// Returns whether the call has ended, given the thread's next system call stop.
+    /// Returns whether the wait has ended, given the thread's next system call stop. An exit with
+    /// `EINTR` and a new entry of the same call are the two steps of a restart.
     pub(super) fn is_over(&self, call: &Syscall) -> bool {
         if call.has_returned() {
             let result = call.result();

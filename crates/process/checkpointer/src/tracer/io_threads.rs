@@ -87,8 +87,7 @@ impl IoThreads {
     /// tracer never waits for a disk. Threads are started on demand.
     pub(super) fn new() -> Result<Self> {
         let (sender, replies) = channel();
-        // The tracer sleeps in `poll`, which cannot wait for a channel, so replies also signal
-        // this.
+        // The tracer sleeps in `poll`, which cannot wait for a channel, hence this eventfd.
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .context("create an eventfd")?;
         Ok(Self {
@@ -136,7 +135,6 @@ impl IoThreads {
             let (commands, receiver) = channel();
             let sender = self.sender.clone();
             let wake = Arc::clone(&self.wake);
-            // Queues a reply for the tracer, and wakes it through the eventfd.
             let reply = move |reply| {
                 // Both fail only if the tracer has ended.
                 let _ = sender.send((index, reply));

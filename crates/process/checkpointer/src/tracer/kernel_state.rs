@@ -189,9 +189,9 @@ impl Observed {
         !is_fully_noted
     }
 
-    /// Notes the state that `call` may change, if that needs no result, and returns whether this is
-    /// such a call. Most notes only make checkpoints read the current state from the kernel, so
-    /// they are harmless if the call fails.
+    /// Notes the state that `call` may change, or returns `false` if that depends on its result.
+    /// Most notes only make checkpoints read the current state from the kernel, so they are
+    /// harmless if the call fails.
     fn note_without_result(&mut self, call: &Syscall) -> bool {
         // A setting is, for example, the scheduling policy.
         if let Some(setting) = Setting::changed_by(call) {
@@ -359,12 +359,13 @@ impl Observed {
 }
 
 /// Returns whether an observed `call` asks the kernel to kill its process later, when the parent
-/// exits or the CPU time is up. Only the limit on CPU time is observed.
+/// exits or the CPU time is up. The seccomp filter selects the limit calls only for `RLIMIT_CPU`.
 fn requests_kill(call: &Syscall) -> bool {
     let [first, second, third, ..] = call.arguments;
     match call.number {
         SYS_prctl => first as c_int == PR_SET_PDEATHSIG && second as c_int == SIGKILL,
         SYS_setrlimit => true,
+        // Without a new limit, the call is only a query.
         SYS_prlimit64 => third != 0,
         _ => false,
     }

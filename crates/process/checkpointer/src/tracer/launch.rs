@@ -129,7 +129,6 @@ impl ProcessTree {
         tree.name_first_process(Path::new(&launch.name))?;
         // Install the seccomp filter. Later threads and processes get ids above `pid`.
         tree.confine(launch, Start::Fresh, pid)?;
-        // Recognize script interpreters and MPI launchers, which need special handling.
         tree.tasks.get(pid).detect_script_or_mpi_launch();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
@@ -336,7 +335,6 @@ pub(crate) fn start_idle(
     let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
     // Let the child continue to its `execve`, and leave it stopped there.
     drop(start_pipe);
-    // `next` waits for the next ptrace event, and returns its thread and its kind of stop.
     while events.next()?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
         ptrace::resume(pid, 0).context(ACTION)?;
     }

@@ -173,17 +173,17 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     let mut data = [IoSliceMut::new(&mut [])];
     net::recvmsg(socket, &mut data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let mut file = None;
-    let mut is_genuine = false;
+    let mut is_from_sender = false;
     for message in control.drain() {
         match message {
             RecvAncillaryMessage::ScmRights(mut files) => file = files.next(),
             RecvAncillaryMessage::ScmCredentials(credentials) => {
-                is_genuine = credentials.pid.as_raw_nonzero().get() == sender;
+                is_from_sender = credentials.pid.as_raw_nonzero().get() == sender;
             }
             _ => {}
         }
     }
-    if !is_genuine {
+    if !is_from_sender {
         return Ok(None);
     }
     Ok(file)

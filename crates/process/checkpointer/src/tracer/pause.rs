@@ -107,7 +107,6 @@ impl ProcessTree {
         self.wait_for_earlier_file_io(host)?;
 
         self.pause_locally(host)?;
-        // A checkpoint should not fall inside one of the program's database transactions.
         self.wait_out_transactions(host)?;
         self.tasks.assert_paused();
         assert!(self.io_threads.is_idle(), "T4: a thread is parked");
@@ -262,15 +261,14 @@ impl ProcessTree {
             if let Some(reason) = &state.unprepared_reason {
                 return unsupported(reason);
             }
-            // Look for kernel objects that cannot be restored, then for obstacles of each thread.
             state.observed.check_objects(process.pid)?;
             process.tasks.check_obstacles(process.pid)
         });
         checked.map(drop)
     }
 
-    /// Fails with `Error::Unsupported` if a restore could not reproduce the paused job. This adds
-    /// the checks to `check_obstacles` that are reliable only while all threads are stopped.
+    /// Fails with `Error::Unsupported` if a restore could not reproduce the paused job. Repeats
+    /// `check_obstacles`, and adds the checks that are reliable only while all threads are stopped.
     fn check_stopped(&mut self) -> Result<()> {
         self.check_obstacles()?;
         let all_pids = self.processes.ids();
@@ -343,8 +341,8 @@ impl ProcessTree {
     /// the thread at this `stop`, it stays stopped and is marked as paused. Otherwise it runs on
     /// and is interrupted again.
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
-        // Only the requested interrupt or a group stop (`Suspended`) can be captured. A system
-        // call, a signal or a similar event needs its usual handling first.
+        // A thread can be captured only at the requested interrupt or a group stop (`Suspended`). A
+        // system call, a signal or a similar event needs its usual handling first.
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
             return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }
@@ -361,7 +359,8 @@ impl ProcessTree {
             return self.leave_vdso(host, tracee, registers);
         }
         // The child of a `vfork` must run on, because its parent cannot stop until the child has
-        // executed a program or exited. Until then, this call omits the new interrupt.
+        // executed a program or exited. `Tasks::interrupt` skips such a child, so this only resumes
+        // it.
         if process.vfork_child_since.is_some() {
             return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
         }

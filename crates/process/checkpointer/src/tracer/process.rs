@@ -122,8 +122,8 @@ impl Process {
         self.expects_kill |= inherited.expects_kill;
         self.observed.add_inherited(&inherited.observed);
 
-        // An `execve` has replaced the remaining state, which is then correct already. Only a
-        // process that has called `execve` belongs to the family of its own address space.
+        // An `execve` has replaced the remaining state, which is then correct already. `execve`
+        // sets `family` to the process's own `space`, while a fork inherits it.
         let has_executed = self.executable.family == self.space;
         if has_executed {
             return;
@@ -177,7 +177,6 @@ impl Process {
         self.space = space;
         self.vfork_child_since = None;
 
-        // Inject the stub, and patch the code that depends on this host.
         let main = Tracee::main(self.pid);
         events.install_stub(main)?;
         let maps = procfs::maps(self.pid)?;

@@ -94,7 +94,6 @@ impl Processes {
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         child.pid = pid;
         child.parent = parent;
-        // Give the child's address space a unique number.
         self.last_space += 1;
         child.space = self.last_space;
         child
@@ -119,7 +118,6 @@ impl Processes {
         self.last_space += 1;
         let space = self.last_space;
         let process = self.get(pid);
-        // `Process::on_executed` does the preparation.
         let prepared = process.on_executed(events, space);
         process.unprepared_reason = match prepared {
             Ok(()) => None,

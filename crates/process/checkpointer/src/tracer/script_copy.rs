@@ -73,7 +73,6 @@ impl Script {
             }
             _ => return None,
         };
-        // Options are not paths.
         paths.retain(|it| !it.starts_with('-'));
         let paths = Vec::from_iter(paths.into_iter().map(PathBuf::from));
         (!paths.is_empty()).then_some(Self::Expected { paths, calls: 0 })
@@ -152,8 +151,7 @@ fn open_copy(
 ) -> Result<Option<Script>> {
     // The position of the path among the arguments differs between `open` and `openat`.
     let path_index = syscall_table::policy(call.number).paths[0].path;
-    // After a restore, `check_paths` repairs stale paths, and returns `Proceed` unless the path
-    // must be hidden because it did not exist at the checkpoint.
+    // A restored job must not see a directory that its rollback could not delete.
     let is_hidden = files::check_paths(files, tracee, call)? != Outcome::Proceed;
     let copy = match host.script(path)? {
         Some(stored) => Some(stored),

@@ -23,9 +23,9 @@ impl ProcessTree {
         // Output that the program has buffered precedes this event, so deliver it first.
         self.events.drain_output(host, &self.tasks)?;
 
-        // A thread stays parked at the return of a call that an I/O thread is still recording, and
-        // the stop is handled later. Only `follow_script` must see it now. That function redirects
-        // an interpreter's opening of its script to a private copy, and ignores other threads.
+        // A thread stays parked at the return of a call that an I/O thread is still recording.
+        // `unpark` later passes the stop directly to `on_syscall_stop`, so `follow_script` would
+        // miss it. That function follows an interpreter's calls until it has opened its script.
         let stays_parked = self.io_threads.on_event(tid, stop);
         if stays_parked {
             return self.tasks.get(tid).follow_script(host, &self.files);
@@ -35,7 +35,6 @@ impl ProcessTree {
             return Ok(());
         }
 
-        // Do the bookkeeping that all stops share, and then handle this kind of stop.
         let tracee = self.on_stop(tid, stop)?;
         match stop {
             // Leave the thread in its group stop, but let it report a SIGCONT.
@@ -179,8 +178,8 @@ impl ProcessTree {
             task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
         }
 
-        // The tracer restarts other blocking calls itself, at the stop that an interrupt causes.
-        // `timed_wait` is set while it keeps restarting such a call.
+        // The tracer restarts a call that a stop has ended with `EINTR`, but does so only at an
+        // interrupt or a signal, so it requests an interrupt. `timed_wait` marks such a call.
         let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
         // This exit stop has canceled any pending `PTRACE_INTERRUPT`.
         let has_lost_interrupt = task.has_pending_interrupt;
@@ -242,7 +241,6 @@ impl ProcessTree {
             // own seccomp filter, which could kill it for them, so the process stays unprepared.
             Some(obstacle) => self.processes.get(pid).unprepared_reason = Some(obstacle),
         }
-        // Recognize script interpreters and MPI launchers, which need special handling.
         self.tasks.get(pid).detect_script_or_mpi_launch();
         self.tasks.resume(pid, 0)
     }
@@ -267,8 +265,6 @@ impl ProcessTree {
     /// decides whether the job ends, and records its exit status.
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
         let task = self.tasks.by_id.remove(&tid);
-        // Forget the signalfds of this id, and the id itself if it was a fork for a memory
-        // snapshot.
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
         // Only a main thread, which is reported last, has the id of a process.

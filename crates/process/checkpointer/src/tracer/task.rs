@@ -140,8 +140,8 @@ impl Task {
             return unsupported("was stopped by a signal while it was reading a clock");
         }
 
-        // Refresh `vdso_signal`, because its handler may have ended since the previous stop. Any
-        // stop other than a signal does only that, so pass `Interrupted`.
+        // Refresh `vdso_signal`, because its handler may have ended since the previous stop.
+        // `Interrupted` stands for any stop that delivers no new signal.
         self.update_vdso_signal(Stop::Interrupted, vdso)?;
         if self.vdso_signal.is_some() {
             let text = "is in a signal handler that has interrupted the reading of a clock";

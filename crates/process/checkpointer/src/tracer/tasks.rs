@@ -190,7 +190,7 @@ impl Tasks {
 
     /// Asserts that the threads are ready for a checkpoint: all are paused, none is held for pages
     /// that a restore has yet to load, and none has the tracer's registers for continuing a short
-    /// read or write (a *transfer*). The messages name invariants that the `task` module lists.
+    /// read or write (a *transfer*).
     pub(super) fn assert_paused(&self) {
         assert!(
             self.held.is_empty(),

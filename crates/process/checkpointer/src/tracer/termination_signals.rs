@@ -119,7 +119,6 @@ impl StopSignals {
         let recipient_process = tasks.by_id.get(&recipient).map(|task| task.id.pid);
 
         for (&(creator, descriptor), requested_mask) in &self.signalfds {
-            // Choose the process in which to look for this signalfd.
             let holder = match recipient_process {
                 // The signal may reach any process, so restore the signalfd of each creator.
                 None => creator,

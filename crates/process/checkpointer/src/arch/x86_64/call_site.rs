@@ -112,6 +112,7 @@ pub(crate) fn redirect(
     instruction: Instruction,
     address: u64,
 ) -> io::Result<()> {
+    // The distance counts from the end of the jump, which is `site`.
     let distance = (address.wrapping_sub(site) as u32).to_le_bytes();
     let jump = [&[JUMP_OPCODE][..], &distance].concat();
     memory.write_all_at(&trampoline(instruction, site), address)?;

@@ -151,8 +151,8 @@ fn encode_jump(from: u64, to: u64) -> Option<Vec<u8>> {
     Some(code)
 }
 
-/// Returns whether a jump can take the place of `instruction`, and no branch in the `body` of the
-/// loop that ends with `jump` skips it.
+/// Returns whether `instruction` can be overwritten with a jump to a trampoline, and runs in every
+/// iteration of the loop. `body` is the loop, and `jump` its final branch back.
 fn is_replaceable(instruction: &Instruction, body: &[Instruction], jump: &Instruction) -> bool {
     let rest_of_loop = instruction.next_ip()..=jump.ip();
     let skips = |branch: &Instruction| {

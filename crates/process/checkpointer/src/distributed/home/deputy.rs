@@ -54,11 +54,8 @@ impl Deputies {
 }
 
 impl Home {
-    /// Resumes the stopped deputy `tid` in the injected stub code, where it sleeps until it gets a
-    /// system call or a signal.
-    ///
-    /// A *deputy* is the original thread, which stays at home while its registers run on a node. It
-    /// must not execute the program's code, whose pages may be on the nodes.
+    /// Resumes the stopped deputy `tid` in the stub, where it sleeps until it gets a system call or
+    /// a signal.
     pub(super) fn park(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         // The code at `stub::END` sleeps forever.
@@ -82,9 +79,8 @@ impl Home {
         tree.tasks.resume(tid, NO_SIGNAL)
     }
 
-    /// Handles a `ptrace` event of a *deputy*: the original thread, which stays at home and
-    /// executes the system calls of a thread that runs on a node. Events that need no special
-    /// treatment go to the ordinary tracer (`tree.handle`).
+    /// Handles a `ptrace` event of deputy `tid`. Events that need no special treatment go to the
+    /// ordinary tracer (`tree.handle`).
     pub(super) fn on_deputy_event(
         &mut self,
         tree: &mut ProcessTree,
@@ -167,9 +163,8 @@ impl Home {
         Ok(())
     }
 
-    /// Handles a *deputy* (the stand-in at home for a thread on a node) that an interrupt or a
-    /// signal has stopped at an arbitrary point. It is *parked* (sleeps again), unless its system
-    /// call needs it, or all deputies are being stopped (`Phase::Pausing`).
+    /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks it,
+    /// unless its system call needs it, or all deputies are being stopped (`Phase::Pausing`).
     ///
     /// A deputy without a call is first used to free the pages that have moved to the nodes.
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
@@ -269,7 +264,8 @@ impl Home {
         // joining threads wait on the nodes, where the kernel's wake-up does not reach them. Have
         // the node that manages this futex wake them. A waiter that is stopped first loses nothing,
         // because it repeats its wait, and finds the word changed.
-        let manager = Futexes::manager(tid_address, self.peers.ids().end);
+        let node_count = self.peers.ids().end;
+        let manager = Futexes::manager(tid_address, node_count);
         self.peers.send(manager, ToNode::WakeAll(tid_address))
     }
 }

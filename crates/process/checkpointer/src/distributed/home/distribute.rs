@@ -126,7 +126,6 @@ impl Home {
         let (layout, vdso) = inspect_process(tree, pid)?;
         check_paused_threads(tree, pid)?;
 
-        // Read the vDSO's code, for the nodes.
         let mut vdso_code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         Tracee::main(pid)
             .read_bytes(vdso.range.start, &mut vdso_code)
@@ -320,7 +319,7 @@ fn restart_futex_wait(registers: &mut Registers) {
         return;
     }
 
-    // This code restarts the original call instead of `restart_syscall`.
+    // With this result, the original call is restarted instead of `restart_syscall`.
     registers.set_result(-ERESTARTNOINTR);
 
     // The timeout of `FUTEX_WAIT` is relative, and its rest is unknown. Repeating all of it after

@@ -135,14 +135,16 @@ impl Balance {
         self.start
     }
 
-    /// Returns what it costs to gather the threads with `pages`, and to distribute them again, or
-    /// what it may cost to learn their transfers if that is more.
+    /// Returns how many microseconds distribution may lose: the cost of moving the threads and
+    /// their `pages` home and back, or that of learning which pages to push if that is more.
     fn tolerance(&self, pages: u64) -> f64 {
         let moving = PAGE_COST * pages as f64;
         if !self.is_learning {
             return LOSS_MIN + moving;
         }
-        let limit = self.computing_time.max(self.start / LEARNING_ONE_IN);
+        // The clock starts at zero in this process, so a timestamp approximates the job's age.
+        let job_age = self.start;
+        let limit = self.computing_time.max(job_age / LEARNING_ONE_IN);
         let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
         LOSS_MIN + moving.max(learning)
     }

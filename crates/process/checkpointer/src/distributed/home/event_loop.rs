@@ -371,13 +371,13 @@ impl Home {
         Ok(())
     }
 
-    /// Handles the report that OpenMP's primary thread fetches much data in serial code on `node`.
-    /// It may be faster to move the thread to that data.
+    /// Handles the report of `node` that OpenMP's primary thread, which runs serial code there,
+    /// fetches much data from `cost.node`. It may be faster to move the thread to that data.
     fn on_serial_cost(&mut self, node: NodeId, cost: SerialCost) -> Result<()> {
         let is_moving = self.primary.on_cost(cost);
         if is_moving {
             self.stops.needs_new_placement = true;
-            // The transfers that the node has just learned to predict will not repeat.
+            // The node must not learn to predict these transfers, because the move ends them.
             self.peers.send(node, ToNode::Unlearn)?;
         }
         Ok(())
@@ -385,7 +385,7 @@ impl Home {
 
     /// Queues a system `call` of thread `tid` for its deputy.
     fn on_delegated_call(&mut self, tid: Pid, call: Delegation) {
-        // A new call proves that the node has received the result of the previous one.
+        // The previous result was kept in case the thread stopped before receiving it.
         self.threads.entry(tid).and_modify(|it| it.result = None);
         self.calls.by_tid.insert(tid, call);
     }

@@ -37,7 +37,8 @@ impl Home {
         needed < RESERVE_BYTES / 2 || needed + RESERVE_BYTES <= report.available
     }
 
-    /// Stops the distributed threads for a checkpoint. They may have to be gathered meanwhile.
+    /// Stops the distributed threads, and all transfers of their pages, for a checkpoint. A pending
+    /// gather or exit is carried out first, which leaves no pages on the nodes to freeze.
     pub(crate) fn pause(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
         if self.phase == Phase::Distributed {
             self.stop_and_handle_reason(tree, host)?;
@@ -77,7 +78,7 @@ impl Home {
             Some(StopReason::Gather(Some(action))) => {
                 self.gather_for_program(tree, host, Some(action))?;
             }
-            // A stop is due, so the reason is a signal. Most signals need no gather.
+            // Most signals need no gather. `is_reason_due` has ruled out `None`.
             Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
                 Handling::Done => return Ok(()),
                 Handling::NeedsGather => self.gather_for_program(tree, host, None)?,

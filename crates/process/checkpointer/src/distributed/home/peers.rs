@@ -109,7 +109,8 @@ impl Peers {
         self.nodes.append(&mut self.joining);
         self.nodes
             .retain_mut(|peer| peer.discard_messages().is_ok());
-        // Each node connects to those before it, and other hosts cannot reach a Unix socket.
+        // Node 0 sorts first (`None`), and nodes on Unix sockets last (`Some(true)`): each node
+        // connects to those before it, and other hosts cannot reach a Unix socket.
         self.nodes
             .sort_by_key(|peer| peer.connection.as_ref().map(Connection::is_local));
     }

@@ -23,9 +23,9 @@ impl Placement {
         }
     }
 
-    /// Returns which of the `nodes` runs thread `tid`. That follows from the thread's *rank*: the
-    /// lowest number that was free when it was first placed, which it keeps until it exits.
-    pub(super) fn place(&mut self, tid: Pid, nodes: usize) -> NodeId {
+    /// Returns the node that runs thread `tid`. That follows from the thread's *rank*: the lowest
+    /// number that was free when it was first placed, which it keeps until it exits.
+    pub(super) fn place(&mut self, tid: Pid, node_count: usize) -> NodeId {
         let rank = self
             .ranks
             .get(&tid)
@@ -35,13 +35,13 @@ impl Placement {
         let node = match self.team_size {
             // With a known number of threads, each node gets a range of consecutive ranks, because
             // neighboring threads tend to share data.
-            Some(size) if size.get() > nodes => {
+            Some(size) if size.get() > node_count => {
                 // Threads beyond the expected number wrap around.
                 let rank_in_team = rank % size;
-                rank_in_team * nodes / size
+                rank_in_team * node_count / size
             }
             // The number is unknown, or each thread can have its own node: assign round-robin.
-            _ => rank % nodes,
+            _ => rank % node_count,
         };
         node as NodeId
     }
@@ -70,8 +70,8 @@ impl Placement {
 
 /// Returns the node of each thread of an OpenMP team of `size` threads. Neighboring threads tend to
 /// share data, so each node gets consecutive ones.
-pub(super) fn place_team(size: usize, nodes: usize) -> Vec<NodeId> {
-    let used_nodes = nodes.min(size);
+pub(super) fn place_team(size: usize, node_count: usize) -> Vec<NodeId> {
+    let used_nodes = node_count.min(size);
     (0..size)
         .map(|id| (id * used_nodes / size) as NodeId)
         .collect()

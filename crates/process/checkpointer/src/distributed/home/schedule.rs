@@ -37,7 +37,7 @@ pub(super) struct Schedule {
     /// Whether this host was running out of memory at the latest such call.
     pub(super) is_short_of_memory: bool,
     /// The latest process that could have been distributed, and since when.
-    waiting: Option<(Pid, Micros)>,
+    candidate_since: Option<(Pid, Micros)>,
 }
 
 impl Schedule {
@@ -82,7 +82,8 @@ impl Schedule {
         (count > 1).then_some(pid)
     }
 
-    /// Once `retry_at` has passed, postpones it if process `pid` has not run at home long enough.
+    /// Postpones `retry_at`, the earliest time to distribute the threads, if it has passed but
+    /// process `pid` has not run at home long enough.
     pub(super) fn update_retry_time(
         &mut self,
         tree: &ProcessTree,
@@ -91,6 +92,7 @@ impl Schedule {
     ) {
         if now() >= self.retry_at {
             let delay = self.remaining_delay(tree, pid, options);
+            // The delay changes with the size of the process, so it is computed again soon.
             self.retry_at = now() + delay.min(REPORT_PERIOD_MAX);
         }
     }
@@ -101,11 +103,11 @@ impl Schedule {
     /// Few programs without an OpenMP team gain from distribution, so such a program must first run
     /// much longer than moving its data would take.
     fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
-        let since = match self.waiting {
-            Some((waiting_pid, since)) if waiting_pid == pid => since,
+        let since = match self.candidate_since {
+            Some((candidate, since)) if candidate == pid => since,
             _ => now(),
         };
-        self.waiting = Some((pid, since));
+        self.candidate_since = Some((pid, since));
 
         // There is no wait if the user has asked for distribution, if the program needs the other
         // hosts' memory, or if it uses OpenMP.

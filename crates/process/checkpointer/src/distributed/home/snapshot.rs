@@ -47,6 +47,12 @@ pub struct UploadProgress {
     pub is_active: bool,
 }
 
+/// One node's part of a snapshot.
+struct NodeShare {
+    addresses: RangeSet,
+    orders: Vec<Vec<u8>>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     /// The answers of the frozen nodes.
@@ -55,7 +61,7 @@ pub(super) struct Snapshot {
     number: u64,
     /// Whether node 0 has more pages, and the number of other nodes that are still uploading.
     home_node_has_more: bool,
-    uploaders: usize,
+    unfinished_upload_count: usize,
     /// The pages from node 0, and the number of those for which it has not been asked for more.
     pages: Vec<Contents>,
     blocks_to_request: usize,
@@ -65,18 +71,17 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Starts a snapshot. `shares` has an entry for each node: the pages that it saves, and the
-    /// orders for its uploader. All nodes but node 0 upload their pages themselves.
-    fn begin(&mut self, peers: &mut Peers, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
+    /// Starts a snapshot, in which each node saves its entry of `shares`.
+    fn begin(&mut self, peers: &mut Peers, shares: Vec<NodeShare>) -> Result<()> {
         self.number += 1;
 
         // The first share, if any, is node 0's. That node sends its pages here, one block for each
-        // request, and `WINDOW` requests may be outstanding.
+        // request, with up to `WINDOW` requests outstanding. The other nodes upload theirs.
         self.blocks_to_request = WINDOW;
         self.home_node_has_more = !shares.is_empty();
-        self.uploaders = shares.len().saturating_sub(1);
+        self.unfinished_upload_count = shares.len().saturating_sub(1);
 
-        for (node, (addresses, orders)) in (0..).zip(shares) {
+        for (node, NodeShare { addresses, orders }) in (0..).zip(shares) {
             let pages = addresses.iter().flat_map(Pages::covering).collect();
             peers.send(node, ToNode::Save(self.number, pages))?;
 
@@ -110,7 +115,7 @@ impl Snapshot {
 
     /// Returns whether a node still has pages of the snapshot to send.
     pub(super) fn is_active(&self) -> bool {
-        self.home_node_has_more || self.uploaders > 0
+        self.home_node_has_more || self.unfinished_upload_count > 0
     }
 
     pub(super) fn has_orders(&self) -> bool {
@@ -137,11 +142,11 @@ impl Snapshot {
     /// Notes that an uploader has sent its last report for snapshot `number`.
     pub(super) fn on_upload_ended(&mut self, number: u64) {
         if number == self.number {
-            self.uploaders = self.uploaders.saturating_sub(1);
+            self.unfinished_upload_count = self.unfinished_upload_count.saturating_sub(1);
         }
     }
 
-    /// Asks node 0 for one more block of pages for each that it has sent.
+    /// Asks node 0 for further blocks of pages, so that `WINDOW` requests are outstanding.
     ///
     /// While the threads stop, the home does so even if the checkpoint has not taken those pages.
     /// Otherwise, a thread could wait for room in the node's buffer while the home waits for it.
@@ -247,7 +252,10 @@ impl Home {
     }
 
     pub(crate) fn begin_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
-        self.snapshot.begin(&mut self.peers, shares)
+        let shares = shares
+            .into_iter()
+            .map(|(addresses, orders)| NodeShare { addresses, orders });
+        self.snapshot.begin(&mut self.peers, shares.collect())
     }
 
     /// Waits for the next pages of node 0's snapshot. An empty list marks their end.

@@ -46,7 +46,6 @@ impl SpinSearch {
     ) -> Result<Micros> {
         let start = now();
         if start >= self.due_at {
-            // Back off exponentially.
             self.period = (2 * self.period).clamp(SEARCH_PERIOD_MIN, SEARCH_PERIOD_MAX);
             self.due_at = start + self.period;
             let has_patched = patch_spin_loops(tree, host, pid, cpus)?;

@@ -154,6 +154,7 @@ impl Delegation {
         if !is_exiting {
             return None;
         }
+        // `exit_plan` lists that word first.
         let buffer = self.plan.buffers.first();
         Some(buffer.map_or(0, |it| it.range.start))
     }
@@ -217,8 +218,7 @@ impl Calls {
 }
 
 impl Home {
-    /// Advances all system calls that the *deputies*, the threads of the original process, are
-    /// executing for the threads on the nodes. Returns the earliest time that a call waits for.
+    /// Advances all delegated system calls. Returns the earliest time that a call waits for.
     pub(super) fn advance_calls(&mut self, tree: &mut ProcessTree) -> Result<Option<Micros>> {
         // Freeing the pages that have moved to the nodes takes `madvise` calls in the process.
         // Interrupt an idle deputy for that. `on_deputy_stopped` makes the calls once it has
@@ -327,8 +327,8 @@ impl Home {
             return Ok(());
         }
 
-        // The previous plan's buffers are pinned by now, so a plan with the same ones can execute.
-        // A new call starts with an empty plan, so one without buffers executes immediately.
+        // `delegation.plan` is the previous plan, whose buffers are pinned by now. It is empty for
+        // a new call, so a call without buffers executes immediately.
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let is_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
@@ -357,10 +357,10 @@ impl Home {
         let number = delegation.number();
 
         // If the buffers of an earlier plan have arrived, the pointers in them can be followed now.
-        let memory = (delegation.stage == Stage::Pinning).then_some(self.deputy(tid));
+        let buffer_reader = (delegation.stage == Stage::Pinning).then_some(self.deputy(tid));
         let plan = match number {
             libc::SYS_exit_group => {
-                // The request only stops the threads: with `exiting` set, the process then exits.
+                // With `exiting` set, the process exits once the threads stop, and no page moves.
                 self.stops.exiting = Some(tid);
                 self.request_gather(None);
                 return Ok(None);
@@ -370,8 +370,8 @@ impl Home {
                 self.request_stop(StopReason::Signal);
                 return Ok(None);
             }
-            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), memory)?,
-            _ => syscall_plan::plan(number, registers.arguments(), memory),
+            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), buffer_reader)?,
+            _ => syscall_plan::plan(number, registers.arguments(), buffer_reader),
         };
         let Some(mut plan) = plan else {
             // The threads and all pages move to this host, where the call is repeated.
@@ -394,9 +394,8 @@ impl Home {
         Ok(Some(plan))
     }
 
-    /// Resumes the stopped *deputy* `tid`, the original thread on this host, to make the system
-    /// call of its distributed thread, or to continue it after an interruption. The call's buffers
-    /// must be pinned here. The result arrives later, as a `ptrace` event.
+    /// Resumes the stopped deputy `tid` to make its call, or to continue it after an interruption.
+    /// The call's buffers must be pinned. The result arrives later, as a `ptrace` event.
     fn execute_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         assert!(
@@ -442,9 +441,8 @@ impl Home {
         self.calls.by_tid.remove(&tid)
     }
 
-    /// Handles a *deputy* (the original thread `tid`) that an interrupt or a signal has stopped
-    /// while it was executing a distributed thread's system call. Returns whether the call has
-    /// ended, so that the deputy is free.
+    /// Handles deputy `tid`, which an interrupt or a signal has stopped while it was executing a
+    /// call. Returns whether the call has ended, so that the deputy is free.
     ///
     /// The instruction pointer shows the progress: `CALL` is the system call instruction in the
     /// injected stub, and `RETURN` is directly after it.
@@ -587,6 +585,7 @@ impl Home {
 
 /// Returns the registers with which a deputy makes the call that a thread's `registers` describe.
 fn at_stub(mut registers: Registers) -> Registers {
+    // This code marks an interrupted call whose remaining timeout the kernel has saved.
     let number = if registers.result() == -ERESTART_RESTARTBLOCK {
         libc::SYS_restart_syscall
     } else {

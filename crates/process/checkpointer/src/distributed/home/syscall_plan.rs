@@ -250,7 +250,7 @@ fn file_buffers(
             writes(c, TIMESPEC),
             reads(d, SIGSET),
         ],
-        // A call with a signal mask, which is the last argument, is not delegated.
+        // These two calls are delegated only without a signal mask.
         SYS_pselect6 if arguments[5] == 0 => syscall_buffers::of_select(arguments),
         SYS_epoll_pwait if e == 0 => vec![writes(b, c.saturating_mul(EPOLL_EVENT))],
         SYS_epoll_ctl => vec![reads(d, EPOLL_EVENT)],

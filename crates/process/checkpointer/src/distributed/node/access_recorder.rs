@@ -188,7 +188,8 @@ impl AccessRecorder {
         Ok(())
     }
 
-    /// Takes pages from the cache. They stay hidden until a thread accesses them.
+    /// Accepts the pages that the cache installs at `start`, with the `access` that it permits.
+    /// They stay out of the shadow process (`hidden`) until a thread faults on them.
     pub(super) fn install(
         &mut self,
         shadow: &Shadow,

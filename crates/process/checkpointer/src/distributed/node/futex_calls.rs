@@ -238,11 +238,8 @@ impl Node {
     /// thread unless it has a signal to handle. Also adds the wait to the node's statistics.
     fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
         let tid = self.threads.find(id).ok_or(Error::Gone)?;
-
-        // `accounted_at` is the time of the current event.
-        let waited = self
-            .accounted_at
-            .saturating_sub(self.threads.get(tid)?.stopped_at);
+        let stopped_at = self.threads.get(tid)?.stopped_at;
+        let waited = self.current_time.saturating_sub(stopped_at);
         self.count_futex_wait(outcome, waited)?;
 
         let thread = self.threads.get(tid)?;

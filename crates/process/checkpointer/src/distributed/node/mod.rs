@@ -87,8 +87,8 @@ pub(super) struct Node {
     threads_to_resume: Vec<Pid>,
 
     usage: Usage,
-    /// The time up to which `usage` is complete. Each event advances it to the present.
-    accounted_at: Micros,
+    /// The time of the event that is being handled. `usage` is complete up to this time.
+    current_time: Micros,
     reporter: Reporter,
     serial: Serial,
     sampler: Sampler,
@@ -96,8 +96,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates a *node*, which runs some of a distributed program's threads on this host, with the
-    /// settings in `offer`. This starts its *shadow process*, in which those threads will run.
+    /// Creates a node with the settings in `offer`, and starts its shadow process.
     ///
     /// The node has no threads or pages yet. Its id and the number of nodes arrive later, with
     /// `ToNode::Prepare`.
@@ -126,7 +125,7 @@ impl Node {
             member: None,
             threads_to_resume: Vec::new(),
             usage: Usage::default(),
-            accounted_at: 0,
+            current_time: 0,
             reporter: Reporter::new(),
             serial: Serial::default(),
             sampler: Sampler::default(),
@@ -210,7 +209,6 @@ impl Node {
         // Each step below may need another call. `deadline` is the earliest of those times.
         let mut deadline = None;
 
-        // Evict pages if the host is short of memory.
         if has_process {
             let received_bytes = self.shadow.installed;
             let next_measurement =
@@ -289,7 +287,6 @@ impl Node {
 
     /// Reads the pending page faults of this node's threads from the userfaultfd, and handles each.
     pub(super) fn on_faults(&mut self) -> Result<()> {
-        // First bring the time statistics, and any recording of page accesses, up to date.
         let now = self.update_time_statistics();
         self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {

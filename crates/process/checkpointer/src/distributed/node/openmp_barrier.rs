@@ -56,7 +56,7 @@ impl Member {
             Arrival::Barrier
         };
 
-        // This shows the threads that the node has seen their arrival.
+        // Until this store, the last thread to arrive makes a futex call to alert the node.
         words[openmp::REPORTED].store(phase, SeqCst);
         self.arrived = phase;
         self.barrier.arrive(phase, arrival);
@@ -183,14 +183,11 @@ impl Node {
         // `value` is the number of completed barriers that the thread has seen.
         thread.state = State::Synchronizing(value as u32);
         thread.is_spinning = false;
-
-        // The statistics measure the wait from `accounted_at`, the time of the current event.
-        thread.stopped_at = self.accounted_at;
+        thread.stopped_at = self.current_time;
         true
     }
 
-    /// Passes on the progress of the OpenMP barrier among the nodes. A *phase* is a count of
-    /// barriers.
+    /// Passes on the progress of the OpenMP barrier among the nodes.
     ///
     /// When all of this node's threads have arrived at a new phase, informs the barrier and the
     /// cache, which then pushes the pages that other nodes need next. When all nodes have arrived,
@@ -240,12 +237,12 @@ impl Node {
     pub(super) fn release_threads_at_barrier(&mut self) {
         let completed = self.publish_completed_barriers();
         for (tid, thread) in &mut self.threads.by_tid {
-            // As in a futex wait, a thread sleeps while the count has the value that it has seen.
+            // A thread sleeps while the count, as a 32-bit futex word, has the value it has seen.
             if let State::Synchronizing(seen) = thread.state
                 && seen != completed as u32
             {
-                // Only the start of the wait counts as communication. The rest is load imbalance.
-                let waited = self.accounted_at.saturating_sub(thread.stopped_at);
+                // Up to `LATENCY_MAX` counts as communication. The rest is load imbalance.
+                let waited = self.current_time.saturating_sub(thread.stopped_at);
                 self.usage.wake_latency += waited.min(LATENCY_MAX);
                 thread.state = State::Running;
                 self.threads_to_resume.push(*tid);

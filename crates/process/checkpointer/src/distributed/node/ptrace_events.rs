@@ -34,7 +34,7 @@ fn ignore_sent_signal(tid: Pid, stop: Stop) -> Stop {
     let Some(info) = sent_signal(tid, stop) else {
         return stop;
     };
-    // This forwards a request to terminate the job to this process's parent.
+    // A SIGHUP, SIGINT or SIGTERM from outside the job is forwarded to this process's parent.
     sys::termination_signals::intercept(&info);
     Stop::Interrupted
 }
@@ -68,14 +68,14 @@ impl Node {
 
         // An interrupted call has a restart code, such as `-ERESTARTSYS`, as its result.
         let was_in_system_call = context.registers.is_restarting();
-        let mut thread = Thread::new(id, tid, context.registers, self.accounted_at);
+        let mut thread = Thread::new(id, tid, context.registers, self.current_time);
         if was_in_system_call {
             thread.deadline = timeout.map(|it| now().saturating_add(it));
         }
         self.threads.insert(tid, thread);
 
-        // Load the registers without the call, so that this host's kernel does not restart it.
-        // `on_call` finds the call in `thread`, which has a copy of the unchanged registers.
+        // This host's kernel must not restart the call, because `on_call` repeats it, from the
+        // unchanged registers that `Thread::new` has copied above.
         context.registers.cancel_syscall();
         context.write(tid)?;
         if was_in_system_call {
@@ -148,7 +148,8 @@ impl Node {
                 self.sampler
                     .count_sample(&mut self.usage, &self.shadow, tid, spins_at);
 
-            // The flag makes the cache give up pages sooner. A periodic sample must only measure.
+            // A periodic sample is only for the statistics. It leaves the flag alone, because a set
+            // flag makes the cache give up pages sooner.
             if is_periodic { None } else { Some(is_spinning) }
         } else {
             Some(false)
@@ -157,15 +158,15 @@ impl Node {
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
         thread.registers = registers;
-        thread.stopped_at = self.accounted_at;
+        thread.stopped_at = self.current_time;
         if let Some(is_spinning) = new_is_spinning {
             thread.is_spinning = is_spinning;
         }
         Ok(())
     }
 
-    /// Reports a signal that an instruction has raised. The thread may repeat the instruction at
-    /// home, where its signal handlers are.
+    /// Reports a signal that an instruction of thread `tid` has raised to the home, which delivers
+    /// all signals. The thread stays stopped, and may repeat the instruction there.
     fn report_fault_signal(&mut self, tid: Pid, signal: i32) -> Result<()> {
         let thread = self.threads.get(tid)?;
         if signal == libc::SIGTRAP {

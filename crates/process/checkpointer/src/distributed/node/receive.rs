@@ -23,8 +23,7 @@ use crate::sys::Pid;
 use crate::tracer::Events;
 
 impl Node {
-    /// Handles a message from another node, or from the *home*, which has the original process and
-    /// coordinates the nodes. Any answers are queued for `poll`.
+    /// Handles a message from another node or from the home. Any answers are queued for `poll`.
     pub(in crate::distributed) fn receive(
         &mut self,
         events: &mut Events,
@@ -126,9 +125,8 @@ impl Node {
         Ok(())
     }
 
-    /// Begins round `number`. A *round* lasts from starting the program's threads on the nodes
-    /// until they stop again, for example for a checkpoint. Cached pages outlive a round, but the
-    /// futex queues and the OpenMP barrier start afresh, for `team` with the nodes in `placement`.
+    /// Begins round `number`. Cached pages outlive a round, but the futex queues and the OpenMP
+    /// barrier start afresh. `placement` has the node of each thread of the `team`.
     fn begin_round(&mut self, number: u64, team: &Team, placement: &[NodeId]) -> Result<()> {
         assert!(
             self.threads.by_tid.is_empty(),
@@ -198,6 +196,7 @@ impl Node {
 
     /// Handles a message from another node, or from the original process's memory.
     fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
+        // A message of a future round is set aside, and an outdated one is dropped.
         let Some(envelope) = self.rounds.admit(envelope) else {
             return Ok(());
         };

@@ -59,13 +59,13 @@ impl Reporter {
 }
 
 impl Node {
-    /// Adds the time since the last call to the node's statistics, once for each thread, under what
-    /// that thread is doing. Call this before any thread changes its state. Returns the present
-    /// time.
+    /// Advances `current_time` to the present, and returns it. Adds the elapsed time to the node's
+    /// statistics, once for each thread, under what that thread is doing. Call this before any
+    /// thread changes its state.
     pub(super) fn update_time_statistics(&mut self) -> Micros {
         let now = now();
-        let elapsed = now - self.accounted_at;
-        self.accounted_at = now;
+        let elapsed = now - self.current_time;
+        self.current_time = now;
         self.threads.add_time(&mut self.usage, &self.cache, elapsed);
         now
     }

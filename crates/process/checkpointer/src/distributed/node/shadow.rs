@@ -202,13 +202,13 @@ impl Shadow {
             self.userfault
                 .fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
         };
-        apply(range.clone(), copy).context("install a page")
+        apply_across_mappings(range.clone(), copy).context("install a page")
     }
 
     /// Write-protects present pages, or allows writes and wakes the threads that wait for that.
     pub(super) fn set_access(&self, range: Range<u64>, access: Access) -> Result<()> {
         let protect = |range| self.userfault.protect(&range, access == Access::Read);
-        apply(range, protect).context("protect a page")
+        apply_across_mappings(range, protect).context("protect a page")
     }
 
     /// Makes pages absent, and frees their memory.
@@ -361,9 +361,9 @@ impl Shadow {
     }
 }
 
-/// Applies a userfaultfd request to `range`. A request that spans several mappings is rejected, and
-/// is then repeated for each page.
-fn apply(
+/// Applies a userfaultfd request to `range`. The kernel rejects a request that spans several
+/// mappings with `ENOENT`, and it is then repeated for each page.
+fn apply_across_mappings(
     range: Range<u64>,
     request: impl Fn(Range<u64>) -> Result<(), Errno>,
 ) -> Result<(), Errno> {

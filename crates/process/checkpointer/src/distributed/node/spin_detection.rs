@@ -211,12 +211,13 @@ fn is_spin_code(shadow: &Shadow, instruction: u64) -> bool {
     has_spin_hint(&code) || SpinLoop::find(&code, instruction).is_some()
 }
 
-/// Returns whether a thread that spins at `instruction` would keep its core at home.
+/// Returns whether the spin loop at `instruction` neither sleeps nor can be patched to yield.
 fn is_stubborn(shadow: &Shadow, instruction: u64) -> bool {
     let code = code_around(shadow, instruction);
     match SpinLoop::find(&code, instruction) {
+        // The site is the instruction that the patch would replace.
         Some(spin_loop) => spin_loop.site().is_none(),
-        // Such a loop with a hint is assumed to count its iterations, and then to sleep.
+        // An unrecognized loop with a hint such as `pause` is assumed to sleep eventually.
         None => !has_spin_hint(&code),
     }
 }

@@ -27,8 +27,7 @@ impl Node {
     }
 
     /// Removes all threads, which must be stopped, from this node. Sends their registers and futex
-    /// waits, and the node's copy of the OpenMP team's state, to the *home* (the host of the
-    /// original process) in [`ToHome::Stopped`].
+    /// waits, and the node's copy of the team, to the home.
     fn send_threads_home(&mut self) -> Result<()> {
         // The threads' last CPU time can be reported only while they are here.
         self.report();
@@ -38,8 +37,10 @@ impl Node {
         let (waiters, ended_waits) = self.futexes.stop();
         let waiter_by_id = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
 
+        // `thread.id` is the id that the program knows. `local_tid` is the kernel thread that has
+        // executed it on this host.
         let mut threads = Vec::new();
-        for (tid, mut thread) in std::mem::take(&mut self.threads.by_tid) {
+        for (local_tid, mut thread) in std::mem::take(&mut self.threads.by_tid) {
             assert_ne!(
                 thread.state,
                 State::Running,
@@ -47,21 +48,19 @@ impl Node {
                 thread.id
             );
             if let State::Synchronizing(_) = thread.state {
-                // The thread waits at an OpenMP barrier, where its registers are not read, to save
-                // time. End that wait with a spurious wake-up, after which the thread waits again.
-                thread.registers = ptrace::registers(tid).context(ACTION)?;
+                // `thread.registers` is stale, because the fast path for OpenMP barriers does not
+                // update it. End the wait with a spurious wake-up, so that the thread waits again.
+                thread.registers = ptrace::registers(local_tid).context(ACTION)?;
                 thread.registers.finish_syscall(0);
             }
             threads.push(StoppedThread {
                 id: thread.id,
-                context: Context::read(tid, thread.registers)?,
+                context: Context::read(local_tid, thread.registers)?,
                 awaits_result: thread.state == State::Calling,
                 waiter: waiter_by_id.get(&thread.id).copied(),
                 timeout: thread.deadline.map(|it| it.saturating_sub(now())),
             });
-
-            // The stopped kernel thread is kept for reuse.
-            self.threads.spare.insert(tid);
+            self.threads.spare.insert(local_tid);
         }
 
         // The cached pages stay, but no thread waits for a page any more.

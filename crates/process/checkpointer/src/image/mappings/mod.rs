@@ -313,8 +313,8 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
         if !lacks_descriptor {
             continue;
         }
-        // This memory is stored as shared because another mapping shares it. This private mapping
-        // may show its own modified pages, so the shared ones cannot be read through it.
+        // The process maps this object both shared and privately. A private mapping may show its
+        // own modified pages, so the shared contents cannot be read through it.
         if !mapping.is_shared {
             return unsupported("maps a closed file without a name both shared and privately");
         }

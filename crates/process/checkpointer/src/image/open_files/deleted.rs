@@ -42,6 +42,8 @@ impl Kind for Deleted {
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        // An empty path reads the open link itself. This fails for a directory, which has no
+        // target.
         let target = rustix::fs::readlinkat(file.duplicate().context(CAPTURE)?, "", []);
         Ok(Self {
             target: OsString::from_vec(target.unwrap_or_default().into_bytes()),

@@ -32,7 +32,6 @@ impl Kind for Epoll {
         let search = Search {
             process,
             instance: file.process_fd(),
-            // The search fills these two caches when it first needs them.
             descriptors: OnceCell::new(),
             instances: OnceCell::new(),
         };
@@ -224,7 +223,7 @@ impl Interest {
             ..
         } = *self;
         let add_entry = |batch: &mut Batch| {
-            // An instance that had the old number has been parked at `spare`.
+            // If the epoll instance itself has the old number, the second branch below parks it.
             let instance = if epoll == added_as { spare } else { epoll };
             let event = batch.put(&self.event);
             let arguments = [instance, EPOLL_CTL_ADD as u64, added_as, event];

@@ -102,18 +102,17 @@ impl Kind for Fifo {
         let _ = both_ends.read_to_end(&mut Vec::new());
         self.pipe.fill(&both_ends)?;
 
-        // Flags without an access mode mean `O_RDONLY`. This end keeps the data in the FIFO when
-        // `both_ends` is closed.
-        let read_end = reopen(&both_ends, OFlags::NONBLOCK);
+        // This end keeps the data in the FIFO when `both_ends` is closed.
+        let read_end = reopen(&both_ends, OFlags::RDONLY | OFlags::NONBLOCK);
         Ok(read_end.context(RESTORE)?.into())
     }
 
     /// Opens another end of the FIFO `file` with `flags`, without waiting for the opposite end.
     /// Also reproduces the hang-up that readers saw if the last writer had left.
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
-        // A non-blocking open of the write end fails without a reader, so hold one meanwhile.
-        // (`O_RDONLY` is 0, and each `reopen` below is the free function, not this method.)
-        let _reader = reopen(file, OFlags::NONBLOCK)?;
+        // A non-blocking open of the write end fails without a reader, so hold one meanwhile. Each
+        // `reopen` below is the free function, not this method.
+        let _reader = reopen(file, OFlags::RDONLY | OFlags::NONBLOCK)?;
         let end = reopen(file, flags | OFlags::NONBLOCK)?;
         // Opening a write end and closing it immediately makes `poll` report a hang-up to readers.
         if self.has_hung_up {

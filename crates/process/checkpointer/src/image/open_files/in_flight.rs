@@ -89,14 +89,14 @@ impl Opener<'_> {
         // Restore each open file description that a message carries, by its index in the image.
         let mut files = BTreeMap::new();
         for index in BTreeSet::from_iter(self.files.sockets.in_flight()) {
-            // `open` must be told which descriptor will hold the file, because later calls may
-            // duplicate it from there. So reserve a number with `/dev/null`, and then replace that.
+            // `self.open` keeps no descriptor. If a later iteration needs the same object, as for
+            // the other end of a pipe, it duplicates the descriptor named by the last argument. So
+            // reserve a number with `/dev/null` first, and then move the file to that number.
             let mut reserved = File::open("/dev/null").context(RESTORE)?.into();
             let file = self.open(index, process, own_fd(&reserved))?;
             dup3(file, &mut reserved, DupFlags::CLOEXEC).context(RESTORE)?;
             files.insert(index, reserved);
         }
-        // Send the saved messages, with these files attached.
         self.sockets.fill(&files, process)
     }
 }

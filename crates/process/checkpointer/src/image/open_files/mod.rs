@@ -401,7 +401,8 @@ impl<'a> Opener<'a> {
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
         let object_file = self.object_for(description, process, destination)?;
-        // That is some description of the right object. Get the one that replaces the saved one.
+        // `object_file` refers to the right object, but may be the wrong end of a pipe, for
+        // example.
         let mut file = self.choose_description(index, object_file, flags, process)?;
 
         // A standard stream comes from outside the job, and a file may have become a pipe.
@@ -422,8 +423,8 @@ impl<'a> Opener<'a> {
         Ok(file)
     }
 
-    /// Returns a descriptor of the object of `description`. Takes it from the previous descriptor
-    /// of that object, or creates the object. The next call takes it from `destination`.
+    /// Returns a descriptor of the object of `description`, which is created on its first use.
+    /// Records `destination` as the descriptor to duplicate when that object is needed again.
     fn object_for(
         &mut self,
         description: &Description,

@@ -24,6 +24,7 @@ pub(super) struct Named(pub(super) NamedFile);
 
 impl Kind for Named {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
+        // If the opened name has been deleted, another hard link (`other_name`) will do.
         let has_name = !is_unlinked(&file.path)
             || (file.metadata.is_file() && process.files.other_name(file.metadata.ino()).is_some());
         Ok((has_name && (file.is_ordinary() || file.is_path_only()))

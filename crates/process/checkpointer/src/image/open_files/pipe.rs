@@ -37,8 +37,9 @@ impl Kind for Pipe {
         file.duplicate().and_then(peek).context(CAPTURE)
     }
 
-    /// Creates a pipe with the saved data, and returns its read end. Both ends are offered as
-    /// [originals](Creation::originals) to the job's descriptors.
+    /// Creates a pipe with the saved data, and returns its read end. Both ends also go into
+    /// `context.originals` for the job's descriptors, because an end that is reopened through
+    /// `/proc` would gain `O_LARGEFILE`.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let (reader, writer) = io::pipe().context(RESTORE)?;
         let writer = File::from(OwnedFd::from(writer));
@@ -70,8 +71,7 @@ fn peek(mut pipe: File) -> io::Result<Pipe> {
     if flags.contains(OFlags::PATH)
         || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)
     {
-        // The access mode is `O_RDONLY`, whose value is 0.
-        pipe = reopen(&pipe, OFlags::NONBLOCK)?;
+        pipe = reopen(&pipe, OFlags::RDONLY | OFlags::NONBLOCK)?;
     }
 
     let capacity = fcntl_getpipe_size(&pipe)?;

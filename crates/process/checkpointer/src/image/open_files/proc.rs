@@ -101,6 +101,7 @@ impl Proc {
         match self {
             Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored_id), flags),
             Self::Reaped { is_directory } => with_dying_child(0, |id| {
+                // Any entry of the right type will do, because every later access fails.
                 let name = if *is_directory { "" } else { "stat" };
                 open(format!("/proc/{id}/{name}").as_ref(), flags & O_PATH)
             }),

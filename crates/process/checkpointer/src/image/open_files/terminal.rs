@@ -58,6 +58,7 @@ impl Kind for Terminal {
         match self {
             Self::Master(index, _) => context.masters[index].try_clone().map(Into::into),
             Self::Slave(index) => open_slave(*index, context.flags).map(Into::into),
+            // Dropping the master of a new terminal hangs up its slave.
             Self::HungUp => sys::open_terminal().map(|(_, slave)| slave),
         }
         .context(RESTORE)

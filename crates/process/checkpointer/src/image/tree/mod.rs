@@ -396,6 +396,7 @@ fn stop_by_job_control(events: &mut Events, pid: Pid, signal: Option<c_int>) -> 
 
     // Block all other signals, so that the process does not receive a pending one while it runs.
     ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
+    // This only causes a `ptrace` stop, at which `signal` is substituted below.
     sys::kill(pid, SIGSTOP).context(ACTION)?;
     // Resumes the process with the signal `delivered`. Any event but the `expected` one is taken to
     // mean that the process was killed.

@@ -177,11 +177,13 @@ impl Mailbox {
         self.shared.is_abandoned()
     }
 
-    /// Ends the current call if `is_owner` accepts the value of its lock. `result` is that of the
-    /// thread, or `None` if the thread has died.
+    /// Ends the posted call of a thread that has stopped or died, if `is_owner` recognizes that
+    /// thread in the lock's value. The server gets `result` as the call's result, which is `None`
+    /// if the thread has died.
     pub(super) fn abandon(&self, is_owner: impl Fn(u64) -> bool, result: Option<i64>) {
         let lock = self.shared.word(word::LOCK);
         let owner = lock.load(SeqCst);
+        // The range excludes `OPEN`, `ABANDONED` and `CLOSED`, which identify no thread.
         if (1..ABANDONED).contains(&owner) && is_owner(owner) {
             *self.shared.abandoned_result() = result;
             lock.store(ABANDONED, SeqCst);
@@ -425,7 +427,6 @@ impl Shared {
             return Ok(None);
         };
 
-        // Describe the calling thread to the undo log.
         let mut thread = Thread {
             tid: tracee.tid,
             // A change to a directory writes to no descriptor.
@@ -441,7 +442,9 @@ impl Shared {
         Ok(Some(self.recorder.perform(&mut thread, &operation)?))
     }
 
-    /// Returns the paths that the calling thread has copied to the mailbox in full.
+    /// Returns the paths that the calling thread has copied to the mailbox in full. Each of the two
+    /// slots has a path's address in the program (zero if unused), followed by its first bytes. A
+    /// path whose NUL does not fit is omitted.
     fn posted_paths(&self) -> Vec<CopiedPath> {
         let read_path = |start: usize| {
             let load = |index: usize| self.word(start + index).load(SeqCst);

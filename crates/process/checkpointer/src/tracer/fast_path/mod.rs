@@ -286,7 +286,7 @@ fn withdraw_short_write(
         file.set_len(previous_size).ok()?;
     }
 
-    // The registers are those from before the `syscall` instruction, so the write is still "next".
+    // At the handler's entry, the write has not started, so it is the thread's next call.
     let has_moved_offset = entry_registers.next_syscall_number() != SYS_pwrite64;
     if has_moved_offset {
         file.seek_relative(-count).ok()?;

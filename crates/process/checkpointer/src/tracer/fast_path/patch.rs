@@ -81,7 +81,6 @@ impl HotSites {
         let stops = process.stops_by_site.entry(site).or_default();
         *stops += 1;
         if *stops == 1 && self.learned.contains(&key()) {
-            // An earlier process has shown that this site is hot.
             *stops = STOPS_MIN;
         } else if *stops == LEARNED_STOPS && self.learned.len() < LEARNED_MAX {
             self.learned.insert(key());
@@ -271,7 +270,6 @@ impl ProcessTree {
             self.tasks.interrupt(&mut self.processes, tid)?;
         }
 
-        // Wait until each of them has reported a stop or its exit.
         let start = Instant::now();
         while !self.events.has_events_of(&running)? {
             if start.elapsed() > STOP_TIMEOUT {
@@ -288,7 +286,6 @@ impl ProcessTree {
     fn ensure_fast_path(&mut self) -> Result<&FastPath> {
         match &mut self.events.fast_path {
             Some(fast_path) => Ok(fast_path),
-            // The field is `None`, and `unset_field` refers to it.
             unset_field => {
                 // The recorder is the undo log, which owns the table and records changes.
                 let recorder = &self.files.recorder;

@@ -72,7 +72,6 @@ impl Translated {
         let _ = clock_offsets::correct_time(self, result)
             .and_then(|()| ids::correct_outputs(self, result));
 
-        // Convert the return value, if it is an id.
         let visible_result = ids::visible_result(&self.original, result);
         if visible_result != result {
             // The call has returned already, so this only replaces its result.
@@ -135,7 +134,8 @@ fn convert_arguments(
     call: &mut Translated,
 ) -> io::Result<()> {
     let script = &tasks.get(call.tracee.tid).script;
-    // The path of a script's copy has the companion's real id.
+    // If the tracer has redirected this call to its copy of a script, the `/proc` path has a real
+    // id already, which must not be converted.
     if !script.as_ref().is_some_and(|it| it.is_opening()) {
         paths::convert_path(call, &processes.get(call.tracee.pid).executable)?;
     }
@@ -149,7 +149,8 @@ fn argument_buffer(tasks: &Tasks, tracee: Tracee) -> u64 {
     let in_progress = || tasks.iter().filter_map(|it| it.translated.as_ref());
     let is_free = |buffer: &u64| in_progress().all(|call| call.buffer != *buffer);
     let free = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
-    // The kernel copies an argument when the call starts, so a busy buffer can be reused.
+    // If all are busy, the thread id selects one to share. The kernel copies an argument when the
+    // call starts, so a blocked call no longer needs its buffer.
     let offset = tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
     free.unwrap_or(ARGUMENTS.start + offset)
 }

@@ -75,8 +75,8 @@ impl Deadline {
         let [clock_or_timer, flags, ..] = call.arguments.map(|it| it as c_int);
         let is_absolute = flags & TIMER_ABSTIME != 0;
         Some(match call.number {
-            // Here `flags` is the futex operation. This one has an absolute timeout. With
-            // `FUTEX_CLOCK_REALTIME`, it does not match, because that clock is never shifted.
+            // Here `flags` is the futex operation. `FUTEX_WAIT_BITSET` has an absolute timeout,
+            // which is monotonic unless `FUTEX_CLOCK_REALTIME` is set.
             SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
                 in_timespec(CLOCK_MONOTONIC, 3)
             }

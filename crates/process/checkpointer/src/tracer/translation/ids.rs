@@ -183,8 +183,9 @@ pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> 
     Ok(())
 }
 
-/// Converts the real `id` of a new thread that `clone(2)` has stored at `address`. If the word is
-/// not converted yet, the thread has not run, so it cannot clear the word concurrently.
+/// Converts the real `id` of a new thread that `clone(2)` has stored at `address`. Both the
+/// creator's return and the thread's first stop call this, in either order. An unconverted word
+/// therefore means that the thread has not run, and cannot clear the word concurrently.
 fn make_stored_id_visible(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
     if visible(id) != id && tracee.read::<Pid>(address)? == id {
         tracee.write(address, &visible(id))?;

@@ -37,7 +37,8 @@ impl Address {
         if let Ok(peer) = peer_address(socket) {
             return Ok(Self::parse(&peer));
         }
-        // The option also works while TCP is connecting. It needs the exact size of an address.
+        // Unlike `getpeername`, `SO_PEERNAME` works while TCP is still connecting. It needs the
+        // exact size of an address.
         let size = local_address(socket)?.len() as u32;
         let peer = option(socket, (SOL_SOCKET, SO_PEERNAME), size);
         Ok(Self::parse(&peer.unwrap_or_default()))

@@ -193,7 +193,7 @@ fn receive_replies(socket: &mut File, scope: Scope) -> io::Result<Vec<Vec<u8>>> 
         let mut rest = &buffer[..received];
         // Split the datagram into messages, each of which starts with its length.
         loop {
-            // `word` reads a 32-bit word by its index, and returns 0 once `rest` is empty.
+            // The length reads as 0 once `rest` is empty.
             let length = word(rest, 0) as usize;
             if length < HEADER {
                 break;

@@ -156,13 +156,15 @@ fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
     let mut bytes_peeked = 0;
     loop {
-        // The value -1 turns the offset off, which yields the first datagram even if it is empty.
+        // An empty datagram does not advance `bytes_peeked`, but the loop still progresses: a peek
+        // with an offset skips empty datagrams that were peeked at before. The first peek uses no
+        // offset (-1), so that it finds even one that an earlier capture has seen.
         let offset = if parts.is_empty() { -1 } else { bytes_peeked };
 
         // A probe without a buffer reports the length of the datagram.
         let probe = match peek_at(socket, offset, 0) {
             Ok(probe) => probe,
-            // There are no more datagrams.
+            // There are no more datagrams, or a `SOCK_SEQPACKET` socket is not connected.
             Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => {
                 return Ok(parts);
             }

@@ -224,10 +224,11 @@ fn is_send_queue_empty(sender: &OwnedFd) -> bool {
 
 /// Makes `receiver` send a delayed acknowledgment and a window update immediately.
 fn acknowledge(receiver: &OwnedFd) {
-    // An even value applies only to the pending acknowledgment.
+    // An even value sends the pending acknowledgment without turning delayed ones off.
     let _ = options::set(receiver, (SOL_TCP, TCP_QUICKACK), 2);
     if unread(receiver) > 0 {
         let _offset = Override::new(receiver, &[(PEEK_OFFSET, -1)]);
+        // Even a peek makes the kernel announce a window that has grown.
         let _ = net::recv(receiver, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
     }
 }

@@ -294,9 +294,9 @@ impl<'a> UnixRestorer<'a> {
     /// Binds the restored Unix socket `inode` to its former name. Records a route to it: an address
     /// that works during the restore, even if the socket's file has been deleted.
     ///
-    /// Also sets `may_be_shared` for a datagram socket or a bound one, which can reach outside
-    /// processes. The job could then pass them a file that it maps, and checkpoints can no longer
-    /// assume that only the job writes to that file.
+    /// Also tells the tracer that the job's mapped files `may_be_shared`, if this is a datagram
+    /// socket or a bound one. Such a socket can pass a file to an outside process, so checkpoints
+    /// can no longer assume that only the job writes to those files.
     fn bind(
         &mut self,
         inode: Inode,

@@ -275,7 +275,8 @@ fn bind_at_relative_path(
 ) -> io::Result<()> {
     // Changing the working directory is safe, because no other thread uses a relative path.
     let former_directory = open_path(".".as_ref())?;
-    // The path may contain `..`, so start one level deep for each of its components.
+    // Each component of the path may be `..`. Start below as many nested dummy directories, so that
+    // the path cannot lead out of `directory`.
     let start = directory.0.join("d/".repeat(path.iter().count()));
     let result = fs::create_dir_all(&start)
         .and_then(|()| std::env::set_current_dir(&start))
