@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::QueryArgs;
 use crate::control_directory::record::{
-    Method, Process, Record, State, describe_transfer, unix_ms,
+    Method, Process, Record, SpentTime, State, describe_transfer, unix_ms,
 };
 use crate::control_directory::{Directory, UPDATE_PERIOD};
 use crate::quoting::quote;
@@ -137,10 +137,14 @@ impl Summary {
             work += &format!(", of which a failure loses {at_risk}");
         }
         let slowdown = match self.slowdown_percent {
-            Some(percent) => format!(
-                "about {percent:.1} % from checkpoint pauses and file backups (less if linked with \
-                 Plurix)"
-            ),
+            Some(percent) => match record.spent_time {
+                SpentTime::Waits => {
+                    format!("about {percent:.1} % from checkpoint pauses and file backups")
+                }
+                SpentTime::WholeCheckpoints => {
+                    format!("about {percent:.1} % or less, from the duration of the checkpoints")
+                }
+            },
             None => "not measured".to_owned(),
         };
         let recoveries = match record.recoveries {

@@ -44,6 +44,17 @@ pub(crate) enum Method {
     None,
 }
 
+/// What a program reports as [`CheckpointTiming::spent_ms`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SpentTime {
+    /// A team reports the duration of its checkpoints, including their part in the background.
+    #[default]
+    WholeCheckpoints,
+    /// An unmodified executable reports the time for which it could not run.
+    Waits,
+}
+
 /// The `plurix run` process of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
@@ -125,6 +136,7 @@ pub(crate) struct Record {
     pub(crate) checkpoint_cost_ms: u64,
     /// The sum of [`CheckpointTiming::spent_ms`] over all executions.
     pub(crate) checkpointing_ms: u64,
+    pub(crate) spent_time: SpentTime,
     pub(crate) transfer: Option<Transfer>,
     /// The run time without repetitions, and the part of it that no checkpoint contains.
     pub(crate) work_ms: u64,

@@ -15,7 +15,7 @@ use super::process_samples::ProcessSamples;
 use super::progress::ProgressView;
 use super::requeue::Allocation;
 use crate::control_directory::record::{
-    Event, Execution, Method, Record, State, describe_transfer, unix_ms,
+    Event, Execution, Method, Record, SpentTime, State, describe_transfer, unix_ms,
 };
 use crate::control_directory::{Invocation, OutputTail, Publisher};
 use crate::executable::{self, Intent, StartOptions};
@@ -33,15 +33,6 @@ const RESOLUTION: u64 = 1000;
 const ANSWERS_MAX: usize = 32;
 /// Options that apply only to the run for which they were given.
 const TRANSIENT_OPTIONS: [&str; 5] = ["--dir", "--requeue", "--kill", "--chaos", "--restore"];
-
-/// What a program reports as [`CheckpointTiming::spent_ms`].
-#[derive(Debug, Clone, Copy)]
-enum SpentTime {
-    /// A team reports the duration of its checkpoints, including their part in the background.
-    WholeCheckpoints,
-    /// An unmodified executable reports the time for which it could not run.
-    Waits,
-}
 
 /// How the run of a job has ended.
 #[derive(Debug, Default)]
@@ -249,11 +240,11 @@ impl JobMonitor {
             State::Starting
         };
         if let Some(timing) = health.checkpoints {
-            let spent = match health.program {
+            self.record.spent_time = match health.program {
                 Some(_) => SpentTime::Waits,
                 None => SpentTime::WholeCheckpoints,
             };
-            self.on_timing(incarnation, timing, spent, now, view);
+            self.on_timing(incarnation, timing, now, view);
         }
         self.on_processes(program.processes, now);
     }
@@ -280,7 +271,7 @@ impl JobMonitor {
         &mut self,
         incarnation: u64,
         timing: CheckpointTiming,
-        spent: SpentTime,
+
         now: u64,
         view: &ProgressView,
     ) {
@@ -307,7 +298,7 @@ impl JobMonitor {
         let saved_ms = timing.elapsed_ms.saturating_sub(timing.at_risk_ms);
         self.has_progressed |= saved_ms >= execution.first.elapsed_ms + PROGRESS_MIN_MS;
         if let Some(mean_ms) = spent_ms.checked_div(new_checkpoints) {
-            let duration_ms = match spent {
+            let duration_ms = match self.record.spent_time {
                 SpentTime::WholeCheckpoints => mean_ms,
                 // The cost is derived from the latest durations, and the work at risk counts from
                 // the start of the checkpoint.
