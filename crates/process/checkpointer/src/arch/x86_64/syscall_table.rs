@@ -79,7 +79,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
         stop_if(&[HasAnyBit(2, O_CREAT | O_TRUNC)]),
         stop_in(Restored, &[HasNoBit(2, O_ACCMODE | O_DIRECTORY)]),
     ])),
-    (&[SYS_openat2], logged(Change).paths(PATH_AT)),
+    (&[SYS_openat2], logged(Change).paths(PATH_AT).ids(&[Id::InPath])),
 
     // Changing names and attributes.
     (&[SYS_creat, SYS_truncate, SYS_mkdir, SYS_mknod, SYS_rmdir], logged(Change).paths(PATH)),
@@ -206,9 +206,9 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_futex], observed(PriorityFutex)
         .when(&[stop_in(WithoutNamespaces, &[IsOneOf(1, PRIORITY_FUTEX)])])
         .translated_when(&[translate_in(ShiftedClocks, &[IsOneOf(1, TIMED_FUTEX), Above(3, 0)])])),
-    (&[SYS_futex_waitv], Policy::PASSES.when(&[refuse_in(ShiftedClocks)])),
+    (&[SYS_futex_wait, SYS_futex_waitv], Policy::PASSES.when(&[refuse_in(ShiftedClocks)])),
     (&[
-        SYS_exit_group, SYS_set_robust_list, SYS_futex_wait, SYS_futex_wake, SYS_futex_requeue,
+        SYS_exit_group, SYS_set_robust_list, SYS_futex_wake, SYS_futex_requeue,
         SYS_set_thread_area, SYS_get_thread_area, SYS_restart_syscall, SYS_uretprobe,
     ], Policy::PASSES),
 

@@ -100,7 +100,7 @@ fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
         // Peeking at datagrams would consume a pending error. With an error, therefore, only an
         // empty queue can be captured.
         _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
-        _ if unread(socket) == 0 => Ok(Vec::new()),
+        _ if !is_ready(socket, PollFlags::IN) => Ok(Vec::new()),
         _ => return unsupported("has a socket with both unread datagrams and an error"),
     };
     parts.or_else(|error| unsupported(format!("has a socket whose queue cannot be read: {error}")))
