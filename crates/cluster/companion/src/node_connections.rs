@@ -60,7 +60,7 @@ fn open_endpoint(
     home: Option<&Contact>,
 ) -> plurix::Result<WorkerEndpoint> {
     let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-    // The endpoint is only for workers that pass the same id.
+    // `team` is the job's random id. The endpoint is only for workers that pass the same id.
     let job_id = job.team;
     let endpoint = WorkerEndpoint::open(station, job_id, home.map(|home| &home.address))?;
     let contact = Contact {

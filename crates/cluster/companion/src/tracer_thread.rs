@@ -25,8 +25,7 @@ pub(crate) struct TracerThread {
 
 impl TracerThread {
     /// Returns a handle through which any thread can run functions on the tracer thread, and the
-    /// loop that the tracer thread must run to execute them. This is necessary because the kernel
-    /// accepts `ptrace` requests only from the thread that has attached to the program.
+    /// loop that the tracer thread must run to execute them.
     pub(crate) fn new() -> Result<(Self, TracerLoop)> {
         let (sender, receiver) = channel();
         let waker = Arc::new(Waker::new()?);

@@ -27,7 +27,7 @@ pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
 pub const RETAINED_BYTES: u64 = 1 << 30;
 /// Name of the heap root that holds the incarnation of the station that is currently
 /// garbage-collecting jobs, or zero.
-const CLAIM: &str = "programs/collector";
+const ROLE_HOLDER_ROOT: &str = "programs/collector";
 /// Maximum time that an exiting station waits for its collector thread to finish.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
 /// Maximum time that [`collect_now`] waits for the workers of a job. On a busy host, they can take
@@ -63,7 +63,6 @@ impl Collector {
         station: &mut Station,
         options: &SlotRunnerOptions,
     ) -> Result<Option<String>> {
-        // Handle the result of a collection that has ended.
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread.join() {
                 Ok(Ok(())) => self.backoff = None,
@@ -128,7 +127,7 @@ impl Drop for Collector {
 /// Makes this station the collector and returns its incarnation. Returns `None` if there is nothing
 /// to collect, or if another live station is collecting.
 fn take_role_if_needed(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
-    if finished(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
+    if next_job_to_retire(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
         return Ok(None);
     }
     take_role(tx)
@@ -139,9 +138,9 @@ fn take_role_if_needed(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> 
 /// station has that role.
 fn take_role(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     let own = tx.incarnation();
-    let Some(holder_cell) = tx.find_root::<u64>(CLAIM)? else {
+    let Some(holder_cell) = tx.find_root::<u64>(ROLE_HOLDER_ROOT)? else {
         let holder_cell = tx.alloc(own.0)?;
-        tx.set_root(CLAIM, holder_cell)?;
+        tx.set_root(ROLE_HOLDER_ROOT, holder_cell)?;
         return Ok(Some(own));
     };
     // Zero means that the role is vacant. A failed station loses it too.
@@ -155,7 +154,7 @@ fn take_role(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
 
 /// Gives up the collector role, if the station `holder` has it.
 fn release_role(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
-    match tx.find_root::<u64>(CLAIM)? {
+    match tx.find_root::<u64>(ROLE_HOLDER_ROOT)? {
         Some(claim) if *tx.get(claim)? == holder.0 => tx.set(claim, 0),
         _ => Ok(()),
     }
@@ -172,7 +171,8 @@ fn run(address: &Address, options: Options, role_holder: Incarnation) -> Result<
 /// Cancels job `number`, and calls `clean_up` after its workers have exited but before its state is
 /// freed. Returns the result of `clean_up`, or `None` if the job was not running.
 ///
-/// Each of the two waits below lasts at most two seconds, after which this proceeds anyway.
+/// Waits for the collector role and for the workers for at most two seconds each, and then proceeds
+/// anyway.
 pub fn cancel_with<T>(
     station: &mut Station,
     number: u64,
@@ -181,7 +181,6 @@ pub fn cancel_with<T>(
     // Take the role of the garbage collector, so that no station frees the job meanwhile.
     wait_briefly(station, |tx| Ok(take_role(tx)?.is_some()))?;
     let was_running = crate::cancel(station, number)?;
-    // Wait until the workers have exited.
     wait_briefly(station, |tx| match load(tx, number)? {
         Some(job) if was_running => Ok(!slots::has_live_worker(tx, &job)?),
         _ => Ok(true),
@@ -237,7 +236,7 @@ pub(crate) fn collect(station: &mut Station) -> Result<()> {
         station.latest()?;
         if let Some(block) = station.transaction(|tx| catalog::garbage(tx))? {
             free(station, block)?;
-        } else if let Some(job) = station.transaction(|tx| finished(tx))? {
+        } else if let Some(job) = station.transaction(|tx| next_job_to_retire(tx))? {
             retire(station, &job)?;
         } else {
             return Ok(());
@@ -247,7 +246,7 @@ pub(crate) fn collect(station: &mut Station) -> Result<()> {
 
 /// Returns a job whose memory can be freed now: it is still listed as active, but has ended, and
 /// none of its workers is connected any more, so none can access that memory.
-fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
+fn next_job_to_retire(tx: &Transaction<'_>) -> Result<Option<Record>> {
     for number in catalog::active(tx)? {
         if let Some(job) = load(tx, number)?
             && !job.is_running()
@@ -335,6 +334,7 @@ fn excess(retained: &[Retained]) -> usize {
         total += job.bytes;
         total <= RETAINED_BYTES
     });
+    // The latest job is retained even if its output alone exceeds the limit.
     retained.len().saturating_sub(retained_jobs.count().max(1))
 }
 

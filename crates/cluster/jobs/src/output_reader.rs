@@ -176,6 +176,7 @@ impl OutputReader {
         if is_at_end && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);
+            // A reader that was created with `at` may start within the tail.
             entries.retain(|entry| entry.sequence >= self.next_sequence);
         }
 

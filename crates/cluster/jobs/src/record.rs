@@ -308,6 +308,7 @@ pub fn poll(station: &mut Station, number: u64) -> Result<Job, JobError> {
     station.transaction(|tx| {
         // Jobs are numbered consecutively, so a missing one up to the last number has been deleted.
         let last = directory(tx)?.map_or(0, |directory| directory.last);
+        // The outer `Result` is the transaction's, and the inner one is the lookup's.
         Ok(match record(tx, number)? {
             Some(record) => Ok(describe(tx, record)?),
             None if (1..=last).contains(&number) => Err(JobError::Expired(number)),

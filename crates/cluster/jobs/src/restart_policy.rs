@@ -44,7 +44,7 @@ pub struct Restarts {
     /// Number of failures, indexed by [`Cause`].
     failures: [u32; 3],
     /// Number of consecutive processes that ended within [`QUICK`] of starting.
-    quick: u32,
+    quick_exits: u32,
 }
 
 impl Restarts {
@@ -63,7 +63,8 @@ impl Restarts {
         self.failures.iter().sum()
     }
 
-    /// Whether the failures look like a loop. An ordinary recovery has only a few interruptions.
+    /// Whether the failures look like a loop: there are more interruptions than an ordinary
+    /// recovery causes, or there is a failure with any other cause.
     pub(crate) fn is_looping(&self) -> bool {
         let interruptions = self.failures[Cause::Interrupted as usize];
         self.count() > interruptions.min(ORDINARY_INTERRUPTIONS)
@@ -74,7 +75,11 @@ impl Restarts {
     /// cause has occurred too often since the job last made progress, so that the job must fail.
     pub fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
         // Count the consecutive processes that have ended soon after their start.
-        self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
+        self.quick_exits = if lifetime < QUICK {
+            self.quick_exits + 1
+        } else {
+            0
+        };
         self.failures[cause as usize] += 1;
         let failures = self.failures[cause as usize];
         if failures >= cause.limit() {
@@ -82,8 +87,10 @@ impl Restarts {
         }
         let doublings = match cause {
             // An interruption is not the process's fault, so back off only in a rapid loop.
-            Cause::Interrupted if self.quick <= IMMEDIATE_RESTARTS => return Some(Duration::ZERO),
-            Cause::Interrupted => self.quick - IMMEDIATE_RESTARTS - 1,
+            Cause::Interrupted if self.quick_exits <= IMMEDIATE_RESTARTS => {
+                return Some(Duration::ZERO);
+            }
+            Cause::Interrupted => self.quick_exits - IMMEDIATE_RESTARTS - 1,
             Cause::Error | Cause::OutOfMemory => failures - 1,
         };
         // The exponent is capped, so that the shift cannot overflow.

@@ -52,7 +52,7 @@ pub struct SlotRunnerOptions {
 pub struct SlotRunner {
     options: SlotRunnerOptions,
     /// This station's workers, by the number of the job and the index of the slot.
-    running: BTreeMap<(u64, usize), Arc<Supervisor>>,
+    supervisors: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// For each job with a free slot, the time at which this station first saw one.
     understaffed_since: BTreeMap<u64, Instant>,
     /// The jobs from which this host was excluded.
@@ -61,7 +61,7 @@ pub struct SlotRunner {
     obstacles: Vec<(u64, Obstacle, String)>,
     /// How to start the workers of each job that this station has run.
     commands: BTreeMap<u64, Arc<WorkerCommand>>,
-    events: Sender<WorkerExit>,
+    exit_sender: Sender<WorkerExit>,
     exits: Receiver<WorkerExit>,
     collector: Collector,
     has_polled: bool,
@@ -82,15 +82,15 @@ impl SlotRunner {
     pub fn new(mut options: SlotRunnerOptions) -> Self {
         // Make a socket path absolute, because workers run in the job's working directory.
         options.address = options.address.absolute();
-        let (events, exits) = channel();
+        let (exit_sender, exits) = channel();
         Self {
             options,
-            running: BTreeMap::new(),
+            supervisors: BTreeMap::new(),
             understaffed_since: BTreeMap::new(),
             excluded: BTreeMap::new(),
             obstacles: Vec::new(),
             commands: BTreeMap::new(),
-            events,
+            exit_sender,
             exits,
             collector: Collector::default(),
             has_polled: false,
@@ -195,9 +195,9 @@ impl SlotRunner {
         let is_repeated = previous.is_some_and(|previous| {
             previous.progress >= progress || previous.at.elapsed() < RELAPSE_PERIOD
         });
-        let is_last_host =
+        let has_no_other_host =
             is_unmodified && event.slot_index == 0 && (is_repeated || station.members() == 1);
-        if is_last_host && obstacle != Obstacle::CheckpointUnavailable {
+        if has_no_other_host && obstacle != Obstacle::CheckpointUnavailable {
             obstacle = Obstacle::NoHost;
         }
 
@@ -230,7 +230,7 @@ impl SlotRunner {
     /// is also unparked when a worker has ended.
     #[must_use]
     pub fn poll_interval(&self) -> Duration {
-        let is_failing = self.running.values().any(|worker| worker.is_failing());
+        let is_failing = self.supervisors.values().any(|worker| worker.is_failing());
         if is_failing || !self.understaffed_since.is_empty() {
             BUSY_PERIOD
         } else {
@@ -241,12 +241,12 @@ impl SlotRunner {
     /// Returns whether this station runs a worker process.
     #[must_use]
     pub fn has_workers(&self) -> bool {
-        !self.running.is_empty()
+        !self.supervisors.is_empty()
     }
 
     /// This station's workers of a job, with their slots.
     fn workers(&self, number: u64) -> impl Iterator<Item = (usize, &Supervisor)> {
-        let workers = self.running.range((number, 0)..(number + 1, 0));
+        let workers = self.supervisors.range((number, 0)..(number + 1, 0));
         workers.map(|((_, slot_index), worker)| (*slot_index, &**worker))
     }
 
@@ -286,7 +286,7 @@ impl SlotRunner {
     fn stop_stale_workers(&mut self, station: &Station, running: &[Record]) {
         // A job's `claims` have, for each slot, the incarnation (session id) of its station.
         let incarnation = station.incarnation().0;
-        self.running.retain(|(number, slot_index), supervisor| {
+        self.supervisors.retain(|(number, slot_index), supervisor| {
             let record = running.iter().find(|record| record.number == *number);
             let is_ours = record.is_some_and(|record| record.claims[*slot_index] == incarnation);
             if !is_ours {
@@ -294,10 +294,11 @@ impl SlotRunner {
             }
             is_ours
         });
-        let is_known = |number: &u64| running.iter().any(|record| record.number == *number);
-        self.commands.retain(|number, _| is_known(number));
-        self.excluded.retain(|number, _| is_known(number));
-        self.understaffed_since.retain(|number, _| is_known(number));
+        let is_running = |number: &u64| running.iter().any(|record| record.number == *number);
+        self.commands.retain(|number, _| is_running(number));
+        self.excluded.retain(|number, _| is_running(number));
+        self.understaffed_since
+            .retain(|number, _| is_running(number));
     }
 
     /// Assigns free worker slots of `job` to this station, and starts their workers. The
@@ -333,7 +334,7 @@ impl SlotRunner {
             is_first_station: station.number() <= 1,
             prefers_first_station: self.options.prefers_first_station,
             was_excluded: self.excluded.contains_key(&number),
-            all_workers: self.running.len(),
+            all_workers: self.supervisors.len(),
             job_workers,
             stations: station.members(),
         };
@@ -383,14 +384,14 @@ impl SlotRunner {
             return Ok(());
         };
         let supervisor = Arc::new(Supervisor::default());
-        self.running
+        self.supervisors
             .insert((number, slot_index), Arc::clone(&supervisor));
 
         let options = self.options.clone();
-        let events = self.events.clone();
+        let exit_sender = self.exit_sender.clone();
         let owner = station.incarnation();
         let poller = std::thread::current();
-        let report = move |exit| WorkerExit {
+        let exit_event = move |exit| WorkerExit {
             owner,
             number,
             slot_index,
@@ -400,16 +401,15 @@ impl SlotRunner {
             let start = || command.start(&options, number, slot_index);
             if let Some(exit) = supervisor.run(start) {
                 // The send only fails if the slot runner has been dropped.
-                let _ = events.send(report(exit));
+                let _ = exit_sender.send(exit_event(exit));
             }
             // Wake the thread that calls `poll`, so that it handles the exit immediately.
             poller.unpark();
         };
         let thread = std::thread::Builder::new().name(format!("program-{number}"));
         if let Err(error) = thread.spawn(supervise) {
-            // Report this like a worker that has failed with exit code 1.
             let exit = Exit::failed(1, format!("cannot start a thread: {error}"));
-            let _ = self.events.send(report(exit));
+            let _ = self.exit_sender.send(exit_event(exit));
         }
         Ok(())
     }
@@ -418,13 +418,13 @@ impl SlotRunner {
 impl Drop for SlotRunner {
     /// Kills all worker processes of this station, and waits briefly until they have exited.
     fn drop(&mut self) {
-        for supervisor in self.running.values() {
+        for supervisor in self.supervisors.values() {
             supervisor.stop();
         }
         // Wait, so that the page server sees the workers' sessions close before it is stopped.
         // Otherwise a resumed job would have to wait until those sessions time out.
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        for supervisor in self.running.values() {
+        for supervisor in self.supervisors.values() {
             supervisor.await_exit(deadline);
         }
     }
@@ -453,7 +453,8 @@ fn claim_free_slots(tx: &mut Transaction<'_>, number: u64, count: usize) -> Resu
     let mut claimed = Vec::new();
     for slot_index in tx.get(at)?.free_slots(tx).into_iter().take(count) {
         if let Some(slot) = slots::slot(tx, number, slot_index)? {
-            // Forget the previous worker, so that it is not mistaken for the new one.
+            // Forget the previous worker, so that it is not mistaken for the new one. An unmodified
+            // job's worker is registered in the slot, and a Rust job's in `job::State`.
             tx.get_mut(slot)?.pid = 0;
             job::State::set_session(tx, number, slot_index, job::Session::default())?;
             tx.get_mut(at)?.claims[slot_index] = tx.incarnation().0;

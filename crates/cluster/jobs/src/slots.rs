@@ -142,9 +142,9 @@ pub fn register_process(
         let incarnation = tx.incarnation().0;
         // The previous worker may have died while waiting for its own predecessor. If that one is
         // still alive, it remains the one to wait for.
-        let is_awaited = tx.is_alive(Incarnation(tx.get(at)?.predecessor));
+        let is_predecessor_alive = tx.is_alive(Incarnation(tx.get(at)?.predecessor));
         let slot = tx.get_mut(at)?;
-        if !is_awaited {
+        if !is_predecessor_alive {
             slot.predecessor = slot.incarnation;
         }
         slot.incarnation = incarnation;

@@ -117,7 +117,7 @@ pub(crate) fn create(
 ) -> Result<u64> {
     for _ in 1..ATTEMPTS_MAX {
         match try_create(station, record, files, &mut on_create) {
-            // The session was lost. Any other result is final.
+            // Both errors mean that the session was lost, so another attempt may succeed.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotRun) => {
             }
             result => return result,

@@ -157,7 +157,7 @@ impl Supervisor {
             let age = process.started.elapsed();
             let has_failed = if has_joined {
                 // A process that has left the cluster gets a moment to exit with its own code.
-                !session.is_alive && process.on_session_ended() >= EXIT_GRACE
+                !session.is_alive && process.time_since_session_ended() >= EXIT_GRACE
             } else {
                 // The cluster cannot detect the failure of a process that has not joined, so check
                 // locally whether a signal has stopped it.
@@ -206,7 +206,7 @@ impl Supervisor {
                 Err(error) => return Some(Exit::failed(EXIT_CANNOT_RUN, error.to_string())),
             };
             let mut state = self.state();
-            // Only a Rust program that has not asked for a restart leaves its remaining output. Its
+            // `output_tail` is set only for a Rust program that has not asked for a restart. Its
             // exit code is the job's result.
             if let Some(code) = status.code()
                 && let Some(output_tail) = process.output_tail.take()
@@ -225,7 +225,7 @@ impl Supervisor {
 
             let Diagnosis { cause, text } = process.diagnose(status, oom);
             let code = job_exit_code(status);
-            // Without a cause, a restart on this host cannot help.
+            // `cause` is set only for the failures that a restart on this host may fix.
             let Some(cause) = cause else {
                 let output_tail = process.output_tail.unwrap_or_default();
                 return Some(Exit {
@@ -335,8 +335,9 @@ struct Diagnosis {
 }
 
 impl Process {
-    /// Records that the process's session has ended, and returns for how long that has been known.
-    fn on_session_ended(&mut self) -> Duration {
+    /// Returns for how long the process's session is known to have ended. The first call starts
+    /// that time.
+    fn time_since_session_ended(&mut self) -> Duration {
         self.session_ended_at
             .get_or_insert_with(Instant::now)
             .elapsed()

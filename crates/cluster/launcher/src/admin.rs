@@ -182,7 +182,7 @@ impl Admin {
                 admin.station.transaction(request_checkpoint)?;
                 requested_at = Instant::now();
             }
-            // Requests are numbered, and each team reports the latest one that it has served.
+            // A running team's `timing` has the number of the latest request that it has served.
             let is_pending =
                 checkpoint_timings(status).any(|(_, timing)| timing.served_request < first_request);
             Ok(is_pending.then(|| "a checkpoint".to_owned()))
@@ -274,7 +274,6 @@ pub fn change_membership(
         );
     }
 
-    // Send the request, and poll until the change shows, is refused, or times out.
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
     let should_be_member = change == MembershipChange::Add;

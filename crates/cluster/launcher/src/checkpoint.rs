@@ -93,7 +93,7 @@ pub(crate) fn take(
 ) -> Result<(), CheckpointError> {
     let start = Instant::now();
     let mut station = join_as_observer(cluster)?;
-    let (recipients, _) = computing_stations(&cluster.status().unwrap_or_default());
+    let (stations_at_request, _) = computing_stations(&cluster.status().unwrap_or_default());
     let mut request_period = STABLE_REQUEST_PERIOD;
     let first_request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
@@ -132,9 +132,10 @@ pub(crate) fn take(
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
         timeout = timeout.max(needed);
 
-        // A team that restarts ignores earlier requests, so repeat the request. A repetition has a
-        // higher number, so its checkpoint also serves `first_request`.
-        if recipients.is_empty() || incarnations != recipients {
+        // A team that starts or restarts ignores earlier requests, so repeat the request: often if
+        // that may have happened, and otherwise rarely, to avoid a second checkpoint. A repetition
+        // has a higher number, so its checkpoint also serves `first_request`.
+        if stations_at_request.is_empty() || incarnations != stations_at_request {
             request_period = REQUEST_PERIOD;
         }
         if requested_at.elapsed() >= request_period {

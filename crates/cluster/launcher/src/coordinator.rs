@@ -121,7 +121,6 @@ impl Coordinator {
         // Let the stations of a resumed job start only now, because the message above may go to a
         // file that they will roll back.
         self.release_resumed_stations(&mut station)?;
-        // Report the end of the setup, with the number of the latest commit that this has seen.
         let commit = station.snapshot().0;
         self.send(CoordinatorEvent::SetUp(commit));
 

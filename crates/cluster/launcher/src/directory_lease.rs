@@ -152,7 +152,8 @@ impl Lease {
                     ));
                 }
                 // Page servers briefly outlive their holder, so its file must stay while one runs.
-                // If this run already has a lease here, the page server may be this run's own.
+                // A running server counts only if this run has no lease here yet, because it may
+                // otherwise be this run's own.
                 let has_foreign_server = || own_files.is_empty() && has_page_server(dir);
                 match holder.poll(&path, has_foreign_server) {
                     // The holder has just released its lease.
@@ -269,8 +270,8 @@ pub fn renew_inherited() -> Result<()> {
         while getppid() == parent {
             let file = File::options().write(true).open(path);
             let text = random().to_string();
-            // Any change counts as a renewal. Write after the state word, which only the parent
-            // knows.
+            // Any change counts as a renewal. Skip the header and the state, which only the parent
+            // knows. Both states, "active" and "ending", have the same length.
             let offset = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
             let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), offset));
             if renewed.is_err_and(|it| is_gone(&it)) {
@@ -317,8 +318,8 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
         builder.recursive(true).mode(0o755).create(parent)?;
     }
 
-    // Apart from the launcher's own entries, `dir` has page servers' subdirectories and others.
-    let (servers, others): (Vec<String>, Vec<String>) = file_names(dir)
+    // `others` are the user's files, or those of a page server that uses `dir` itself.
+    let (server_dirs, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
     if !is_users_own_dir(dir, &others) {
@@ -328,7 +329,7 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
     }
 
     // The user also uses `dir` for other purposes, so leave its permissions alone.
-    for path in servers.iter().map(|name| dir.join(name)) {
+    for path in server_dirs.iter().map(|name| dir.join(name)) {
         if path.is_dir() {
             private::secure_dir(&path)?;
         }
@@ -357,7 +358,7 @@ fn abort_run(dir: &Path) -> ! {
     let children = String::from_iter(file_names(tasks).flat_map(read));
     let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
     for child in children.split(' ').filter_map(pid) {
-        // The member may already have exited.
+        // The child may already have exited.
         let _ = kill_process(child, Signal::KILL);
     }
 

@@ -105,7 +105,6 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
         started_at,
     };
 
-    // Start the cluster, and run the program until it ends or the run is stopped.
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
     // A finished job needs only its final state, so have the hosts delete the older data.
@@ -514,7 +513,7 @@ impl Run<'_> {
     /// Ends the run: stops the coordinator thread, which prints the job's output, and then the
     /// agents with their page servers and stations.
     fn shut_down(&mut self) {
-        // First ask the coordinator to stop, and interrupt it only after a grace period.
+        // Ask the coordinator to stop. After a grace period, `interrupt` fails its heap operations.
         self.program.should_stop.store(true, Ordering::Release);
         if self.final_checkpoint.is_saved() {
             // The coordinator prints the output up to the final checkpoint.

@@ -71,7 +71,6 @@ pub fn bundle(
         directory_inode: fs::metadata(".").map_err(file_error(Path::new(".")))?.ino(),
     };
 
-    // Add the script, if the program is one.
     if let Some(interpreter) = &interpreter {
         manifest.script = Some(Script {
             interpreter: elf_path
@@ -83,7 +82,7 @@ pub fn bundle(
         });
     }
 
-    // Add the loader and the libraries, unless the executable is static.
+    // A static executable has neither a loader nor libraries.
     if let Some(path_range) = loader_path_range {
         let loader = Path::new(OsStr::from_bytes(&elf[path_range.clone()]));
         manifest.loader = Some(DynamicLoader {

@@ -176,7 +176,6 @@ fn patch_loader_path(executable: &File, path_range: Range<usize>, loader: &File)
     if new_path.len() > path_range.len() {
         return Ok(());
     }
-    // Pad the path with NULs.
     new_path.resize(path_range.len(), 0);
     let written = executable.write_all_at(&new_path, path_range.start as u64);
     written.map_err(host_error)

@@ -72,9 +72,9 @@ fn spawn_error(source: std::io::Error) -> Error {
 
 /// Pauses the program whenever less than `budget.floor` bytes of memory are available, so that its
 /// writes cause no further copies of pages. Resumes it once the checkpoint's upload has freed some
-/// memory. Returns when `end` disconnects, which means that the upload has ended.
-fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> Result<()> {
-    while wait_for_shortage(budget.floor, budget, end) {
+/// memory. Returns when `upload_end` disconnects, which means that the upload has ended.
+fn throttle(tracer: &TracerThread, budget: MemoryBudget, upload_end: &Receiver<()>) -> Result<()> {
+    while wait_for_shortage(budget.floor, budget, upload_end) {
         tracer.pause_clock().start();
         match tracer.call(|tree, host| tree.pause(host)) {
             Ok(()) => {}
@@ -86,7 +86,7 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
 
         // Wait for some headroom, so that the program is not paused again immediately.
         let headroom = budget.bytes.min(budget.reserve) / 2;
-        while sleep_while_uploading(RESERVE_TIME, end) {
+        while sleep_while_uploading(RESERVE_TIME, upload_end) {
             if available_memory() >= budget.floor + headroom {
                 break;
             }
@@ -97,10 +97,14 @@ fn throttle(tracer: &TracerThread, budget: MemoryBudget, end: &Receiver<()>) -> 
 }
 
 /// Polls until less memory than `threshold_bytes` is available, and then returns `true`. Returns
-/// `false` if `end` disconnects first, which means that the checkpoint's upload has ended.
-fn wait_for_shortage(threshold_bytes: u64, budget: MemoryBudget, end: &Receiver<()>) -> bool {
+/// `false` if `upload_end` disconnects first.
+fn wait_for_shortage(
+    threshold_bytes: u64,
+    budget: MemoryBudget,
+    upload_end: &Receiver<()>,
+) -> bool {
     let mut delay = Duration::ZERO;
-    while sleep_while_uploading(delay, end) {
+    while sleep_while_uploading(delay, upload_end) {
         let Some(margin) = available_memory().checked_sub(threshold_bytes) else {
             return true;
         };
@@ -113,6 +117,6 @@ fn wait_for_shortage(threshold_bytes: u64, budget: MemoryBudget, end: &Receiver<
 }
 
 /// Sleeps for `time`, and returns `true`. Returns `false` as soon as the upload has ended.
-fn sleep_while_uploading(time: Duration, end: &Receiver<()>) -> bool {
-    end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
+fn sleep_while_uploading(time: Duration, upload_end: &Receiver<()>) -> bool {
+    upload_end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
 }

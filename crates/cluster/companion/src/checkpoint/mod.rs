@@ -129,20 +129,19 @@ impl Checkpointer {
     /// If there is no usable fallback, makes sure that the page map pins no pages.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored_number {
-            // The number of this start lets a later restore tell whether it has failed.
-            let start_count = self.shared.heap.state()?.starts;
-            // This pins the restored pages, or keeps the fallback that the restored checkpoint
-            // has itself. It returns `None` if an older, unusable fallback is still pinned.
+            // A later restore uses the fallback if the execution with this number has failed.
+            let execution = self.shared.heap.state()?.starts;
             self.fallback = Fallback::after_restore(
                 self.fallback,
                 number,
                 self.journal_positions,
-                start_count,
+                execution,
                 &mut self.writer.map,
             );
         }
         if self.fallback.is_none() {
-            // The restored page map may still pin the pages of an unusable fallback. Free those.
+            // The restored checkpoint may have had a fallback that was found unusable on loading.
+            // The page map still pins those pages, and so could not pin new ones. Free them.
             self.drop_fallback();
         }
         Ok(())
@@ -350,7 +349,6 @@ impl Checkpointer {
             Files::delete_backups(backups);
         }
 
-        // Publish the progress. The same transaction reads the job's state for the code below.
         let job = heap.transaction(|tx, job| {
             tx.set(self.progress, self.writer.store.count())?;
             Ok(*job)

@@ -111,7 +111,6 @@ impl RemotePages {
         writer: &mut PageWriter,
         tracer: &TracerThread,
     ) -> Result<Self> {
-        // Divide the pages by owner, and prepare the orders for each node.
         let mut shares = Vec::new();
         for (shard_index, owned) in (0..).zip(pages_by_node) {
             let share = cached.intersection(owned);
@@ -360,9 +359,9 @@ impl UploadThread {
         }
     }
 
-    /// Passes `event` on to the upload of this station's *shard*, its part of a checkpoint. Each
-    /// checkpoint has a higher `snapshot_number`, so a new number starts a new shard. Events for an
-    /// older snapshot, or for a shard that has ended, are ignored.
+    /// Passes `event` on to the upload of this station's shard. Each checkpoint has a higher
+    /// `snapshot_number`, so a new number starts a new shard. Events for an older snapshot, or for
+    /// a shard that has ended, are ignored.
     fn handle(&mut self, snapshot_number: u64, event: UploadEvent) -> Result<()> {
         if snapshot_number < self.snapshot_number {
             return Ok(());
@@ -378,9 +377,8 @@ impl UploadThread {
         }
     }
 
-    /// Advances the upload of `shard`, this station's part of a checkpoint, by one event: an order
-    /// from the station that takes the checkpoint, or pages from the local snapshot. Stores the
-    /// shard in `self.shard` for the next event, unless this event ends it.
+    /// Advances the upload of `shard` by one event: an order from the home, or pages from the local
+    /// snapshot. Stores the shard in `self.shard` for the next event, unless this event ends it.
     fn advance_shard(&mut self, mut shard: Shard, event: UploadEvent) -> Result<()> {
         match event {
             UploadEvent::Order(order) => self.execute_order(&mut shard, MESSAGE.decode(&order)?),
@@ -404,8 +402,7 @@ impl UploadThread {
         Ok(())
     }
 
-    /// Executes an `order` from the station that takes a checkpoint. That station first assigns the
-    /// pages for `shard`, this station's part of the checkpoint, and then starts their upload.
+    /// Executes an `order` from the home, which first assigns pages, and then starts their upload.
     fn execute_order(&mut self, shard: &mut Shard, order: Order) {
         match order {
             Order::Assign(assignment) => shard.add_assignment(assignment),
@@ -425,8 +422,7 @@ impl UploadThread {
     }
 
     /// Uploads the pages in `contents` that differ from the previous checkpoint, and records them
-    /// in `shard`, which is this station's part of the new one. Returns `false` if the checkpoint
-    /// has been abandoned.
+    /// in `shard`. Returns `false` if the checkpoint has been abandoned.
     fn send_changed(&mut self, shard: &mut Shard, contents: &Contents) -> Result<bool> {
         let extents = shard.record_arrival(contents)?;
         // Report the progress in batches, to limit the number of messages.

@@ -47,9 +47,7 @@ pub(super) struct ObstacleWarnings {
 }
 
 impl ObstacleWarnings {
-    /// Creates the state for warning a job's user that checkpoints are impossible. A warning needs
-    /// either an *obstacle*, which is program state that cannot be restored, or failing attempts,
-    /// and each must first persist for its grace period.
+    /// Creates the state of a job that has had no obstacle and no failed attempt yet.
     pub(super) fn new(options: BundleOptions) -> Self {
         Self {
             requires_checkpoints: options.requires_checkpoints,

@@ -68,9 +68,8 @@ pub(crate) struct Assignment {
 type Table = (Vec<Option<u64>>, Option<RangeSet>);
 
 impl From<Table> for PageMap {
-    /// Rebuilds a page map from its stored fields. The map assigns a checkpoint's page numbers in
-    /// fixed-size *chunks*. `keys` identifies the addresses that each chunk stores, and has `None`
-    /// for a free chunk. The reverse index and the free list are derived from it.
+    /// Rebuilds a page map from its stored fields. `keys` has the key of each chunk, or `None` for
+    /// a free chunk.
     fn from((keys, overlay): Table) -> Self {
         let mut chunks_by_key = BTreeMap::new();
         let mut free_chunks = Vec::new();
@@ -166,7 +165,7 @@ impl PageMap {
         if !contents.is_empty() {
             return self.update_digests(addresses, contents);
         }
-        // Zeros are always uploaded, and invalidate the digests of the former contents.
+        // Zeros are sent without any bytes, so they are not hashed, and always count as changed.
         let zeros = RangeSet::from(addresses);
         self.digests.remove(&zeros);
         zeros
@@ -209,8 +208,7 @@ impl PageMap {
         Ok(numbers_in_chunk(chunk, addresses))
     }
 
-    /// Returns the index of the *chunk*, a block of `CHUNK_PAGES` page numbers in a checkpoint,
-    /// that stores the addresses which `key` identifies. If there is none, allocates one, and fails
+    /// Returns the index of the chunk with this `key`. If there is none, allocates one, and fails
     /// if its page numbers would not fit below `capacity`.
     fn find_or_allocate_chunk(&mut self, key: u64, capacity: u32) -> Result<u32> {
         if let Some(chunk) = self.chunks_by_key.get(&key) {

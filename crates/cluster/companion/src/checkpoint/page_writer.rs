@@ -72,6 +72,7 @@ impl PageWriter {
     /// has the addresses that the program still has.
     pub(super) fn free_unused_pages(&mut self, used: &RangeSet) -> Result<(), CheckpointError> {
         let freed_by_program = self.stored_pages.difference(used);
+        // Zeros are sent without any bytes, so their batches can be larger.
         for pages in freed_by_program.chunks(64 * BATCH_BYTES) {
             self.send(&pages, Bytes::new())?;
         }

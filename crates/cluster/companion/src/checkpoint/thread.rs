@@ -130,6 +130,7 @@ impl CheckpointThread {
             let now = Instant::now();
             self.measure_memory(now);
             self.publish_status()?;
+            // Start the writeback of growing files, so that a checkpoint has less to sync.
             self.checkpointer.recorder.write_behind();
 
             let shared = &self.checkpointer.shared;
@@ -215,8 +216,7 @@ impl CheckpointThread {
         resident_pages: u64,
         now: Instant,
     ) -> Option<Due> {
-        // Bookkeeping for every poll, whatever the decision is.
-        self.charge_waits();
+        self.record_lost_time();
         let journal_bytes = self.journal_bytes(job);
         self.adapt_poll_period(journal_bytes);
 
@@ -227,7 +227,6 @@ impl CheckpointThread {
         let is_output_commit = self.needs_output_commit(now);
         // With `--hold-output`, only a checkpoint releases the output.
         let has_much_held_output = || self.checkpointer.shared.has_much_held_output();
-        // These reasons do not count for a job whose checkpoints are disabled.
         let is_due_early =
             self.is_enabled && (are_journals_long || is_output_commit || has_much_held_output());
 
@@ -241,7 +240,7 @@ impl CheckpointThread {
 
     /// Adds the time recently spent on backing up files to the cost of checkpoints in the schedule.
     /// Reports that time and the recent pauses as time that the program has lost.
-    fn charge_waits(&mut self) {
+    fn record_lost_time(&mut self) {
         let backup_time = std::mem::take(&mut *lock(&self.checkpointer.shared.saving_time));
         let pause_time = self.checkpointer.tracer.pause_clock().take();
         let store = &mut self.checkpointer.writer.store;
@@ -249,14 +248,15 @@ impl CheckpointThread {
         store.add_lost_time(backup_time + pause_time);
     }
 
-    /// Returns the total length of the undo log, the fetched input and the output of `job`.
+    /// Returns the total length of the undo log, the fetched input and the output of `job`. This
+    /// includes freed entries, so a checkpoint does not reduce it.
     fn journal_bytes(&self, job: &UnmodifiedState) -> u64 {
         let output_end = job.output.end + lock(&self.checkpointer.shared.output).queued();
         job.undo.end + job.input_fetched + output_end
     }
 
-    /// Returns whether an early checkpoint should make the program's changes to shared files
-    /// permanent (an *output commit*), and the time budget for such checkpoints allows it.
+    /// Returns whether the program needs an output commit, and their time budget allows one. Each
+    /// moves `output_commits_paid_at` into the future, which must stay within a window from `now`.
     fn needs_output_commit(&self, now: Instant) -> bool {
         let has_time_budget = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW;
         has_time_budget && self.checkpointer.recorder.has_published_changes()
@@ -272,6 +272,7 @@ impl CheckpointThread {
     /// Makes the thread poll quickly if a checkpoint can become due soon: if the schedule's
     /// interval is short, or if the job's journals, now `journal_bytes` long, are growing fast.
     fn adapt_poll_period(&mut self, journal_bytes: u64) {
+        // The length can shrink, because a poll may miss or double-count output being published.
         let growth = journal_bytes.abs_diff(self.journal_bytes_at_last_poll);
         self.journal_bytes_at_last_poll = journal_bytes;
         self.poll_period = if self.always_polls_quickly || growth >= BUSY_JOURNAL_BYTES {

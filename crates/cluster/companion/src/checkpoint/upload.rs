@@ -66,6 +66,7 @@ impl Checkpointer {
         let paused_at = Instant::now();
         let mut state = self.pause_and_capture(mapping_flags)?;
         let pages_by_node = self.tracer.call(|tree, _| Ok(tree.pages_by_node()))?;
+        // The list is empty unless the threads are distributed.
         let stations = pages_by_node.len().max(1);
         if stations != expected_stations {
             // The threads have moved meanwhile, but the checkpoint expects one upload per station.
@@ -177,6 +178,7 @@ impl Checkpointer {
         // Of the others, copy-on-write forks preserve those of processes with many dirty pages.
         let local = dirty.difference(&remote.pages);
         let program_bytes = index.pages.len();
+        // A blocking checkpoint has a `buffer_limit` of zero, and so never forks.
         let can_fork = self.last_upload.allows_fork(program_bytes, buffer_limit);
         let (forks, unforked) = self.call_with_tracker(move |tree, _, tracker| {
             let tracker = tracker.as_ref().ok_or(Error::Gone)?;

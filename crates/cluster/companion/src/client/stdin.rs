@@ -159,8 +159,7 @@ impl Input {
         };
 
         let mut input = Self::new(kind, None);
-        // For the caller: where the input comes from, and the metadata with which it can detect
-        // later that the file has changed, although the job reads only the copy.
+        // `take_outdated` uses `copied_file` to detect that the original of a copy has changed.
         input.path_and_offset = has_name.then_some((path, offset));
         input.copied_file = (input.kind == InputKind::Stored).then_some(metadata);
         Ok((input, copy))
@@ -264,7 +263,6 @@ impl Input {
         let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
         let stream = match &mut self.stream {
             Some(stream) if self.kind == InputKind::Stream => stream,
-            // This command has no open pipe.
             _ => return self.resume_without_pipe(station, number, &job),
         };
         if job.is_input_piped != NOT_PIPED {
@@ -320,6 +318,7 @@ impl Input {
         }
         // An unfinished shell pipeline must be repeated, even if it has written nothing so far.
         let is_pipeline_open = job.is_input_piped == IN_PIPELINE && job.is_input_complete == 0;
+        // `kind` remains `Stream` after this command has closed its pipe.
         let has_started_with_pipe = self.kind == InputKind::Stream;
         is_pipeline_open && !has_started_with_pipe
     }
@@ -424,8 +423,7 @@ impl Input {
             let is_entry_full = self.unsent.len() >= ENTRY_BYTES;
             self.upload_unsent(station, number, &job)?;
             self.ended_at = has_ended.then(Instant::now);
-            // Continue only while input arrives fast enough to fill whole journal entries.
-            // Otherwise return, because the caller has other work.
+            // Unless input arrives fast enough to fill whole entries, let the caller do other work.
             if !is_entry_full {
                 break;
             }

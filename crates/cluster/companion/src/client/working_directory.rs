@@ -49,8 +49,8 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
         return Ok(());
     }
 
-    // Open the working directory. `Root::open` takes its earlier inode numbers to detect that it
-    // has been copied or replaced, which does not matter here.
+    // `Root::open` compares earlier inode numbers to detect a copied or replaced directory, which
+    // does not matter here.
     let directory = station.transaction(|tx| UnmodifiedState::get(tx, number)?.directory(tx))?;
     let unknown_inodes = [0; 2];
     let Ok(opened) = Root::open(&directory, unknown_inodes) else {

@@ -185,12 +185,10 @@ fn run_program(
         None => channel().1,
     };
 
-    // Assemble the executable, the arguments, the environment and the standard streams.
     // `_output_ends` keeps the program's output pipes open until this function returns.
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
     let wait_for_nodes = || node_connections::wait_for_all(&shared, &new_links, slots);
 
-    // Adapt the environment of a program whose threads may be distributed.
     let mut links = Vec::new();
     if home.is_some() {
         // A new program waits for the nodes, so that its number of threads can match their CPUs.

@@ -48,6 +48,7 @@ pub(super) fn finish(
     let heap = &shared.heap;
     let options = host.bundle.manifest.options;
     let suspected_cause = find_suspected_cause(tree, heap, exit, restored_at)?;
+    // This fails if the program must run again, for example after a kill from outside.
     let status = encode_exit(exit, &host.bundle.manifest.cpu)?;
 
     // Complete the records of the program's last writes, and get the files that need a sync.
@@ -212,8 +213,8 @@ fn may_have_filled_disk(heap: &JobHeap) -> Result<bool> {
         disk.f_blocks > 0 && disk.f_bavail < FREE_BYTES_MIN / disk.f_frsize.max(1)
     });
     // `statvfs` does not show a quota, so try to write a file with a name unique to this job.
-    let job_id = job.team;
-    let probe = working_dir.join(format!(".plurix-space-{job_id:x}"));
+    let random_job_id = job.team;
+    let probe = working_dir.join(format!(".plurix-space-{random_job_id:x}"));
     let is_resumable = job.is_resumable != 0;
     Ok(is_resumable && (is_nearly_full || lacks_space_for_probe(&probe)))
 }
@@ -270,7 +271,7 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
     };
 
     let verdict = heap.update(|tx, job| {
-        // Executions are numbered from 1, and `starts` is the number of the current one.
+        // `failed_execution` is zero until one has failed. `starts` numbers the current one.
         let is_first_failure = job.failed_execution == 0;
         // Mark this execution as failed. The next restore then returns to the checkpoint that this
         // execution was restored from, because later ones may contain the damage.

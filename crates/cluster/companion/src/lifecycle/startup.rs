@@ -63,7 +63,6 @@ impl Startup {
         let heap = JobHeap::new(station, number, store.failure_timeout());
 
         let latest = Checkpoint::load_latest(&mut store, &state)?;
-        // Show the coming restore and its size in the cluster's status.
         let transfer = latest.as_ref().map(|checkpoint| Transfer {
             is_restore: true,
             bytes: 0,
@@ -213,8 +212,8 @@ impl Startup {
             }
             None => None,
         };
-        // The shared state gives access to the undo log in the heap. The environment names the
-        // program's temporary directories.
+        // The rollback reads the undo log through `undo_host`, and finds the program's temporary
+        // directories in its environment.
         let undo_host = Arc::clone(&self.host.shared);
         let files = roll_back_files(
             root,

@@ -69,6 +69,7 @@ impl Cost {
     fn row(&self, name: &str) -> String {
         // First accesses and requests for write permission are of neither kind.
         let classified = self.true_sharing + self.false_sharing;
+        // Name no kind if less than a tenth of the faults are classified.
         let are_few_classified = 10 * classified < self.faults;
         // A kind dominates if it has at least two thirds of the classified faults.
         let dominates = |count: u64| 3 * count >= 2 * classified;

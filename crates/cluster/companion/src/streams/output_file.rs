@@ -104,7 +104,7 @@ impl OutputFile {
             start,
             starts_at_end: start >= metadata.len(),
         };
-        // Clear close-on-exec.
+        // Clear close-on-exec, so that the companions inherit the descriptor.
         fcntl_setfd(&file, FdFlags::empty()).ok()?;
         Some((found, file.into()))
     }
@@ -145,7 +145,7 @@ impl OutputFile {
             .custom_flags(OFlags::NONBLOCK.bits() as i32)
             .open(&self.path)
             .ok()?;
-        // Clear `O_NONBLOCK` again.
+        // Clear `O_NONBLOCK`, which the program would otherwise see on its stream.
         rustix::fs::fcntl_setfl(&file, OFlags::APPEND).ok()?;
         is_same(&file).then_some(file)
     }

@@ -272,7 +272,6 @@ impl Output {
             let has_same_tag = self.growing_entry.first() == Some(&(tag as u8));
             let has_room = self.growing_entry.len() + part.len() <= ENTRY_BYTES;
             if !has_same_tag || !has_room {
-                // Start a new entry.
                 self.queue_growing_entry();
                 self.growing_entry.extend_from_slice(&[tag as u8]);
             } else if self.growing_entry.len() > ENTRY_BYTES / 16 {
@@ -379,6 +378,7 @@ fn without_text_prefix(entry: &[u8], count: usize) -> Bytes {
 /// If `bytes` look like a full stdio buffer of text, splits off their incomplete last line.
 /// Otherwise the second part is empty.
 fn split_partial_line(bytes: &[u8]) -> (&[u8], &[u8]) {
+    // stdio flushes a full buffer wherever it ends, in a write of a multiple of `BUFFER_BYTES`.
     let last_block = bytes.rchunks(BUFFER_BYTES).next();
     let is_text_buffer =
         bytes.len().is_multiple_of(BUFFER_BYTES) && last_block.is_some_and(Replay::is_text);

@@ -220,8 +220,9 @@ impl UnmodifiedState {
                 // files are deleted.
                 tx.durable();
             }
-            // Reuse only output files, because the program's pipe may still refer to spliced pages
-            // of the input. A resumable job reuses none, because the rename would not be durable.
+            // Reuse files only if `journal` is the output, which comparing the spools reveals: the
+            // program's pipe may still refer to spliced pages of the input. A resumable job reuses
+            // none, because the rename would not be durable.
             let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx)?;
             Ok((garbage, can_reuse.then_some(spool)))
         })?;

@@ -67,6 +67,7 @@ pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
 pub(crate) fn retry_submitted(tx: &mut Transaction<'_>, number: u64) -> Result<bool> {
     let is_waiting = awaits_station(tx, number)?;
     if is_waiting && let Some(at) = record(tx, number)? {
+        // Free all worker slots, so that stations take them and start new workers.
         tx.get_mut(at)?.claims.fill(0);
         let state = tx.root::<UnmodifiedState>(&state_root(number))?;
         tx.get_mut(state)?.suspension = 0;

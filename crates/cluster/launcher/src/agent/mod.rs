@@ -166,7 +166,6 @@ impl Driver {
         // This clock excludes the time during which this process is suspended.
         let mut clock = ActiveClock::new();
         loop {
-            // `None` means that the wait has ended without anything for the supervisor.
             let Some(event) = self.next_event(inbox, &mut clock) else {
                 continue;
             };
@@ -345,12 +344,11 @@ impl Driver {
     /// have changed).
     fn reply(&mut self, reply: Reply) {
         match reply {
-            // The agent is in the cluster under a number that stands for its host. Once that number
-            // has left, the other hosts take this host's stations over, so rejoin under an
-            // arbitrary one (`None`). Ignore a failure, because the new session only watches for
-            // layout changes.
+            // The other hosts take this host's stations over once its `agent_number` has left the
+            // cluster, so rejoin under an arbitrary number (`None`). Ignore a failure, because the
+            // new session only watches for layout changes.
             Reply::Retired(_) => _ = self.join_cluster(None),
-            // Connect to the new layout's page servers from now on, too.
+            // The supervisor has already applied the layout to its job.
             Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
             _ => {}
         }

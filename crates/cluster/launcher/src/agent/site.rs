@@ -142,7 +142,7 @@ impl Site {
     ) {
         let listen = format!("--listen={}", server.address);
         let peers = job.address();
-        // `Address::Any` is a list of several page servers.
+        // `peers` has the voting page servers, and is `Address::Any` only if there are several.
         let is_replicated = matches!(peers, Address::Any(_));
         if mode == StartMode::Seeding {
             // No station may connect to this short-lived server, so it listens on a separate

@@ -158,7 +158,6 @@ pub fn serve(lifetime: Lifetime) -> Result<()> {
         setsid().map_err(io::Error::from)?;
     }
 
-    // Stop signals and new connections become inputs of the event loop.
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (inputs, inbox) = channel();
     let signal_sender = inputs.clone();
@@ -240,7 +239,6 @@ impl Daemon {
                 return Ok(());
             }
 
-            // Drop the launchers that have long been silent, and exit if the daemon is abandoned.
             let silence_max = LONG_GRACE_TIMEOUTS * self.failure_timeout();
             self.launchers.disconnect_silent(now, silence_max);
             if self.poll_abandonment(now) == Next::Exit {
@@ -296,7 +294,7 @@ impl Daemon {
             return Next::Continue;
         };
         if matches!(reply, Reply::Alert(_, Alert::Signaled)) {
-            // Several processes may report the same signal.
+            // Keep any existing state, because several processes may report the same signal.
             if self.stop_signal.is_none() {
                 self.stop_signal = Some(StopSignal::default());
             }

@@ -116,7 +116,7 @@ impl Daemon {
     /// directory: `Active`, which refuses them, while the job or its launcher is alive, or else
     /// `Ending`, which makes them wait.
     fn lease_state(&self, now: Duration, launcher_silence: Duration) -> LeaseState {
-        // The job has fully started, and a leader has recently reported its stations.
+        // `stations_seen_at` is when the cluster's leader last reported any stations.
         let is_job_alive = self.hosted.as_ref().is_some_and(|hosted| {
             hosted.job.is_committed && now - hosted.stations_seen_at < FAILURE_TIMEOUT
         });

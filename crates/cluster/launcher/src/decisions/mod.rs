@@ -237,7 +237,7 @@ impl Supervisor {
             Event::Tick(suspended) => members.on_tick(&suspended, cx),
             Event::Ready(member) if self.phase == Phase::Seeding => {
                 // The page server of a resumed job has run standalone to forget its earlier peers.
-                // Stop it, so that it restarts as a member of the new cluster.
+                // Stop it, with time for a backup. `start_due` then starts it in the new cluster.
                 self.phase = Phase::Running;
                 members.stop(member, StopReason::NewRole, BACKUP_GRACE, cx);
             }
@@ -308,7 +308,8 @@ impl Supervisor {
         if completes_startup {
             wanted.extend(cx.job.stations().map(MemberId::Station));
         } else if cx.job.is_local {
-            // Restart failed stations right here, because no other host can have taken them over.
+            // These are the stations still supervised, including the failed ones. Restart those
+            // without awaiting a status, because no other host can have taken them over.
             wanted.extend(members.stations());
         }
         for member in wanted {
@@ -373,7 +374,8 @@ impl Supervisor {
             Some(StopReason::Unresponsive) => {
                 self.on_failure(member, &process, ExitCause::Unresponsive, message)
             }
-            // The station moves to another host, or the page server restarts in a new role.
+            // A station's handover, or a page server's new role. This only forgets the member's
+            // restart state, so `start_due` still starts the page server again.
             Some(_) => self.members.stop_supervising(member),
         }
     }

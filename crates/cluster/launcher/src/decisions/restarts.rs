@@ -278,7 +278,7 @@ fn classify_exit(
     cx: &Context,
 ) -> Result<Cause, Failure> {
     Ok(match exit {
-        // Fault injection or a stop signal has ended the process. Neither is fatal during a start.
+        // These come first, because they are not fatal even while a local job is starting.
         ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
         // While a local job is starting, a failure is due to the user's options or data directory.
         _ if cx.job.is_local && !cx.job.is_committed => {

@@ -139,7 +139,8 @@ impl Stations {
             return;
         }
         let is_settled = self.settled_count.is_some();
-        // The agent's own session with the cluster sees each change in the number of stations.
+        // `settled_count` is the number of stations in the last status. That status is outdated
+        // once the agent's own session sees another number.
         let live_count = self.session.map(|it| it.stations);
 
         let period = if self.is_retired {
@@ -282,8 +283,8 @@ impl Stations {
 }
 
 /// Returns the ready stations on this host that must be stopped and started again, each with its
-/// next host. A station moves if `intended_hosts` (one per station) names another host
-/// whose agent is connected. It also restarts if it knows too few of the current page servers.
+/// next host. A station moves if `intended_hosts` (one per station) names another host whose agent
+/// is connected. It also restarts if too few of the page servers on its command line still vote.
 fn stations_to_move(
     intended_hosts: &[usize],
     status: &Status,

@@ -62,10 +62,10 @@ impl Workspace {
         self.0.path().join("work").join(name)
     }
 
-    /// Runs `plurix` with `arguments` in this workspace, and expects the exit code `code`.
-    /// Otherwise fails with the last lines of its standard error. If `code` is that of a preempted
-    /// job, preempts the job with SIGTERM once the test program has created the file `ready`.
-    fn run(&self, arguments: &str, code: u8) -> Result<()> {
+    /// Runs `plurix` with `arguments` in this workspace. Fails with the last lines of its standard
+    /// error unless it exits with `expected_code`. If that code is `EXIT_PREEMPTED`, preempts the
+    /// job once the test program has created the file `ready`.
+    fn run(&self, arguments: &str, expected_code: u8) -> Result<()> {
         let mut log = tempfile::tempfile_in(&self.0)?;
         let mut command = Command::new(OWN_EXECUTABLE);
         command.arg0("plurix").args(arguments.split(' '));
@@ -75,8 +75,8 @@ impl Workspace {
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
 
-        let outcome = match self.await_exit(&mut child, code)? {
-            Some(status) if status.code() == Some(code.into()) => return Ok(()),
+        let outcome = match self.await_exit(&mut child, expected_code)? {
+            Some(status) if status.code() == Some(expected_code.into()) => return Ok(()),
             Some(status) => status.to_string(),
             None => "timed out".to_owned(),
         };
@@ -88,11 +88,11 @@ impl Workspace {
         bail!(Hosts: "a test job has failed ({outcome}): {last}")
     }
 
-    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. If the exit
-    /// `code` to expect is that of a preempted job, sends one SIGTERM once the file `ready` exists.
-    fn await_exit(&self, child: &mut Child, code: u8) -> Result<Option<ExitStatus>> {
+    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. If
+    /// `expected_code` is `EXIT_PREEMPTED`, sends one SIGTERM once the file `ready` exists.
+    fn await_exit(&self, child: &mut Child, expected_code: u8) -> Result<Option<ExitStatus>> {
         let start = Instant::now();
-        let mut is_preemption_pending = code == EXIT_PREEMPTED;
+        let mut is_preemption_pending = expected_code == EXIT_PREEMPTED;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Some(status));

@@ -75,6 +75,7 @@ fn with_job<T>(
     action: impl FnOnce(&mut Connections, Job) -> Result<T>,
 ) -> Result<T> {
     let hosts = Hosts::of_running_job(hosts, ssh)?;
+    // A host counts as lost after two failure timeouts of silence, so pass half of the limit.
     let mut remote = Connections::new(hosts, Some(dir), ANSWER_TIMEOUT / 2)?;
     remote.connect()?;
     let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
@@ -114,7 +115,7 @@ impl Resize<'_> {
         };
         let status = self.admin.status()?;
         check_drain(&self.job, host, &status)?;
-        // The stations that the host's agent reports now, before any of them moves.
+        // `TARGET_CONNECTION` leads to the host `name`. Note its stations before any of them moves.
         let stations_to_move =
             await_value(self.remote, TARGET_CONNECTION, |it| it.stations.clone())?.numbers;
         let server = self.job.server_on(host).map(Server::endpoint);
@@ -226,7 +227,6 @@ impl Resize<'_> {
         let job = Box::new(self.job.clone());
         self.remote.hosts[TARGET_CONNECTION].send(Request::Start { job, host });
         let remote = &mut *self.remote;
-        // The closure returns what is still awaited, or `None` when the wait is over.
         self.admin.wait(|_, status| {
             check_connections(remote)?;
             let is_pending = !is_connected(status, agent_number(host));
@@ -262,7 +262,8 @@ impl Resize<'_> {
     /// and picks one of its IP addresses that both this machine and the `--via` host, which already
     /// runs the job, can connect to.
     fn choose_address(&mut self, name: &str) -> Result<SocketAddr> {
-        // The reply has the *endpoint*: the reserved port, with all of the host's IP addresses.
+        // `TARGET_CONNECTION` leads to the new host. Its reply has the *endpoint*: the reserved
+        // port, with all of the host's IP addresses.
         let Reply::Prepared(info) = self.ask(TARGET_CONNECTION, Request::Prepare { dir: None })?
         else {
             bail!(Hosts: "the agent on host {name} sent an unexpected reply");
@@ -308,7 +309,6 @@ impl Resize<'_> {
     fn await_servers(&mut self, leaving: Option<usize>) -> Result<()> {
         let remote = &mut *self.remote;
         let job = &self.job;
-        // The closure returns what is still awaited, or `None` when the wait is over.
         self.admin.wait(|admin, status| {
             check_connections(remote)?;
             let is_awaited = |server: &&Server| {

@@ -39,18 +39,18 @@ fn count_per_host(placed: &[usize], hosts: usize) -> Vec<usize> {
     load
 }
 
-/// Gives a newly added `host` its share of the stations. `homes` holds the preferred host of each
-/// station. Reassigns one station at a time from the most loaded usable host, until no usable host
-/// that is a station's home runs at least two more stations than `host`.
-pub(crate) fn rehome(homes: &mut [usize], hosts: &[Availability], host: usize) {
+/// Gives `new_host` its share of the stations. `homes` holds the preferred host of each station.
+/// Reassigns one station at a time from the most loaded usable host, as long as that host runs at
+/// least two more stations than `new_host`.
+pub(crate) fn rehome(homes: &mut [usize], hosts: &[Availability], new_host: usize) {
     loop {
         // A host's load includes the stations that it runs in place of hosts that are unusable.
         let load = count_per_host(&place(homes, hosts), hosts.len());
         let is_overloaded =
-            |home: &&mut usize| hosts[**home] == Usable && load[**home] > load[host] + 1;
+            |home: &&mut usize| hosts[**home] == Usable && load[**home] > load[new_host] + 1;
         let movable = homes.iter_mut().filter(is_overloaded);
         match movable.max_by_key(|home| load[**home]) {
-            Some(home) => *home = host,
+            Some(home) => *home = new_host,
             None => return,
         }
     }

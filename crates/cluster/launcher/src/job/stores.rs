@@ -37,12 +37,12 @@ impl Job {
         for candidate in candidates {
             // The old directories that the page servers chosen so far can access.
             let servers = self.all_servers();
-            let reachable = BTreeSet::from_iter(servers.flat_map(|it| shard_dirs(it, candidates)));
-            let has_unreachable_dir = candidate
+            let covered = BTreeSet::from_iter(servers.flat_map(|it| shard_dirs(it, candidates)));
+            let has_uncovered_dir = candidate
                 .shard_dirs
                 .iter()
-                .any(|dir| !reachable.contains(dir));
-            let is_needed = self.all_servers().count() < count || has_unreachable_dir;
+                .any(|dir| !covered.contains(dir));
+            let is_needed = self.all_servers().count() < count || has_uncovered_dir;
             if is_needed && self.server_on(candidate.host).is_none() {
                 self.add_store(candidate.host, candidate.address);
             }
@@ -63,8 +63,8 @@ impl Job {
             }
         }
 
-        // Skip a directory that a server already uses as its own (`name`). That applies only to the
-        // *seed*, the server from whose old directory the job resumes, and counts towards its load.
+        // The *seed*, the server from whose old directory (`name`) the job resumes, keeps that
+        // directory. So do not assign it, but count it towards the seed's load.
         servers_by_dir.retain(|dir, _| servers.iter().all(|it| it.name != **dir));
         for (dir, eligible) in servers_by_dir {
             let load = |index: &usize| {

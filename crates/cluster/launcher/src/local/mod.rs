@@ -104,6 +104,7 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
     let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
     job.servers[0].address = address(0).to_string();
     for number in 1..servers {
+        // A server's directory is joined to the data directory, which an absolute path overrides.
         let parent = std::path::absolute(runtime.path())?;
         let dir = format!("{}/{number}", parent.display());
         job.stores

@@ -75,13 +75,13 @@ impl RunDir {
         let last_server = (0..=SERVERS_MAX).rfind(|it| self.has_data(*it));
 
         if self.holds_run_on_hosts() {
-            return self.refuse_without("--hosts");
+            return self.fail_needing_option("--hosts");
         }
         match last_server {
             // No page server has left any data.
             None => Ok(()),
             // The earlier run had a standalone page server, so this run must too.
-            Some(0) if self.server_count > 1 => self.refuse_without("--page-servers 1"),
+            Some(0) if self.server_count > 1 => self.fail_needing_option("--page-servers 1"),
             Some(0) => Ok(()),
             Some(last) => self.check_replicated_layout(last, &peers),
         }
@@ -98,13 +98,13 @@ impl RunDir {
             return self.check_lost_servers(&intact, &lost, peers);
         }
         if !peers.is_empty() {
-            return self.refuse_without(&format!("--page-servers {}", peers.len()));
+            return self.fail_needing_option(&format!("--page-servers {}", peers.len()));
         }
 
         // Without a record, only a lower bound is known. A replicated run has at least two servers.
         let count_min = last.max(2);
         if self.server_count < count_min {
-            return self.refuse_without(&format!("--page-servers {count_min}"));
+            return self.fail_needing_option(&format!("--page-servers {count_min}"));
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl RunDir {
     }
 
     /// Fails with the message that the run in the data directory can be resumed only with `option`.
-    fn refuse_without(&self, option: &str) -> Result<()> {
+    fn fail_needing_option(&self, option: &str) -> Result<()> {
         let dir = self.heap.display();
         bail!(
             Directory: "{dir} holds a run with {option}; resume it with {option}, or use a new \

@@ -221,7 +221,8 @@ impl Connections {
             return;
         }
 
-        // The agents must keep running until this launcher has taken the final checkpoint.
+        // The agents must keep running until this launcher has taken the final checkpoint. A
+        // launcher that is still attaching, or has been displaced, lacks `may_stop_job`.
         let is_resumable = self.dir.is_some();
         let is_starting = self.job.is_none();
         if is_resumable && (self.may_stop_job || is_starting) {
@@ -298,7 +299,6 @@ impl Connections {
             LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
                 host.send(Request::Stop);
             }
-            // Ignore all other messages of an excluded host.
             _ if host.state == State::Excluded => {}
             LinkEvent::Heartbeat => {}
             LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
@@ -381,8 +381,9 @@ impl Connections {
         let own_id = self.job.as_ref().map(|it| it.id);
         let runs_own_job = running_job.as_ref().is_some_and(|it| Some(it.id) == own_id);
         if host.has_failed && !runs_own_job {
-            // Do not stop the agent, because `plurix add-host` may be about to send it the job.
-            // That command then changes the layout again, which leads to another connection.
+            // Only `plurix add-host` may restart the job on a failed host, and may be about to, so
+            // do not stop the agent. That command's next layout change makes this launcher
+            // reconnect.
             host.exclude_and_disconnect();
             return;
         }

@@ -47,7 +47,6 @@ impl Connections {
             return;
         }
 
-        // Wait until the agents have exited or disconnected. Writing a backup takes longer.
         let timeout = if has_backup {
             STOP_TIMEOUT + BACKUP_GRACE
         } else {
@@ -60,8 +59,6 @@ impl Connections {
             return;
         }
 
-        // Report a backup that the page servers' hosts have not confirmed, and the agents that may
-        // still be running.
         if has_backup
             && let Some(job) = &self.job
             && self.is_backup_unconfirmed(job)
@@ -122,13 +119,11 @@ impl Connections {
         let mut is_interrupted = false;
         loop {
             let now = self.clock.now();
-            // An agent is awaited while its link is open, it is up or can still be sent requests,
-            // and its heartbeats continue.
-            let is_stopping = |host: &Host| {
+            let is_awaited = |host: &Host| {
                 let is_reachable = host.requests.is_some() || host.state == State::Up;
                 host.is_link_open && is_reachable && now - host.last_seen < self.heartbeat_timeout
             };
-            if now - started_at > timeout || !self.hosts.iter().any(is_stopping) {
+            if now - started_at > timeout || !self.hosts.iter().any(is_awaited) {
                 return;
             }
             // Act on a Ctrl-C only after the stop requests have had time to arrive, because it may

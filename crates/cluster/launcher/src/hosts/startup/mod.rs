@@ -113,7 +113,7 @@ impl Startup<'_, '_> {
     fn connect(&mut self) -> Result<()> {
         let mut is_reported = false;
         loop {
-            let since_start = self.run.poll(Duration::MAX)?;
+            let now = self.run.poll(Duration::MAX)?;
             let timeout = if self.run.remote.is_majority_up() {
                 STRAGGLER_TIMEOUT
             } else {
@@ -121,7 +121,7 @@ impl Startup<'_, '_> {
             };
             let hosts = self.run.remote.hosts.iter();
             let connecting = hosts.filter(|it| it.state == State::Connecting);
-            let not_timed_out = connecting.filter(|it| since_start - it.last_seen < timeout);
+            let not_timed_out = connecting.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = not_timed_out.map(|it| it.name.as_str()).collect();
             if awaited.is_empty()
                 || find_running_job(&self.run.remote.hosts, SilentHosts::DoNotCount).is_some()
@@ -129,8 +129,8 @@ impl Startup<'_, '_> {
                 return Ok(());
             }
 
-            // If this takes long, print once which hosts are missing.
-            if since_start > REPORT_AFTER && !is_reported {
+            // The clock started just before the connections were opened, so `now` is the wait.
+            if now > REPORT_AFTER && !is_reported {
                 is_reported = true;
                 let names = awaited.join(", ");
                 let text = format_args!("waiting for plurix to start on {names}");
@@ -145,7 +145,7 @@ impl Startup<'_, '_> {
     fn attach(&mut self, job: Job) -> Result<Cluster> {
         let hosts = job.hosts.join(",");
         let listed = &self.run.remote.config.names;
-        // The command must list the job's original hosts, but not those added or drained since.
+        // The command must list the job's original hosts, and may omit added or drained ones.
         let mut original_hosts = job.hosts[..job.initial_hosts].iter();
         ensure!(
             original_hosts.all(|it| listed.contains(it) || job.is_drained(it)),
@@ -278,7 +278,6 @@ impl Startup<'_, '_> {
         }
         let cluster = self.await_cluster(&job, &up, |status| have_all_joined(&job, status))?;
         match cluster {
-            // All have joined, so mark the job as fully started.
             Some(_) => self.commit(job, &up)?,
             // A host was lost. A retry is safe unless the job resumes from that host's replica.
             None => self.fail_if_seed_excluded(&job, &up)?,
@@ -458,7 +457,8 @@ impl Startup<'_, '_> {
 
             // `fault` describes a missing leader or station, which is the more specific reason.
             let reason = stall.fault(now).unwrap_or(reason);
-            // While the progress count stays the same, reports become due at growing intervals.
+            // Use `take_report` only as a timer: with constant progress, it fires at growing
+            // intervals.
             let progress = 0;
             let is_warning_due = stall.take_report(now, progress).is_some();
             if is_warning_due {
