@@ -332,17 +332,19 @@ impl CheckpointThread {
         self.checkpointer.tracer.resume_program()?;
 
         match outcome {
-            Ok(()) => {
-                // Withdraw any warning that checkpoints are paused.
-                let Checkpointer { shared, writer, .. } = &mut self.checkpointer;
-                self.obstacles.on_checkpoint(&shared.heap)?;
-                writer.store.report(|status| status.obstacle = None);
-                Ok(())
-            }
+            Ok(()) => self.withdraw_obstacle_warning(),
             // The program has ended, which the tracer thread handles.
             Err(Process(Error::Gone)) => Ok(()),
             Err(error) => self.on_failed_attempt(&error),
         }
+    }
+
+    /// Withdraws any warning that checkpoints are paused, after one has succeeded.
+    fn withdraw_obstacle_warning(&mut self) -> Result<()> {
+        let Checkpointer { shared, writer, .. } = &mut self.checkpointer;
+        self.obstacles.on_checkpoint(&shared.heap)?;
+        writer.store.report(|status| status.obstacle = None);
+        Ok(())
     }
 
     /// Returns the number of the latest request to stop the job after a final checkpoint.
@@ -392,11 +394,12 @@ impl CheckpointThread {
         };
         self.checkpointer.recorder.end_reclaim(reclaim)?;
 
-        if let Some(Err(error)) = last_attempt {
+        match last_attempt {
+            Some(Ok(())) => self.withdraw_obstacle_warning(),
             // Record the failure, so that the main loop retries the checkpoint.
-            self.on_failed_attempt(&error)?;
+            Some(Err(error)) => self.on_failed_attempt(&error),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Attempts checkpoints until one succeeds, for up to `WARN_AFTER`, the time after which

@@ -280,7 +280,7 @@ impl Startup<'_, '_> {
         match cluster {
             Some(_) => self.commit(job, &up)?,
             // A host was lost. A retry is safe unless the job resumes from that host's replica.
-            None => self.fail_if_seed_excluded(&job, &up)?,
+            None => self.fail_if_seed_lost(&job, &up)?,
         }
         Ok(cluster)
     }
@@ -305,10 +305,10 @@ impl Startup<'_, '_> {
         Ok(Some(prepared))
     }
 
-    /// After a failed attempt to start `job`, fails if the host of its seed was excluded. The seed
+    /// After a failed attempt to start `job`, fails if the host of its seed was lost. The seed
     /// is the replica from which the job resumes, so a retry without it could silently discard the
     /// job's progress. `up` maps the job's hosts to their indices among the connections.
-    fn fail_if_seed_excluded(&self, job: &Job, up: &[usize]) -> Result<()> {
+    fn fail_if_seed_lost(&self, job: &Job, up: &[usize]) -> Result<()> {
         for seed in job.servers.iter().filter(|it| it.is_seed) {
             let Host {
                 name,
@@ -316,7 +316,7 @@ impl Startup<'_, '_> {
                 state,
                 ..
             } = &self.run.remote.hosts[up[seed.host]];
-            let has_failed = *state == State::Excluded;
+            let has_failed = *state != State::Up;
             ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
         }
         Ok(())
