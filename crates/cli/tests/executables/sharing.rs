@@ -140,6 +140,44 @@ fn an_overwrite_that_restores_the_modification_time_is_preserved() {
 }
 
 #[test]
+fn a_replacement_with_the_same_size_and_time_is_preserved() {
+    let sandbox = Sandbox::new();
+    let setup = "echo job >a; echo you >b; touch -d 2020-01-01 a b";
+    let run = start(&sandbox, setup, "", "cp -p a out");
+    sandbox.run("mv b out");
+    run.kill_and_finish().assert_fails(0, RESTORED);
+    sandbox
+        .run("cat out ../heap/plurix-unattributed-*/out")
+        .assert_prints("job\nyou\n");
+}
+
+#[test]
+fn new_rows_in_a_shared_log_are_not_taken_for_repetitions() {
+    let sandbox = Sandbox::new();
+    let work = "while read n; do echo row $n >>log; done <../queue";
+    let run = start(&sandbox, "seq 2 >../queue", "", work);
+    sandbox.run("echo other >>log; seq 3 -1 1 >../queue");
+    run.kill_and_finish().assert_fails(0, RESTORED);
+    sandbox
+        .run("xargs <log")
+        .assert_prints("row 1 row 2 other row 3\n");
+}
+
+#[test]
+fn a_shared_list_of_finished_tasks_does_not_make_the_job_skip_work() {
+    let sandbox = Sandbox::new();
+    let work = "for n in 1 2; do grep -qx $n list || { echo r$n >out$n; echo $n >>list; }; done";
+    let run = start(&sandbox, ": >list", "", work);
+    sandbox.run("echo 9 >>list");
+    run.kill_and_finish()
+        .assert_fails(1, r#"rolled back: "1"; "2"; delete"#);
+    let resumed =
+        sandbox.run("sed -i /[12]/d list; $PLURIX resume ../heap && cat out? list | xargs");
+    resumed.assert_prints("r1 r2 9 1 2\n");
+    resumed.assert_logs(RESTORED, true);
+}
+
+#[test]
 fn a_query_on_the_database_of_a_stopped_job_is_no_conflict_but_an_update_is() {
     if !plurix_skip::require_program("/usr/bin/python3", &["-c", "import sqlite3"]) {
         return;

@@ -22,6 +22,7 @@ impl Files {
     /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
     pub fn checks_paths(&self) -> bool {
         !self.former_paths.is_empty()
+            || self.recorder.shared_logs.checks_reads()
             || self.recorder.hidden_files.has_retained_directories()
             || !self.recorder.state().lost_staged_files.is_empty()
     }
@@ -51,6 +52,15 @@ impl Files {
             lost.check_lookup(&self.root, &entry)?;
         }
         Ok(())
+    }
+
+    /// Fails if the program must not read `path`, a shared log that has lines of work which was
+    /// rolled back.
+    pub fn check_read(&self, path: &Path) -> Result<()> {
+        match fs::metadata(path) {
+            Ok(metadata) => self.recorder.shared_logs.check_read(FileId::of(&metadata)),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Fails if the program must not list `directory`, because a restore has lost inputs in it.

@@ -25,13 +25,18 @@ pub struct Replay {
     has_differed: bool,
 }
 
-/// Whether a program prints its lines in the same order in each execution.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What is known about the order of a program's lines, which decides how similar a line must be to
+/// an earlier one to count as its repetition.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LineOrder {
+    /// Several threads or processes may print.
+    #[default]
+    Varying,
     /// The job has had only one thread.
     Reproducible,
-    /// Several threads or processes may print.
-    Varying,
+    /// The lines may be results for a work queue that other jobs share. A line with other numbers
+    /// is then another result, so only an identical line is a repetition.
+    Unknown,
 }
 
 /// The new output differs from the earlier output, and is not text.
@@ -47,8 +52,7 @@ struct Lines {
     unfinished: Vec<u8>,
     /// The start of the line that the program is writing.
     current: Vec<u8>,
-    /// Whether the order of the lines is [`LineOrder::Reproducible`].
-    is_ordered: bool,
+    order: LineOrder,
     /// Number of new lines after which `remaining` is cleared.
     expiry: usize,
 }
@@ -92,6 +96,13 @@ impl Replay {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.expected.is_empty() && self.lines.is_none()
+    }
+
+    /// Returns the earlier lines that the program has not completely repeated yet. There are none
+    /// once its output has differed.
+    pub(crate) fn unrepeated(&self) -> &[u8] {
+        let last_line_end = self.expected[..self.matched].iter().rposition(is_line_end);
+        &self.expected[last_line_end.map_or(0, |index| index + 1)..]
     }
 
     /// Returns whether the output has differed from the earlier output since the last call.
@@ -185,7 +196,7 @@ impl Replay {
         let mut lines = Lines {
             // The differing line begins with the bytes that have already matched.
             current: expected[line_start..matched].to_vec(),
-            is_ordered: order == LineOrder::Reproducible,
+            order,
             expiry: EXPIRY_SLACK_LINES,
             ..Lines::default()
         };
@@ -200,7 +211,7 @@ impl Lines {
     /// without spaces, and with a placeholder for numbers that may differ, such as timings.
     ///
     /// If the lines have a reproducible order, that order identifies them, so every number is
-    /// replaced. Otherwise, integers identify a line, and only fractions are replaced. A line
+    /// replaced. If it varies, integers identify a line, and only fractions are replaced. A line
     /// without an integer is then its own key.
     fn key(&self, line: &[u8]) -> Vec<u8> {
         const ANY_NUMBER: &[u8] = b"0.0";
@@ -208,14 +219,16 @@ impl Lines {
         let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
         let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
         let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
-        if !self.is_ordered && !tokens().any(is_integer) {
+        match self.order {
+            LineOrder::Unknown => return line.to_vec(),
             // Without an integer, only the fractions can identify the line, so retain them.
-            return line.to_vec();
+            LineOrder::Varying if !tokens().any(is_integer) => return line.to_vec(),
+            LineOrder::Varying | LineOrder::Reproducible => {}
         }
 
         let mut key = Vec::new();
         for token in tokens() {
-            let (is_dropped, is_replaced) = if self.is_ordered {
+            let (is_dropped, is_replaced) = if self.order == LineOrder::Reproducible {
                 // Padding and signs vary with the numbers.
                 (token == b" " || token == b"-", is_number(token))
             } else {
@@ -302,7 +315,7 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
-    use super::LineOrder::{Reproducible, Varying};
+    use super::LineOrder::{Reproducible, Unknown, Varying};
     use super::*;
 
     #[test]
@@ -331,6 +344,7 @@ mod tests {
             ),
             ("0.5\n0.7\n", Varying, "0.6\n0.7\n0.5\n", "0.6\n"),
             ("t 1\nsum: ", Reproducible, "t 2\nsum: 42\n", "42\n"),
+            ("r 1\nr 2\n", Unknown, "r 3\nr 2\nr 1\n", "r 3\n"),
             ("(a,b", Reproducible, "(b,a);", "\n(b,a);"),
         ] {
             for size in [1, 3, 100] {

@@ -39,14 +39,19 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Returns the shell command that continues the job.
+    pub(crate) fn resume_command(&self) -> String {
+        match &self.job_directory {
+            Some(path) => format!("plurix resume {}", quote_for_shell(&path.to_string_lossy())),
+            None => "plurix run ...".to_owned(),
+        }
+    }
+
     /// Returns the error that stops a rollback because other processes have changed or use the
     /// job's files. It lists the `conflicts`, each a file with its problem, and the commands to
     /// continue.
     pub(crate) fn refusal(&self, conflicts: &[String]) -> Error {
-        let command = match &self.job_directory {
-            Some(path) => format!("plurix resume {}", quote_for_shell(&path.to_string_lossy())),
-            None => "plurix run ...".to_owned(),
-        };
+        let command = self.resume_command();
         Error::Incompatible(format!(
             "cannot return the job's files to its checkpoint: {}; no file was changed; remove the \
              cause and run `{command}`, or leave these files as they are and let the program \

@@ -1,12 +1,14 @@
 //! Checks the paths that a restored program uses, if some may no longer lead to the same files.
 //!
-//! A restore can leave three kinds of stale paths:
+//! A restore can leave four kinds of stale paths:
 //!
 //! - A *former path* of the job's directory, which has moved. A symbolic link repairs it.
 //! - A *lost file*, which was in `TMPDIR` at the job's start but is missing after the restore. The
 //!   program must not continue without it.
 //! - A *leftover directory*, which did not exist at the checkpoint but which the rollback could not
 //!   delete. It is hidden until the program creates it again.
+//! - A *shared log*, which the rollback could not truncate because other processes append to it.
+//!   The program must not read its own lines from after the checkpoint.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -28,7 +30,7 @@ use crate::tracer::syscall_policy::{Translated, Treatment};
 ///
 /// Repairs former paths, and lets the call proceed. For a path through a leftover directory, makes
 /// the call return `ENOENT` without running. Fails if a repair is impossible, or if the call looks
-/// up a lost file or lists its directory.
+/// up a lost file, lists its directory, or opens a shared log too early.
 pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
     // Usually, the restore has left no stale paths.
     if !files.checks_paths() {
@@ -36,7 +38,12 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
     }
     // The table lists the path arguments. Legacy calls are treated as their `*at` forms.
     let policy = syscall_table::policy(call.number);
-    let number = arch::to_portable(call).number;
+    let Syscall {
+        number, arguments, ..
+    } = arch::to_portable(call);
+    // `flock FILE` passes `O_CREAT`, and opens the file only to lock it.
+    let opens_for_reading =
+        number == SYS_openat && arguments[2] as c_int & (O_ACCMODE | O_CREAT | O_PATH) == O_RDONLY;
     for argument in policy.paths {
         let directory = argument.directory_in(&call.arguments);
         let Some(path) = reachable_path(tracee, directory, call.arguments[argument.path]) else {
@@ -52,6 +59,9 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // This repairs a former path, and fails for a lost file.
         files.check_path(&path)?;
+        if opens_for_reading {
+            files.check_read(&path)?;
+        }
         // To execute a script, the kernel also looks up the interpreter in its `#!` line.
         if let SYS_execve | SYS_execveat = number
             && let Some(interpreter) = interpreter(&path)

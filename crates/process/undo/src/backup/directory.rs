@@ -189,6 +189,19 @@ impl Backups {
         lock(&self.directories).clone()
     }
 
+    /// Returns whether another process, such as `git clean`, has deleted a backup directory of the
+    /// current epoch.
+    pub(crate) fn is_any_deleted(&self) -> bool {
+        let epoch_start = *lock(&self.epoch_start);
+        self.all()
+            .iter()
+            .filter(|directory| directory.position >= epoch_start)
+            .any(|directory| match Stat::of(&directory.handle) {
+                Ok(stat) => stat.links == 0,
+                Err(error) => error.kind() == ErrorKind::StaleNetworkFileHandle,
+            })
+    }
+
     /// Returns whether `device` has a backup directory.
     pub(crate) fn exist_on(&self, device: u64) -> bool {
         lock(&self.directories).iter().any(|it| it.device == device)

@@ -120,7 +120,7 @@ impl Recorder {
             marker: Marker::new(&root)?,
             shared_paths: SharedPaths::new(&root, policy),
             hidden_files: HiddenFiles::new(&root, &host, policy),
-            shared_logs: SharedLogs::new(&root, &host),
+            shared_logs: SharedLogs::new(&root, &host, policy),
             root,
             host,
             journal,

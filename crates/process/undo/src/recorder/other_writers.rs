@@ -289,6 +289,10 @@ impl Recorder {
     ///
     /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
     pub fn find_conflicts(&self) -> Option<String> {
+        // Only a new checkpoint makes the lost backups unnecessary.
+        if self.backups.is_any_deleted() {
+            self.state().other_writers.needs_checkpoint = true;
+        }
         for id in self.files_to_examine() {
             self.check_for_conflict(id);
         }

@@ -9,8 +9,12 @@ use std::io::Write as _;
 use std::sync::{Arc, Mutex};
 
 use crate::error::Context as _;
+use crate::shared_paths::summarize;
 use crate::warnings::WarnOnce;
-use crate::{Caller, FileId, Host, LineOrder, Location, Replay, Result, Root, lock};
+use crate::{
+    Caller, Error, FileId, Host, LineOrder, Location, OnConflict, Policy, Replay, Result, Root,
+    lock,
+};
 
 /// The logs that still have bytes which the program has appended before a rollback.
 #[derive(Debug)]
@@ -18,6 +22,7 @@ pub(crate) struct SharedLogs {
     root: Root,
     host: Arc<dyn Host>,
     logs: Mutex<BTreeMap<FileId, SharedLog>>,
+    policy: Policy,
     difference_warning: WarnOnce,
 }
 
@@ -29,11 +34,12 @@ struct SharedLog {
 }
 
 impl SharedLogs {
-    pub(super) fn new(root: &Root, host: &Arc<dyn Host>) -> Self {
+    pub(super) fn new(root: &Root, host: &Arc<dyn Host>, policy: &Policy) -> Self {
         Self {
             root: root.clone(),
             host: Arc::clone(host),
             logs: Mutex::default(),
+            policy: policy.clone(),
             difference_warning: WarnOnce::default(),
         }
     }
@@ -78,11 +84,57 @@ impl SharedLogs {
         }
     }
 
+    /// Returns whether [`check_read`](Self::check_read) can fail for any file.
+    pub(crate) fn checks_reads(&self) -> bool {
+        lock(&self.logs)
+            .iter()
+            .any(|(id, log)| self.would_mislead_program(*id, log))
+    }
+
+    fn would_mislead_program(&self, id: FileId, log: &SharedLog) -> bool {
+        !log.filter.unrepeated().is_empty()
+            && self.root.output(id).is_none()
+            && self.policy.on_conflict == OnConflict::Stop
+    }
+
+    /// Fails if the program is about to read file `id`, and would find lines there that it has yet
+    /// to append again. A script that keeps a list of finished tasks would then skip those tasks,
+    /// although the rollback has deleted their results.
+    pub(crate) fn check_read(&self, id: FileId) -> Result<()> {
+        let (location, unrepeated) = match lock(&self.logs).get(&id) {
+            Some(log) if self.would_mislead_program(id, log) => (
+                log.location.clone(),
+                String::from_utf8_lossy(log.filter.unrepeated()).into_owned(),
+            ),
+            _ => return Ok(()),
+        };
+        let name = self.root.describe(&location);
+        let contents =
+            std::fs::read(self.root.resolve(&location)).context(format_args!("read {name}"))?;
+        let first_line = unrepeated.lines().next().unwrap_or_default();
+        if !String::from_utf8_lossy(&contents)
+            .lines()
+            .any(|line| line == first_line)
+        {
+            // The user has followed the advice below.
+            self.forget(id);
+            return Ok(());
+        }
+        let lines = Vec::from_iter(unrepeated.lines().map(|line| format!("\"{line:.80}\"")));
+        let command = self.policy.resume_command();
+        Err(Error::Incompatible(format!(
+            "the program reads {name}, which other processes write too, and which therefore still \
+             has its lines about work that was rolled back: {}; delete those lines and run \
+             `{command}`, or let the program see them with `{command} --on-conflict keep`",
+            summarize(&lines)
+        )))
+    }
+
     /// Filters an append of `bytes` to file `id`, which a rollback may have left in place because
     /// others write to it too. The program then repeats appends that the file already has.
     ///
     /// Returns the bytes that are really new, or `None` if `bytes` must be written unfiltered.
-    /// The order of the repeated appends is reproducible only if `caller` is the job's only thread.
+    /// Lines with other timings count as repetitions only on standard output and standard error.
     pub(super) fn drop_repeated(
         &self,
         caller: &dyn Caller,
@@ -93,7 +145,9 @@ impl SharedLogs {
         // Requests for one file are serialized, so no other append misses the filter meanwhile.
         let mut log = lock(&self.logs).remove(&id)?;
         let mut new_bytes = Vec::new();
-        let order = if caller.is_alone() {
+        let order = if self.root.output(id).is_none() {
+            LineOrder::Unknown
+        } else if caller.is_alone() {
             LineOrder::Reproducible
         } else {
             LineOrder::Varying
@@ -149,7 +203,7 @@ impl SharedLogs {
             return;
         }
         self.host.warn(format!(
-            "after the rollback, the program appended different data to {} than before; the \
+            "after the rollback, the program did not append the same data to {} again; the \
              earlier data remains, because Plurix or other processes also write to the file",
             self.root.describe(file)
         ));

@@ -92,16 +92,16 @@ impl<'a> ConflictCopies<'a> {
     /// salvage directory. If that path is taken or cannot be created, returns one directly in the
     /// directory, with a random suffix.
     fn salvage_path(&mut self, name: &Location) -> io::Result<PathBuf> {
+        // A backup's own name would hide the data from the user.
+        let unnamed = Location::new("unnamed".into());
+        let name = if name.is_hidden() { &unnamed } else { name };
         let directory = match &self.salvage_directory {
             Some(directory) => directory,
             None => self
                 .salvage_directory
-                .insert(create_salvage_directory(self.context)?),
+                .insert(create_salvage_directory(self.context, name)?),
         };
 
-        // A backup's own name would hide the data from the user.
-        let unnamed = Location::new("unnamed".into());
-        let name = if name.is_hidden() { &unnamed } else { name };
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
         let path = directory.join(relative);
         if !path.exists() && fs::create_dir_all(path.with_file_name("")).is_ok() {
@@ -171,7 +171,7 @@ pub(super) fn unattributed_bytes(
 
 /// Creates a private directory for copies of discarded data whose author is unknown, and shows its
 /// path in a warning. Tries the job's `--dir`, its working directory and `TMPDIR`, in this order.
-fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
+fn create_salvage_directory(context: &Context<'_>, first_file: &Location) -> io::Result<PathBuf> {
     let name = format!("plurix-unattributed-{:08x}", random() as u32);
     let parents = [
         context.policy.job_directory.as_ref().map(PathBuf::from),
@@ -182,8 +182,10 @@ fn create_salvage_directory(context: &Context<'_>) -> io::Result<PathBuf> {
         let directory = parent.join(&name);
         if DirBuilder::new().mode(0o700).create(&directory).is_ok() {
             context.host.warn(format!(
-                "the rollback discards data that cannot be told from that of other processes, and \
-                 keeps a copy in {}; delete it if only the job writes these files",
+                "the rollback discards data that the job may be unable to write again, starting \
+                 with {}, and keeps a copy in {}; delete it if no other process has changed the \
+                 job's files",
+                context.root.describe(first_file),
                 directory.display()
             ));
             return Ok(directory);

@@ -69,6 +69,8 @@ pub(super) struct Planner<'a> {
     pub(super) recovery: &'a Recovery,
     /// The paths that the rollback leaves alone: the shared ones, and those with a conflict.
     pub(super) exempt_paths: SharedPaths,
+    /// Whether the rollback cannot bring back some object from the checkpoint.
+    has_lost_object: bool,
     pub(super) plan: Plan,
 }
 
@@ -83,6 +85,7 @@ impl Plan {
             scan,
             recovery,
             exempt_paths: context.shared_paths.clone(),
+            has_lost_object: false,
             plan: Self::default(),
         };
         for (id, _) in scan.changes.iter() {
@@ -91,6 +94,10 @@ impl Plan {
                 None => planner.plan_missing(id),
             }
         }
+        if planner.has_lost_object {
+            planner.salvage_all_changes();
+        }
+
         // Decide about names: those that other processes have taken, those of `--shared` or
         // conflicting paths, and finally those that must stay as a consequence.
         planner.plan_foreign_entries();
@@ -134,10 +141,26 @@ impl Planner<'_> {
             && let Some(location) = changes.old_location(id)
             && !self.recovery.covers_loss_of(self.context.root, &location)
         {
-            self.report_conflict(
-                &location,
-                "the job has changed it, and it was deleted or replaced since",
-            );
+            let problem = if node.names.is_empty() {
+                "the job has removed it, and its hidden backup was deleted or replaced"
+            } else {
+                "the job has changed it, and it was deleted or replaced since"
+            };
+            self.report_conflict(&location, problem);
+            self.has_lost_object |= !self.context.shared_paths.contains(&location);
+        }
+    }
+
+    /// Preserves everything that the job has written. After `gzip` or `sed -i`, that may be all
+    /// that remains of a lost file, and the repeated work cannot produce it again.
+    fn salvage_all_changes(&mut self) {
+        for (&id, found) in &self.scan.found {
+            if found.stat.is_file()
+                && self.scan.changes[id].is_claimed_or_new()
+                && !self.plan.keeping_contents.contains(&id)
+            {
+                self.plan.to_salvage.insert(id);
+            }
         }
     }
 
@@ -212,6 +235,10 @@ impl Planner<'_> {
     fn last_writer(&self, id: NodeId) -> Author {
         let changes = &self.scan.changes;
         let author = self.scan.author(id);
+        // What looks like a copy may be another file with the same size and modification time.
+        if author == Author::Job && self.is_replaced_by_lookalike(id) {
+            return Author::Unknown;
+        }
         // Another process may have mapped the file too, and its stores look like those of the job.
         // With an unknown author, the rollback copies the data before it discards it.
         if author == Author::Job
@@ -222,6 +249,13 @@ impl Planner<'_> {
             return Author::Unknown;
         }
         author
+    }
+
+    /// Returns whether the name of the file `id` refers to another inode, although the user has not
+    /// copied the job's whole directory.
+    fn is_replaced_by_lookalike(&self, id: NodeId) -> bool {
+        let found = &self.scan.found[&id];
+        found.is_copy && !found.visible_names.is_empty() && !self.scan.is_working_directory_copy
     }
 
     /// Exempts the contents of `file` from the rollback, because other processes use it too, as

@@ -183,7 +183,9 @@ impl Files {
         }
         // These filters drop the lines that the program appends to a shared log a second time.
         for (location, filter) in &snapshot.replays {
-            if let Some(id) = file_id_at(&self.root, location) {
+            if !self.recorder.shared_paths.contains(location)
+                && let Some(id) = file_id_at(&self.root, location)
+            {
                 self.recorder
                     .shared_logs
                     .restore(id, location.clone(), filter.clone());
@@ -226,7 +228,8 @@ impl Files {
                 .extend(leftover.directories);
             // Expect each append again, unless its log has been deleted or rotated since.
             for (location, range, checksum) in leftover.appends {
-                if let Some(id) = file_id_at(&self.root, &location)
+                if !self.recorder.shared_paths.contains(&location)
+                    && let Some(id) = file_id_at(&self.root, &location)
                     && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
                 {
                     self.recorder.shared_logs.expect(id, location, &bytes);

@@ -283,3 +283,31 @@ fn staged_file_that_is_lost_before_the_first_checkpoint_is_refused() {
         let _ = fs::remove_file(&input);
     }
 }
+
+#[test]
+fn the_successor_of_a_file_whose_backup_is_deleted_is_preserved() {
+    for choice in [OnConflict::Keep, OnConflict::RollBack] {
+        let mut job = Job::start(0);
+        job.run([
+            Call::Open("c", O_CREAT),
+            Call::Write(Some(0), 3, b'x'),
+            Call::Unlink("b"),
+        ]);
+        let recorder = job.recorder();
+        assert!(!recorder.has_published_changes());
+        fs::remove_dir_all(job.work.join(recorder.backups.all()[0].location.path())).unwrap();
+        recorder.find_conflicts();
+        assert!(recorder.has_published_changes(), "no checkpoint is due");
+        drop(recorder);
+
+        assert!(
+            job.roll_back()
+                .unwrap_err()
+                .to_string()
+                .contains("its hidden backup")
+        );
+        job.policy.on_conflict = choice;
+        job.roll_back().unwrap();
+        assert!(contains(job.top.path(), b"xyz"));
+    }
+}

@@ -392,7 +392,7 @@ fn check(scenario: &Scenario) {
             .flat_map(|it| &it.0)
             .any(|it| matches!(it, Event::Call(Call::Store(_), _)));
         let is_expected = |it: &String| {
-            it.contains("to disk") || (has_lost_host || has_stores) && it.contains("cannot be told")
+            it.contains("to disk") || (has_lost_host || has_stores) && it.contains("keeps a copy")
         };
         assert_eq!(
             model

@@ -19,20 +19,20 @@ type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 
 #[rustfmt::skip]
 const WORKLOADS: [Workload; 8] = [
-    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 5.0), 1.3, "$RUN seq $N >out"),
-    ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.3, "yes | head -c ${N}MB | $RUN md5sum"),
+    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 6.0), 1.3, "$RUN seq $N >out"),
+    ("stdin", "$N MB are piped into `md5sum`", (500, 6.0), 1.3, "yes | head -c ${N}MB | $RUN md5sum"),
     ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), 1.3,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
     ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.3,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
-    ("overwrite", "$N MiB are overwritten six times", (512, 5.0), 1.3,
+    ("overwrite", "$N MiB are overwritten six times", (512, 6.0), 1.3,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
-    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 5.0), 1.3,
+    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 6.0), 1.3,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 5.0), 1.3, "$RUN tar xf old"),
-    ("sqlite", "$N SQLite transactions without syncs", (20_000, 5.0), 1.3,
+    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 6.0), 1.3, "$RUN tar xf old"),
+    ("sqlite", "$N SQLite transactions without syncs", (20_000, 6.0), 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
