@@ -169,6 +169,7 @@ impl Record {
             checkpoints: previous.checkpoints,
             checkpoint_cost_ms: previous.checkpoint_cost_ms,
             checkpointing_ms: previous.checkpointing_ms,
+            spent_time: previous.spent_time,
             work_ms: previous.work_ms,
             at_risk_ms: previous.at_risk_ms,
             recoveries: previous.recoveries,

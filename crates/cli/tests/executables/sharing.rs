@@ -165,16 +165,21 @@ fn new_rows_in_a_shared_log_are_not_taken_for_repetitions() {
 
 #[test]
 fn a_shared_list_of_finished_tasks_does_not_make_the_job_skip_work() {
-    let sandbox = Sandbox::new();
-    let work = "for n in 1 2; do grep -qx $n list || { echo r$n >out$n; echo $n >>list; }; done";
-    let run = start(&sandbox, ": >list", "", work);
-    sandbox.run("echo 9 >>list");
-    run.kill_and_finish()
-        .assert_fails(1, r#"rolled back: "1"; "2"; delete"#);
-    let resumed =
-        sandbox.run("sed -i /[12]/d list; $PLURIX resume ../heap && cat out? list | xargs");
-    resumed.assert_prints("r1 r2 9 1 2\n");
-    resumed.assert_logs(RESTORED, true);
+    for (first, input) in [(":", "list"), (":", "<>list"), ("date +t%N >>list", "list")] {
+        let sandbox = Sandbox::new();
+        let task = "echo r >out$n; echo $n >>list";
+        let work =
+            format!("{first}; for n in $(seq 12); do grep -qx $n {input} || {{ {task}; }}; done");
+        let run = start(&sandbox, ": >list", "", &work);
+        sandbox.run("echo 99 >>list");
+        run.kill_and_finish().assert_fails(1, "list for reading");
+        let repair = "grep -vxFf list.conflict-* list >rest; cp rest list";
+        let resumed = sandbox.run(&format!(
+            "{repair}; $PLURIX resume ../heap && cat out* | wc -l && grep -vc t list"
+        ));
+        resumed.assert_prints("12\n13\n");
+        resumed.assert_logs(RESTORED, true);
+    }
 }
 
 #[test]

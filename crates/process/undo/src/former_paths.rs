@@ -22,7 +22,6 @@ impl Files {
     /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
     pub fn checks_paths(&self) -> bool {
         !self.former_paths.is_empty()
-            || self.recorder.shared_logs.checks_reads()
             || self.recorder.hidden_files.has_retained_directories()
             || !self.recorder.state().lost_staged_files.is_empty()
     }
@@ -52,6 +51,11 @@ impl Files {
             lost.check_lookup(&self.root, &entry)?;
         }
         Ok(())
+    }
+
+    /// Returns whether [`check_read`](Self::check_read) can fail for any path.
+    pub fn checks_reads(&self) -> bool {
+        self.recorder.shared_logs.checks_reads()
     }
 
     /// Fails if the program must not read `path`, a shared log that has lines of work which was

@@ -57,6 +57,13 @@ struct Lines {
     expiry: usize,
 }
 
+/// Which lines of one write are dropped.
+#[derive(Debug, Clone, Copy)]
+enum Dropping {
+    RepeatedLines,
+    Nothing,
+}
+
 fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
@@ -98,11 +105,17 @@ impl Replay {
         self.expected.is_empty() && self.lines.is_none()
     }
 
-    /// Returns the earlier lines that the program has not completely repeated yet. There are none
-    /// once its output has differed.
-    pub(crate) fn unrepeated(&self) -> &[u8] {
-        let last_line_end = self.expected[..self.matched].iter().rposition(is_line_end);
-        &self.expected[last_line_end.map_or(0, |index| index + 1)..]
+    /// Returns the earlier lines that the program has not repeated yet. They are verbatim only if
+    /// the filter is used with [`LineOrder::Unknown`].
+    pub(crate) fn unrepeated(&self) -> Vec<u8> {
+        let Some(lines) = &self.lines else {
+            return self.expected[self.matched..].to_vec();
+        };
+        lines
+            .remaining
+            .iter()
+            .flat_map(|(line, count)| line.repeat(*count))
+            .collect()
     }
 
     /// Returns whether the output has differed from the earlier output since the last call.
@@ -123,13 +136,17 @@ impl Replay {
         if !self.expected.is_empty() {
             bytes = self.skip_exact_repetition(bytes, order)?;
         }
+        let dropping = match &self.lines {
+            Some(lines) if lines.is_new_record(bytes) => Dropping::Nothing,
+            _ => Dropping::RepeatedLines,
+        };
         // After a difference in text, compare line by line, until no earlier line is left to match.
         while let Some(lines) = &mut self.lines
             && !bytes.is_empty()
         {
             let line_end = bytes.iter().position(is_line_end);
             let (line, rest) = bytes.split_at(line_end.map_or(bytes.len(), |index| index + 1));
-            lines.push(line, output);
+            lines.push(line, dropping, output);
             if lines.is_finished() {
                 self.lines = None;
             }
@@ -259,6 +276,18 @@ impl Lines {
         }
     }
 
+    /// Returns whether the `bytes` of one write are a result with a new line. Its other lines, such
+    /// as a separator, then belong to it, even if earlier results have them too.
+    fn is_new_record(&self, bytes: &[u8]) -> bool {
+        if self.order != LineOrder::Unknown {
+            return false;
+        }
+        let record = [&self.current, bytes].concat();
+        record
+            .split_inclusive(is_line_end)
+            .any(|line| line.last().is_some_and(is_line_end) && !self.remaining.contains_key(line))
+    }
+
     fn is_finished(&self) -> bool {
         self.remaining.is_empty() && self.unfinished.is_empty() && self.current.is_empty()
     }
@@ -266,7 +295,7 @@ impl Lines {
     /// Handles `part`, the next bytes that the program prints after a rollback, up to at most one
     /// line end. A complete line is dropped if it matches one of the `remaining` lines from before
     /// the rollback, and is otherwise appended to `output`.
-    fn push(&mut self, part: &[u8], output: &mut Vec<u8>) {
+    fn push(&mut self, part: &[u8], dropping: Dropping, output: &mut Vec<u8>) {
         self.current.extend_from_slice(part);
         if !part.last().is_some_and(is_line_end) {
             // Hold an incomplete line back until the program has repeated all earlier output,
@@ -280,7 +309,11 @@ impl Lines {
             return;
         }
         let key = self.key(&self.current);
-        match self.remaining.remove(&key) {
+        let earlier_count = match dropping {
+            Dropping::RepeatedLines => self.remaining.remove(&key),
+            Dropping::Nothing => None,
+        };
+        match earlier_count {
             Some(count) => {
                 // The line is a repetition: drop it, and count one earlier line as matched.
                 if count > 1 {
@@ -344,7 +377,6 @@ mod tests {
             ),
             ("0.5\n0.7\n", Varying, "0.6\n0.7\n0.5\n", "0.6\n"),
             ("t 1\nsum: ", Reproducible, "t 2\nsum: 42\n", "42\n"),
-            ("r 1\nr 2\n", Unknown, "r 3\nr 2\nr 1\n", "r 3\n"),
             ("(a,b", Reproducible, "(b,a);", "\n(b,a);"),
         ] {
             for size in [1, 3, 100] {
@@ -358,6 +390,17 @@ mod tests {
                 assert_eq!(replay.take_difference(), !replayed.starts_with(earlier));
             }
         }
+    }
+
+    #[test]
+    fn a_result_is_dropped_only_if_it_is_repeated_entirely() {
+        let (mut replay, mut output) = (Replay::default(), Vec::new());
+        replay.expect(b"task 1\nok\ntask 2\nok\n");
+        for record in [b"task 3\nok\n", b"task 2\nok\n"] {
+            replay.filter(record, Unknown, &mut output).unwrap();
+        }
+        assert_eq!(output, b"task 3\nok\n");
+        assert_eq!(replay.unrepeated(), b"ok\ntask 1\n");
     }
 
     #[test]

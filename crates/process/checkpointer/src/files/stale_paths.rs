@@ -32,18 +32,18 @@ use crate::tracer::syscall_policy::{Translated, Treatment};
 /// the call return `ENOENT` without running. Fails if a repair is impossible, or if the call looks
 /// up a lost file, lists its directory, or opens a shared log too early.
 pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+    if files.checks_reads()
+        && let Some(path) = path_opened_for_reading(tracee, call)
+    {
+        files.check_read(&path)?;
+    }
     // Usually, the restore has left no stale paths.
     if !files.checks_paths() {
         return Ok(Outcome::Proceed);
     }
     // The table lists the path arguments. Legacy calls are treated as their `*at` forms.
     let policy = syscall_table::policy(call.number);
-    let Syscall {
-        number, arguments, ..
-    } = arch::to_portable(call);
-    // `flock FILE` passes `O_CREAT`, and opens the file only to lock it.
-    let opens_for_reading =
-        number == SYS_openat && arguments[2] as c_int & (O_ACCMODE | O_CREAT | O_PATH) == O_RDONLY;
+    let number = arch::to_portable(call).number;
     for argument in policy.paths {
         let directory = argument.directory_in(&call.arguments);
         let Some(path) = reachable_path(tracee, directory, call.arguments[argument.path]) else {
@@ -59,9 +59,7 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // This repairs a former path, and fails for a lost file.
         files.check_path(&path)?;
-        if opens_for_reading {
-            files.check_read(&path)?;
-        }
+
         // To execute a script, the kernel also looks up the interpreter in its `#!` line.
         if let SYS_execve | SYS_execveat = number
             && let Some(interpreter) = interpreter(&path)
@@ -78,6 +76,23 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
         }
     }
     Ok(Outcome::Proceed)
+}
+
+/// Returns the path that `call` opens, if the program can then read the file's present contents.
+fn path_opened_for_reading(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
+    let call = arch::to_portable(call);
+    let [directory, path, flags_or_how, ..] = call.arguments;
+    let flags: c_int = match call.number {
+        SYS_openat => flags_or_how as c_int,
+        SYS_openat2 => tracee.read(flags_or_how).ok()?,
+        _ => return None,
+    };
+    // `flock FILE` uses this combination, and opens the file only to lock it.
+    let is_for_locking = flags & (O_ACCMODE | O_CREAT) == O_RDONLY | O_CREAT;
+    if is_for_locking || flags & (O_WRONLY | O_TRUNC | O_PATH) != 0 {
+        return None;
+    }
+    reachable_path(tracee, directory as c_int, path)
 }
 
 /// Returns whether the lookup of `path` by system call `number` depends on a leftover directory,

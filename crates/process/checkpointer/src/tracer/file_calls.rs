@@ -137,7 +137,7 @@ impl ProcessTree {
             // Any process can write to the mailbox, so none may have given up access to files.
             && !self.file_calls.has_changed_rights
             // After a restore, paths or process ids may need corrections, which require a stop.
-            && !self.files.checks_paths()
+            && !self.files.checks_paths() && !self.files.checks_reads()
             && !super::translation::translates_ids();
         if may_use_mailbox {
             fast_path.mailbox.on_stop(tracee.tid);

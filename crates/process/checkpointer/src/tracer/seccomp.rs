@@ -65,6 +65,7 @@ impl Filter {
             // that lead to other files, new process ids, and clocks that would jump.
             (Mode::RenumberedFiles, !process.files.numbers.is_empty()),
             (Mode::CheckedPaths, process.files.checks_paths()),
+            (Mode::CheckedReads, process.files.checks_reads()),
             (Mode::TranslatedIds, translation::translates_ids()),
             (Mode::ShiftedClocks, translation::shifts_clocks()),
         ];

@@ -116,6 +116,8 @@ pub(crate) enum Mode {
     RenumberedFiles,
     /// Some paths no longer lead to the files that the checkpoint knew.
     CheckedPaths,
+    /// Some shared logs have lines about work that was rolled back.
+    CheckedReads,
     /// The ids that the job sees differ from the kernel's.
     TranslatedIds,
     /// The monotonic clocks that the job sees differ from the kernel's.

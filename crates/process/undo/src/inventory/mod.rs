@@ -308,6 +308,11 @@ impl Catalog {
         self.entries.keys()
     }
 
+    pub(super) fn files_open_for_reading(&self) -> impl Iterator<Item = &Location> {
+        self.files()
+            .filter(|file| self.entries[*file].access & libc::S_IRUSR != 0)
+    }
+
     /// Reads the metadata of the listed files that may have changed since it was last read, and
     /// removes the entries of those that are gone.
     fn refresh_outdated_entries(&mut self, root: &Root) {

@@ -4,12 +4,13 @@
 //! cannot truncate it. Its *filter* has the bytes that the program is expected to append again.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write as _;
 use std::sync::{Arc, Mutex};
 
+use crate::access::create_private;
 use crate::error::Context as _;
-use crate::shared_paths::summarize;
+use crate::rollback::conflict_name;
 use crate::warnings::WarnOnce;
 use crate::{
     Caller, Error, FileId, Host, LineOrder, Location, OnConflict, Policy, Replay, Result, Root,
@@ -31,6 +32,8 @@ struct SharedLog {
     location: Location,
     /// Has the bytes that the program has not repeated yet.
     filter: Replay,
+    /// The lines that the program had not repeated yet at the latest checkpoint.
+    lines_after_checkpoint: Vec<u8>,
 }
 
 impl SharedLogs {
@@ -52,15 +55,37 @@ impl SharedLogs {
         lock(&self.logs).keys().copied().collect()
     }
 
-    /// Adds a log with its `filter` from a checkpoint.
+    /// Adds a log with its `filter` from a checkpoint, unless the file has lost the lines that the
+    /// filter would drop.
     pub(crate) fn restore(&self, id: FileId, location: Location, filter: Replay) {
-        lock(&self.logs).insert(id, SharedLog { location, filter });
+        let lines_after_checkpoint = filter.unrepeated();
+        if self.root.output(id).is_none()
+            && let Some(line) = lines_after_checkpoint
+                .split_inclusive(|byte| *byte == b'\n')
+                .next()
+            && let Ok(contents) = fs::read(self.root.resolve(&location))
+            && memchr::memmem::find(&contents, line).is_none()
+        {
+            return;
+        }
+        lock(&self.logs).insert(
+            id,
+            SharedLog {
+                location,
+                filter,
+                lines_after_checkpoint,
+            },
+        );
     }
 
     /// Returns the logs with their filters, for a checkpoint.
     pub(crate) fn capture(&self) -> Vec<(Location, Replay)> {
-        let copy = |log: &SharedLog| (log.location.clone(), log.filter.clone());
-        lock(&self.logs).values().map(copy).collect()
+        let mut captured = Vec::new();
+        for log in lock(&self.logs).values_mut() {
+            log.lines_after_checkpoint = log.filter.unrepeated();
+            captured.push((log.location.clone(), log.filter.clone()));
+        }
+        captured
     }
 
     /// Notes that the program will repeat its append of `bytes` to file `id`.
@@ -69,8 +94,10 @@ impl SharedLogs {
         let log = logs.entry(id).or_insert(SharedLog {
             location,
             filter: Replay::default(),
+            lines_after_checkpoint: Vec::new(),
         });
         log.filter.expect(bytes);
+        log.lines_after_checkpoint.extend(bytes);
     }
 
     /// Notes that file `id` no longer has the earlier appends.
@@ -86,47 +113,34 @@ impl SharedLogs {
 
     /// Returns whether [`check_read`](Self::check_read) can fail for any file.
     pub(crate) fn checks_reads(&self) -> bool {
-        lock(&self.logs)
-            .iter()
-            .any(|(id, log)| self.would_mislead_program(*id, log))
+        lock(&self.logs).keys().any(|id| self.refuses_reads_of(*id))
     }
 
-    fn would_mislead_program(&self, id: FileId, log: &SharedLog) -> bool {
-        !log.filter.unrepeated().is_empty()
-            && self.root.output(id).is_none()
-            && self.policy.on_conflict == OnConflict::Stop
+    fn refuses_reads_of(&self, id: FileId) -> bool {
+        self.root.output(id).is_none() && self.policy.on_conflict == OnConflict::Stop
     }
 
-    /// Fails if the program is about to read file `id`, and would find lines there that it has yet
-    /// to append again. A script that keeps a list of finished tasks would then skip those tasks,
-    /// although the rollback has deleted their results.
+    /// Fails if the program could read lines in file `id` that it has yet to append again. A script
+    /// that keeps a list of finished tasks would then skip those tasks, although the rollback has
+    /// deleted their results. Lists those lines in a file next to the log, for the user.
     pub(crate) fn check_read(&self, id: FileId) -> Result<()> {
-        let (location, unrepeated) = match lock(&self.logs).get(&id) {
-            Some(log) if self.would_mislead_program(id, log) => (
-                log.location.clone(),
-                String::from_utf8_lossy(log.filter.unrepeated()).into_owned(),
-            ),
+        let (location, lines) = match lock(&self.logs).get(&id) {
+            Some(log) if self.refuses_reads_of(id) && !log.filter.unrepeated().is_empty() => {
+                (log.location.clone(), log.lines_after_checkpoint.clone())
+            }
             _ => return Ok(()),
         };
-        let name = self.root.describe(&location);
-        let contents =
-            std::fs::read(self.root.resolve(&location)).context(format_args!("read {name}"))?;
-        let first_line = unrepeated.lines().next().unwrap_or_default();
-        if !String::from_utf8_lossy(&contents)
-            .lines()
-            .any(|line| line == first_line)
-        {
-            // The user has followed the advice below.
-            self.forget(id);
-            return Ok(());
-        }
-        let lines = Vec::from_iter(unrepeated.lines().map(|line| format!("\"{line:.80}\"")));
+        let list = conflict_name(&location);
+        let (name, list_name) = (self.root.describe(&location), self.root.describe(&list));
+        create_private(&self.root.resolve(&list))
+            .and_then(|mut file| file.write_all(&lines))
+            .context(format_args!("list the lines of rolled-back work in {name}"))?;
         let command = self.policy.resume_command();
         Err(Error::Incompatible(format!(
-            "the program reads {name}, which other processes write too, and which therefore still \
-             has its lines about work that was rolled back: {}; delete those lines and run \
-             `{command}`, or let the program see them with `{command} --on-conflict keep`",
-            summarize(&lines)
+            "the program opens {name} for reading, which other processes write too, and which \
+             therefore still has its lines about work that was rolled back; delete the lines that \
+             {list_name} lists and run `{command}`, or let the program see them with `{command} \
+             --on-conflict keep`"
         )))
     }
 
@@ -141,10 +155,6 @@ impl SharedLogs {
         id: FileId,
         bytes: &[u8],
     ) -> Option<Vec<u8>> {
-        // Take the filter out, if the file has one, so that it runs without holding the mutex.
-        // Requests for one file are serialized, so no other append misses the filter meanwhile.
-        let mut log = lock(&self.logs).remove(&id)?;
-        let mut new_bytes = Vec::new();
         let order = if self.root.output(id).is_none() {
             LineOrder::Unknown
         } else if caller.is_alone() {
@@ -153,22 +163,22 @@ impl SharedLogs {
             LineOrder::Varying
         };
 
-        // If binary data differs from the earlier output, discard the filter for good.
+        let mut logs = lock(&self.logs);
+        let log = logs.get_mut(&id)?;
+        let mut new_bytes = Vec::new();
+        // Text that differs is compared line by line, but binary data that differs ends the filter.
         let has_diverged = log.filter.filter(bytes, order, &mut new_bytes).is_err();
-        if has_diverged {
-            self.warn_of_different_appends(&log.location);
-            return None;
+        let has_differed = has_diverged || log.filter.take_difference();
+        let location = log.location.clone();
+        if has_diverged || log.filter.is_idle() {
+            logs.remove(&id);
         }
-        // Text that differs only needs a warning, because the filter continues line by line.
-        if log.filter.take_difference() {
-            self.warn_of_different_appends(&log.location);
-        }
+        drop(logs);
 
-        // Keep the filter until the program has caught up with its earlier output.
-        if !log.filter.is_idle() {
-            lock(&self.logs).insert(id, log);
+        if has_differed {
+            self.warn_of_different_appends(&location);
         }
-        Some(new_bytes)
+        if has_diverged { None } else { Some(new_bytes) }
     }
 
     /// Flushes the filters that drop repeated appends after a rollback, once the program has ended.
@@ -178,6 +188,7 @@ impl SharedLogs {
         for SharedLog {
             location,
             mut filter,
+            ..
         } in logs.into_values()
         {
             let mut last_line = Vec::new();
@@ -203,8 +214,9 @@ impl SharedLogs {
             return;
         }
         self.host.warn(format!(
-            "after the rollback, the program did not append the same data to {} again; the \
-             earlier data remains, because Plurix or other processes also write to the file",
+            "after the rollback, the program did not append the same data to {} in the same order; \
+             the earlier lines remain, because Plurix or other processes also write to the file, \
+             and their repetitions are dropped; check the file if its lines depend on each other",
             self.root.describe(file)
         ));
     }

@@ -195,7 +195,7 @@ fn create_salvage_directory(context: &Context<'_>, first_file: &Location) -> io:
 }
 
 /// Returns an unused name for the data of another process at `file`.
-fn conflict_name(file: &Location) -> Location {
+pub(crate) fn conflict_name(file: &Location) -> Location {
     let name = file.path().file_name().unwrap_or_default().as_bytes();
     let stem = OsStr::from_bytes(&name[..name.len().min(STEM_BYTES_MAX)]).display();
     file.sibling(&format!("{stem}.conflict-{:08x}", random() as u32))

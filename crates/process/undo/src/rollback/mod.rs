@@ -33,6 +33,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub(crate) use self::conflict_copies::conflict_name;
 pub(crate) use self::log::Log;
 use crate::error::Context as _;
 use crate::inventory::{Catalog, Recovery};
@@ -144,6 +145,9 @@ impl Files {
         recovery.finish(&mut files, policy, &snapshot.catalog);
         files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
+        for location in snapshot.catalog.files_open_for_reading() {
+            files.check_read(&files.root.resolve(location))?;
+        }
 
         // Protect the files that can change or vanish without an intercepted call.
         snapshot.catalog.retain_write_ahead_logs(&files.recorder)?;

@@ -73,11 +73,13 @@ static TABLE: &[(&[c_long], Policy)] = &[
         FROM_LOADER,
         stop_if(&[HasAnyBit(1, O_CREAT | O_TRUNC)]),
         stop_in(Restored, &[HasNoBit(1, O_ACCMODE | O_DIRECTORY)]),
+        stop_in(CheckedReads, &[HasNoBit(1, O_WRONLY | O_DIRECTORY)]),
     ])),
     (&[SYS_openat], logged(Change).paths(PATH_AT).ids(&[Id::InPath]).fast_path().when(&[
         FROM_LOADER,
         stop_if(&[HasAnyBit(2, O_CREAT | O_TRUNC)]),
         stop_in(Restored, &[HasNoBit(2, O_ACCMODE | O_DIRECTORY)]),
+        stop_in(CheckedReads, &[HasNoBit(2, O_WRONLY | O_DIRECTORY)]),
     ])),
     (&[SYS_openat2], logged(Change).paths(PATH_AT).ids(&[Id::InPath])),
 

@@ -416,9 +416,7 @@ impl Recorder {
     /// Updates what outlasts the epoch after `victim` has lost `entry`.
     pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
-        if victim.links <= 1 {
-            self.shared_logs.forget(victim.id);
-        }
+        self.shared_logs.forget(victim.id);
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &entry.location, victim);

@@ -101,6 +101,8 @@ fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
         // empty queue can be captured.
         _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
         _ if !is_ready(socket, PollFlags::IN) => Ok(Vec::new()),
+        // After a shutdown, even an empty socket is readable.
+        _ if is_ready(socket, PollFlags::RDHUP) && unread(socket) == 0 => Ok(Vec::new()),
         _ => return unsupported("has a socket with both unread datagrams and an error"),
     };
     parts.or_else(|error| unsupported(format!("has a socket whose queue cannot be read: {error}")))
