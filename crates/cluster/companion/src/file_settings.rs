@@ -14,7 +14,7 @@ use crate::streams::output_file::OutputFile;
 pub(crate) const STDOUT: usize = 0;
 pub(crate) const STDERR: usize = 1;
 
-const POLICY: Format = Format::new("file policy", 1);
+const FORMAT: Format = Format::new("file policy", 1);
 
 /// The settings as the heap has them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -34,16 +34,17 @@ impl FileSettings {
             return Ok(Self::default());
         }
         let bytes = tx.get(state.file_policy)?;
-        POLICY.decode(bytes).map_err(|error| tx.abort(error))
+        FORMAT.decode(bytes).map_err(|error| tx.abort(error))
     }
 
-    /// Replaces the settings of the job with this `state` in the heap.
+    /// Stores these settings in the heap, and frees the job's previous settings. Despite its name,
+    /// `state.file_policy` points to all the settings.
     pub(crate) fn store(
         &self,
         tx: &mut Transaction<'_>,
         state: &mut UnmodifiedState,
     ) -> plurix::Result<()> {
-        let bytes = POLICY.encode(self).map_err(|it| tx.abort(it))?;
+        let bytes = FORMAT.encode(self).map_err(|error| tx.abort(error))?;
         tx.free(state.file_policy)?;
         state.file_policy = tx.alloc_slice_from(&bytes)?;
         Ok(())

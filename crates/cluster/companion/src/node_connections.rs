@@ -48,18 +48,18 @@ pub(crate) fn slot_name(slot: usize) -> String {
     format!("worker {slot} on {}", host.trim())
 }
 
-/// Opens the network endpoint of the worker in `slot` of job `number`, and publishes its address in
-/// the heap for the job's other workers.
+/// Opens the network endpoint of the worker in `slot` of job `job_number`, and publishes its
+/// address in the heap for the job's other workers.
 ///
 /// The worker in slot 0, the *home*, connects to all others, and passes `None` for `home`. The
 /// others pass the home's contact, so that they choose an address that the home can reach.
 fn open_endpoint(
     station: &mut Station,
-    number: u64,
+    job_number: u64,
     slot: usize,
     home: Option<&Contact>,
 ) -> plurix::Result<WorkerEndpoint> {
-    let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
+    let job = station.transaction(|tx| UnmodifiedState::get(tx, job_number))?;
     // `team` is the job's random id. The endpoint is only for workers that pass the same id.
     let job_id = job.team;
     let endpoint = WorkerEndpoint::open(station, job_id, home.map(|home| &home.address))?;
@@ -68,7 +68,7 @@ fn open_endpoint(
         address: endpoint.address().clone(),
         name: slot_name(slot),
     };
-    station.transaction(|tx| contact.publish(tx, number, slot))?;
+    station.transaction(|tx| contact.publish(tx, job_number, slot))?;
     Ok(endpoint)
 }
 
@@ -85,38 +85,39 @@ fn shut_down_on_failure(socket: &OwnedFd, mut is_alive: impl FnMut() -> bool) {
     let _ = shutdown(socket, Shutdown::Both);
 }
 
-/// Waits until the home of job `number` has published its address.
-fn await_home(station: &mut Station, number: u64) -> plurix::Result<Contact> {
+/// Waits until the home of job `job_number` has published its address.
+fn await_home(station: &mut Station, job_number: u64) -> plurix::Result<Contact> {
     loop {
-        if let Some(home) = station.transaction(|tx| Contact::find(tx, number, 0))? {
+        if let Some(home) = station.transaction(|tx| Contact::find(tx, job_number, 0))? {
             return Ok(home);
         }
         station.wait_for_update(POLL_PERIOD)?;
     }
 }
 
-/// Starts the thread that uploads a node's part of each checkpoint of job `number`.
-fn start_uploader(station: &mut Station, number: u64) -> Result<ShardUploader> {
-    let job = station.transaction(|tx| UnmodifiedState::get(tx, number));
+/// Starts the thread that uploads a node's part of each checkpoint of job `job_number`.
+fn start_uploader(station: &mut Station, job_number: u64) -> Result<ShardUploader> {
+    let job = station.transaction(|tx| UnmodifiedState::get(tx, job_number));
     let team = job.map_err(host_error)?.team;
     let store = CheckpointStore::for_shards(station, team).map_err(host_error)?;
     ShardUploader::start(store)
 }
 
-/// Serves as a *node* of job `number`: the worker in `slot` that runs some of the program's threads
-/// for the *home*, which is the worker that has the program's process. Waits for the home to
-/// connect, and returns only with an error, at the latest when that connection ends.
+/// Serves as a *node* of job `job_number`: the worker in `slot` that runs some of the program's
+/// threads for the *home*, which is the worker that has the program's process. Waits for the home
+/// to connect, and returns only with an error, at the latest when that connection ends.
 pub(crate) fn run_node(
     mut station: Station,
     namespaces: &Namespaces,
-    number: u64,
+    job_number: u64,
     slot: usize,
 ) -> Result<Infallible> {
     // Learn the home's identity from the heap, and publish this node's address there.
-    let home = await_home(&mut station, number).map_err(host_error)?;
-    let endpoint = open_endpoint(&mut station, number, slot, Some(&home)).map_err(host_error)?;
+    let home = await_home(&mut station, job_number).map_err(host_error)?;
+    let endpoint =
+        open_endpoint(&mut station, job_number, slot, Some(&home)).map_err(host_error)?;
     // A node uploads its own part of each checkpoint, on a separate thread.
-    let uploader = start_uploader(&mut station, number)?;
+    let uploader = start_uploader(&mut station, job_number)?;
 
     // Wait for the home for as long as it lives. Without an address, `connect` accepts a connection
     // instead of making one.
@@ -170,10 +171,10 @@ struct Connector {
 }
 
 /// Starts a thread that connects this worker to the job's other workers, which run threads of the
-/// program. The job has `slots` workers in total. Each gets the `offer`, which invites it to run
-/// threads. A worker that appears or is replaced later is connected too.
+/// program. The job has `slots` workers in total. Each of the others gets the `offer`, which
+/// invites it to run threads. A worker that appears or is replaced later is connected too.
 ///
-/// Returns a channel with the outcome of each attempt, which is `None` for a failure. Each outcome
+/// Returns a channel of outcomes: a new link, or `None` for each refusal or timeout. Each outcome
 /// also wakes the `tracer` thread.
 pub(crate) fn start_connecting(
     shared: &Arc<Shared>,

@@ -119,6 +119,7 @@ impl Host for JobHost {
 
         // The stream thread publishes the queue when it next polls. Wake it only if this write has
         // filled a journal entry, or if it is in a long, idle sleep.
+        // The swap clears the flag, so that further writes do not repeat the wake-up.
         if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
             shared.stream_waker.wake();
         }

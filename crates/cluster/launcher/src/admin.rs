@@ -44,20 +44,20 @@ pub struct Report {
 /// membership. Afterwards they can be switched off without losing data.
 pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<Report> {
     let mut admin = Admin::join(cluster, options)?;
-    let is_named = |address: &Address| address.to_string() == host || address.host() == host;
+    let matches_host = |address: &Address| address.to_string() == host || address.host() == host;
 
     // Find the host's stores, and refuse if the cluster cannot do without them.
     let status = admin.status()?;
     // A standalone page server lists no Raft members.
     let is_replicated = !status.servers.is_empty();
     ensure!(
-        is_replicated || !is_named(&admin.cluster.address()),
+        is_replicated || !matches_host(&admin.cluster.address()),
         Refused: "cannot drain {host}, which runs the only page server with the heap; replicate \
          the heap with --peers first"
     );
     let stores = status.shards.stores.iter().map(|it| it.address.as_str());
     let (on_host, others): (Vec<_>, Vec<_>) =
-        stores.partition(|it| it.parse().is_ok_and(|address| is_named(&address)));
+        stores.partition(|it| it.parse().is_ok_and(|address| matches_host(&address)));
     ensure!(
         !on_host.is_empty(),
         Refused: "no page server on {host} reports to the leader; use an address that 'plurix \

@@ -84,7 +84,8 @@ pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
 /// computing. Otherwise waits as long as `time_needed` allows, and warns at `start_timeout`.
 ///
 /// Fails with `Restarted` if the program was restarted meanwhile, or since the `earlier` status.
-/// The checkpoint then lacks the work that the restart has discarded.
+/// The checkpoint then lacks the work that the restart has discarded. Fails with `JobFailed` if no
+/// work is left because the only job has failed.
 pub(crate) fn take(
     cluster: &Cluster,
     send_request: fn(&mut Transaction<'_>) -> plurix::Result<u64>,
@@ -93,7 +94,7 @@ pub(crate) fn take(
 ) -> Result<(), CheckpointError> {
     let start = Instant::now();
     let mut station = join_as_observer(cluster)?;
-    let (stations_at_request, _) = computing_stations(&cluster.status().unwrap_or_default());
+    let (incarnations_at_request, _) = computing_stations(&cluster.status().unwrap_or_default());
     let mut request_period = STABLE_REQUEST_PERIOD;
     let first_request = station.transaction(send_request)?;
     let mut requested_at = Instant::now();
@@ -135,7 +136,7 @@ pub(crate) fn take(
         // A team that starts or restarts ignores earlier requests, so repeat the request: often if
         // that may have happened, and otherwise rarely, to avoid a second checkpoint. A repetition
         // has a higher number, so its checkpoint also serves `first_request`.
-        if stations_at_request.is_empty() || incarnations != stations_at_request {
+        if incarnations_at_request.is_empty() || incarnations != incarnations_at_request {
             request_period = REQUEST_PERIOD;
         }
         if requested_at.elapsed() >= request_period {

@@ -80,10 +80,9 @@ impl Claim {
     }
 }
 
-/// Returns whether the launcher that took over the job as number `generation` is still the only one
-/// that may coordinate it. Each takeover increments the generation in the heap. If the launcher
-/// still has that right, clears the challenge with which another launcher asks to take over, and
-/// so refuses that launcher.
+/// Refuses any launcher that asks to take over the job, by clearing its challenge, and returns
+/// `true`. Returns `false` instead if the caller has already been replaced: each takeover
+/// increments the generation in the heap, and `generation` is the caller's.
 fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
     let Some(record) = tx.find_root::<Record>(ROOT)? else {
         // Without a record, no other launcher has taken over.

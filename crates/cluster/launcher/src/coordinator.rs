@@ -80,9 +80,9 @@ impl Coordinator {
     }
 
     /// Sets up the program, waits for it to finish, and returns its report. If the session with the
-    /// cluster is lost, or its page server shuts down, joins again and starts over, for up to
-    /// `MAX_SESSIONS` sessions. This is safe because all progress is in the heap and every stage is
-    /// idempotent.
+    /// cluster is lost, its page server shuts down, or the leader is unreachable, joins again and
+    /// starts over, for up to `MAX_SESSIONS` sessions. This is safe because all progress is in the
+    /// heap and every stage is idempotent.
     fn run_with_retries(&mut self) -> Result<Report, AppError> {
         for _ in 1..MAX_SESSIONS {
             match self.run_session() {

@@ -151,9 +151,9 @@ impl Lease {
                         holder.description
                     ));
                 }
-                // Page servers briefly outlive their holder, so its file must stay while one runs.
-                // A running server counts only if this run has no lease here yet, because it may
-                // otherwise be this run's own.
+                // Page servers briefly outlive their holder, whose file must stay until they exit.
+                // Once this run has a lease file here, a running server may be this run's own, and
+                // so does not count.
                 let has_foreign_server = || own_files.is_empty() && has_page_server(dir);
                 match holder.poll(&path, has_foreign_server) {
                     // The holder has just released its lease.
@@ -171,8 +171,8 @@ impl Lease {
     }
 
     /// Makes one attempt to reserve `dir`: creates a lease file, and then lists the directory. Of
-    /// two concurrent runs, at least one thus sees the other's file. That run returns `None`, and
-    /// dropping its lease removes its file.
+    /// two concurrent runs, at least one thus sees the other's file. Returns `None`, and removes
+    /// the new file, if another run has a file. Also returns `None` if the new file has vanished.
     fn try_acquire(dir: &Path, run: u64) -> io::Result<Option<Self>> {
         let lease = Self::create(dir, run)?;
         let (own, others) = lease_files(dir, run)?;
@@ -208,10 +208,11 @@ impl Lease {
 
         let is_active = Arc::new(AtomicBool::new(true));
         let (stop, stopped) = channel();
-        let state = Arc::clone(&is_active);
+        let shared_is_active = Arc::clone(&is_active);
         let dir = dir.to_owned();
-        let renewer = thread::Builder::new().name("plurix-lease".to_owned());
-        let renewer = Some(renewer.spawn(move || keep_renewing(&file, &dir, &state, &stopped))?);
+        let builder = thread::Builder::new().name("plurix-lease".to_owned());
+        let renewer =
+            Some(builder.spawn(move || keep_renewing(&file, &dir, &shared_is_active, &stopped))?);
         Ok(Self {
             run,
             path,
@@ -307,9 +308,9 @@ fn are_locks_hidden_from_other_hosts(path: &Path) -> io::Result<bool> {
     Ok(options.any(|it| matches!(it, "localflock" | "local_lock=all" | "local_lock=flock")))
 }
 
-/// Creates the data directory `dir`, or checks that no other user can have tampered with it. If it
-/// is the user's own directory with other files in it, its permissions stay, and only the page
-/// servers' subdirectories are made private.
+/// Creates the data directory `dir`, or checks that no other user can have tampered with it. If
+/// `dir` also holds the user's own files, its permissions stay, and only the page servers'
+/// subdirectories are made private.
 fn create_or_secure(dir: &Path) -> io::Result<()> {
     // Strip a trailing slash, with which `symlink_metadata` would follow a link.
     let dir = dir.components().as_path();
@@ -322,7 +323,7 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
     let (server_dirs, others): (Vec<String>, Vec<String>) = file_names(dir)
         .filter(|it| !is_launcher_file(it) && it != CONTROL_DIRECTORY)
         .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
-    if !is_users_own_dir(dir, &others) {
+    if !holds_users_files(dir, &others) {
         // `secure_dir` creates a missing directory. Of an existing one, it checks the owner and
         // revokes other users' write access.
         return private::secure_dir(dir);
@@ -339,7 +340,7 @@ fn create_or_secure(dir: &Path) -> io::Result<()> {
 
 /// Whether `dir` is a real directory of this user that has the user's own files in it. `others`
 /// names its entries, except for those of the launcher and the page servers' subdirectories.
-fn is_users_own_dir(dir: &Path, others: &[String]) -> bool {
+fn holds_users_files(dir: &Path, others: &[String]) -> bool {
     // The file `cluster` shows that a page server uses `dir` itself, so `others` are its data.
     if others.is_empty() || others.iter().any(|it| it == "cluster") {
         return false;

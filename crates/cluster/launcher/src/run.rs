@@ -8,6 +8,7 @@
 //! `remote` holds the connections to the agents, and also receives the `Input`s of other threads.
 //! A run that is asked to stop first takes a *final checkpoint*, from which a later run resumes.
 //! That requires a *resumable* job: one that takes checkpoints and has a `--dir`.
+//! An *unmodified* executable is a program that was not written for Plurix.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -273,7 +274,7 @@ impl Run<'_> {
         }
         // Fail only now, so that the messages that explain the error have been shown.
         polled?;
-        // After a request to stop, this holds once the final checkpoint is stored or given up.
+        // A run that was asked to stop ends once its final checkpoint is stored or given up.
         if self.final_checkpoint.should_stop(now) {
             return Err(Error::Interrupted);
         }
@@ -450,15 +451,19 @@ impl Run<'_> {
     /// Prints what the run is waiting for, if it has made no progress for a while. A fault of the
     /// cluster is a warning. Without a fault, the program may just be computing.
     fn report_stall(&mut self, now: Duration) {
-        match self.stall.take_report(now, self.program.done) {
+        let Some(report) = self.stall.take_report(now, self.program.done) else {
+            return;
+        };
+        if self.final_checkpoint.program_stage == Stage::Finish {
             // The work is done, so no progress is expected while the result is being verified.
-            _ if self.final_checkpoint.program_stage == Stage::Finish => {}
-            Some(report) if report.is_fault => self.view.warning(report.text),
-            // An unmodified executable reports no progress between its checkpoints, so this is
-            // normal.
-            Some(_) if self.config.is_unmodified => {}
-            Some(report) => self.view.print(Level::Progress, report.text),
-            None => {}
+            return;
+        }
+        // An unmodified executable reports no progress between its checkpoints.
+        let expects_progress = !self.config.is_unmodified;
+        if report.is_fault {
+            self.view.warning(report.text);
+        } else if expects_progress {
+            self.view.print(Level::Progress, report.text);
         }
     }
 

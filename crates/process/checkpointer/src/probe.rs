@@ -69,8 +69,8 @@ pub fn probe_host() -> Vec<Probe> {
     let isolation = require(is_isolated(), NO_NAMESPACES);
     let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
 
-    // Start an idle traced process to try the other features on. That this works proves ptrace.
-    // It requests the id `PID`, and gets no descriptors.
+    // Start an idle traced process to try the other features on. Its start is the test of ptrace.
+    // The process requests the id `PID`, and gets no descriptors.
     let events = &mut Events::default();
     let no_clock_shifts = [0; 2];
     match start_idle(events, PID, Vec::new(), no_clock_shifts) {

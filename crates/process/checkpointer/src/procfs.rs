@@ -74,15 +74,15 @@ pub(crate) fn name(tid: Pid) -> String {
 /// Returns the ids of all processes of the job, which are the descendants of this process.
 #[must_use]
 pub fn processes() -> Vec<i32> {
-    let companion = std::process::id() as Pid;
+    let own_pid = std::process::id() as Pid;
     // In a private PID namespace, every other process in `/proc` belongs to the job.
     if namespaces::is_isolated() {
-        return ids_in("/proc").filter(|it| *it != companion).collect();
+        return ids_in("/proc").filter(|it| *it != own_pid).collect();
     }
 
     // Otherwise, search the tree breadth-first, with `found` as the queue. The kernel lists the
     // children of each thread separately.
-    let mut found = vec![companion];
+    let mut found = vec![own_pid];
     let mut visited = 0;
     while let Some(&pid) = found.get(visited) {
         for tid in ids_in(&format!("/proc/{pid}/task")) {

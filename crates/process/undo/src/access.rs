@@ -53,7 +53,8 @@ pub(super) fn open_as_owner(path: &Path, flags: OFlags) -> io::Result<File> {
     })
 }
 
-/// Runs `action` while the owner of `path` has all permissions for it.
+/// Gives the owner of `path` all permissions for it, runs `action`, and restores the original
+/// permissions even if `action` fails.
 pub(super) fn with_owner_access<T>(
     path: &Path,
     action: impl FnOnce() -> io::Result<T>,

@@ -209,8 +209,8 @@ impl Files {
     /// is the period that a rollback to this checkpoint undoes. Returns that state, and the files
     /// that must be synced before the checkpoint commits.
     ///
-    /// `mapped` are the files that are mapped for writing. `survey` is a search, made while the
-    /// program ran, for their bytes that still equal the backup and need not be compared now.
+    /// `mapped` are the files that are mapped for writing. `survey` has searched those files, while
+    /// the program ran, for bytes that still equal the backup and need not be compared now.
     pub fn checkpoint<'a>(
         &mut self,
         mapped: impl Iterator<Item = &'a Location>,

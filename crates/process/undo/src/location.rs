@@ -187,9 +187,9 @@ pub struct Root {
 }
 
 impl Root {
-    /// Wraps `directory`, a descriptor of the job's working directory. Nothing shows yet that this
-    /// is the directory in which the job was started, so `is_unrelated` starts out set. `open`
-    /// overrides that default after it has compared inode numbers.
+    /// Wraps `directory`, a descriptor of the job's working directory. The result counts as
+    /// *unrelated*: neither the directory in which the job was started, nor a copy of it.
+    /// [`open`](Self::open) overrides that default by comparing inode numbers.
     fn new(directory: File) -> Self {
         Self {
             directory: directory.into(),

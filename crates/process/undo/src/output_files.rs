@@ -142,14 +142,15 @@ pub(crate) fn refill(output: &Output, former: &[u8]) -> io::Result<()> {
     (&output.file).seek(SeekFrom::End(0)).map(drop)
 }
 
-/// Returns the part of the `present` contents of a truncated file that must follow its `former`
-/// contents.
+/// Returns the lines that a file has received since its truncation. `former` are the contents to
+/// restore, and `present` are the contents now, which may begin with a prefix of `former`.
 fn new_lines<'a>(former: &[u8], present: &'a [u8]) -> &'a [u8] {
     let intact_length = common_prefix_length(former, present);
     if intact_length == present.len() {
         return &[];
     }
-    // An interrupted `refill` leaves remains of the new lines, a hole, and then their copy.
+    // An interrupted `refill` has already put a `copy` of the new lines at offset `former.len()`.
+    // The `gap` before that copy then has the remains of the original lines, followed by a hole.
     if let Some((gap, copy)) =
         present[intact_length..].split_at_checked(former.len() - intact_length)
         && gap.last() == Some(&0)
@@ -158,7 +159,8 @@ fn new_lines<'a>(former: &[u8], present: &'a [u8]) -> &'a [u8] {
             .iter()
             .rposition(|byte| *byte != 0)
             .map_or(0, |index| index + 1);
-        if memchr::memmem::find(copy, &gap[..hole_start]).is_some() {
+        let remains = &gap[..hole_start];
+        if memchr::memmem::find(copy, remains).is_some() {
             return copy;
         }
     }

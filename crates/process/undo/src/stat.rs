@@ -100,6 +100,7 @@ impl Stat {
 
     /// Calls `statx(2)` for `fields` and the creation time, and converts the result, with times in
     /// nanoseconds. An empty `path` stands for `directory` itself, which may then be any open file.
+    /// The size is reported as zero for anything but a regular file.
     fn read(
         directory: impl AsFd,
         path: &Path,

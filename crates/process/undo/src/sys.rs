@@ -146,7 +146,8 @@ pub(crate) fn lease(file: &File, kind: LeaseKind) -> io::Result<()> {
     fcntl(file, libc::F_SETLEASE, kind).map(drop)
 }
 
-/// Takes an exclusive [`lease`] and releases it. Fails if `file` has a lease already.
+/// Checks that `file` is the only open file description of its inode, by taking a write [`lease`]
+/// and releasing it. Also fails if `file` has a lease already.
 pub(crate) fn probe_write_lease(file: &File) -> io::Result<()> {
     if fcntl(file, libc::F_GETLEASE, 0)? != libc::F_UNLCK {
         return Err(io::ErrorKind::AlreadyExists.into());
@@ -155,7 +156,9 @@ pub(crate) fn probe_write_lease(file: &File) -> io::Result<()> {
     let signal = fcntl(file, F_GETSIG, 0)?;
     let probed =
         lease(file, LeaseKind::Write).and_then(|()| fcntl(file, libc::F_SETLEASE, libc::F_UNLCK));
-    fcntl(file, F_SETSIG, signal).and(probed).map(drop)
+    // Restore the signal even if the probe has failed.
+    fcntl(file, F_SETSIG, signal)?;
+    probed.map(drop)
 }
 
 fn fcntl(file: &File, command: c_int, argument: c_int) -> io::Result<c_int> {

@@ -11,6 +11,7 @@
 //! - A *backup* preserves a file that the program has overwritten or deleted, for a rollback.
 //! - The *page map* translates addresses to the page numbers under which pages are stored. It
 //!   *pins* the fallback's pages, so that later checkpoints do not overwrite them.
+//! - The *tracer* is the thread that controls the program. Its *pause clock* adds up the pauses.
 //! - A *station* is a compute node's process. The program's threads may run on several.
 
 mod last_upload;
@@ -129,7 +130,8 @@ impl Checkpointer {
     /// If there is no usable fallback, makes sure that the page map pins no pages.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored_number {
-            // A later restore uses the fallback if the execution with this number has failed.
+            // The count of the program's starts identifies the current execution. A later restore
+            // uses the fallback if this execution has failed.
             let execution = self.shared.heap.state()?.starts;
             self.fallback = Fallback::after_restore(
                 self.fallback,

@@ -37,6 +37,7 @@ impl Fallback {
     /// If the restored checkpoint has a fallback itself, that `inherited` one remains. Otherwise
     /// the restored checkpoint, with this `number` and these journal `positions`, becomes the
     /// fallback, and its pages are pinned in `map` so that later checkpoints do not overwrite them.
+    /// Returns `None` if `map` cannot pin them.
     pub(crate) fn after_restore(
         inherited: Option<Self>,
         number: u64,

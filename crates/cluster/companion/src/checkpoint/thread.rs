@@ -65,7 +65,7 @@ pub(crate) struct CheckpointThread {
     /// The total length of the journals at the latest attempt to take a checkpoint.
     journal_bytes_at_last_attempt: u64,
     /// The time by which the output commits so far are within their share of the time.
-    output_commits_paid_at: Instant,
+    output_commits_amortized_at: Instant,
     /// The number of the latest request for a final checkpoint that needs no further action.
     handled_stop_request: u64,
     /// The latest measurement of the program's resident pages, and the time of the next one.
@@ -95,7 +95,7 @@ impl CheckpointThread {
             poll_period: POLL_PERIOD,
             journal_bytes_at_last_poll: 0,
             journal_bytes_at_last_attempt: checkpointer.journal_positions.total(),
-            output_commits_paid_at: Instant::now(),
+            output_commits_amortized_at: Instant::now(),
             handled_stop_request: 0,
             resident_pages: 0,
             next_measurement: Instant::now(),
@@ -216,7 +216,7 @@ impl CheckpointThread {
         resident_pages: u64,
         now: Instant,
     ) -> Option<Due> {
-        self.record_lost_time();
+        self.record_backup_and_pause_time();
         let journal_bytes = self.journal_bytes(job);
         self.adapt_poll_period(journal_bytes);
 
@@ -240,7 +240,7 @@ impl CheckpointThread {
 
     /// Adds the time recently spent on backing up files to the cost of checkpoints in the schedule.
     /// Reports that time and the recent pauses as time that the program has lost.
-    fn record_lost_time(&mut self) {
+    fn record_backup_and_pause_time(&mut self) {
         let backup_time = std::mem::take(&mut *lock(&self.checkpointer.shared.saving_time));
         let pause_time = self.checkpointer.tracer.pause_clock().take();
         let store = &mut self.checkpointer.writer.store;
@@ -256,9 +256,9 @@ impl CheckpointThread {
     }
 
     /// Returns whether the program needs an output commit, and their time budget allows one. Each
-    /// moves `output_commits_paid_at` into the future, which must stay within a window from `now`.
+    /// moves `output_commits_amortized_at` forward, which must stay within a window from `now`.
     fn needs_output_commit(&self, now: Instant) -> bool {
-        let has_time_budget = self.output_commits_paid_at < now + OUTPUT_COMMIT_WINDOW;
+        let has_time_budget = self.output_commits_amortized_at < now + OUTPUT_COMMIT_WINDOW;
         has_time_budget && self.checkpointer.recorder.has_published_changes()
     }
 
@@ -266,7 +266,7 @@ impl CheckpointThread {
     /// budget, so that such checkpoints take at most one part in `OUTPUT_COMMIT_SHARE` of the time.
     fn charge_output_commit(&mut self, start: Instant) {
         let charge = start.elapsed() * OUTPUT_COMMIT_SHARE;
-        self.output_commits_paid_at = self.output_commits_paid_at.max(start) + charge;
+        self.output_commits_amortized_at = self.output_commits_amortized_at.max(start) + charge;
     }
 
     /// Makes the thread poll quickly if a checkpoint can become due soon: if the schedule's

@@ -51,8 +51,8 @@ impl Checkpointer {
     /// Uploads and commits one checkpoint, and returns the number of uploaded bytes.
     ///
     /// To keep the program's pause short, modified pages are uploaded before it (*pre-copy*), or
-    /// are only copied during it, and uploaded afterwards. The program's threads have last run on
-    /// `expected_stations`, each of which uploads the pages that it caches.
+    /// are only copied during it, and uploaded afterwards. `expected_stations` is the number of
+    /// stations on which the program's threads have last run. Each uploads the pages it caches.
     pub(super) fn upload_and_commit(&mut self, expected_stations: usize) -> Uploaded {
         // 1. While the program runs, do as much as possible to shorten the pause.
         let mut ticket = self.writer.store.begin(expected_stations as u16);

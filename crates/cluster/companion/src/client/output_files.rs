@@ -75,8 +75,9 @@ impl ClientFiles {
     pub fn on_resume(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |tx, state| {
             let mut settings = FileSettings::load(tx, state)?;
-            let earlier = std::mem::replace(&mut settings.policy, self.settings.policy.clone());
-            settings.policy.shared.extend(earlier.shared);
+            let earlier_policy =
+                std::mem::replace(&mut settings.policy, self.settings.policy.clone());
+            settings.policy.shared.extend(earlier_policy.shared);
             settings.policy.shared.sort();
             settings.policy.shared.dedup();
 

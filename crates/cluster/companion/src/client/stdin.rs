@@ -166,7 +166,7 @@ impl Input {
     }
 
     /// Creates an input of which nothing has been read yet. `stream` is the descriptor from which
-    /// this process forwards the input, if it does.
+    /// this process forwards the input, and `None` if nothing is forwarded.
     fn new(kind: InputKind, stream: Option<File>) -> Self {
         Self {
             kind,
@@ -310,7 +310,8 @@ impl Input {
         Ok(())
     }
 
-    /// Returns whether this command, which has no open pipe, fails to repeat `job`'s piped input.
+    /// Returns whether `job` still needs the pipe from which it has been reading, so that this
+    /// command, which has no open pipe, cannot resume it.
     fn lacks_piped_input(&self, job: &UnmodifiedState) -> bool {
         if job.input.end > 0 && job.input.end != self.uploaded_bytes {
             // The job has input that this command has neither uploaded nor read again.
@@ -396,7 +397,7 @@ impl Input {
     }
 
     /// Uploads the available standard input to job `number`, after waiting up to `timeout` for it.
-    /// Call this repeatedly.
+    /// Call this repeatedly. A limited `read_ahead` suspends the upload while the job lags behind.
     ///
     /// The end of the input is only noted; [`Self::close_after`] passes it on.
     pub fn forward(
@@ -555,9 +556,9 @@ fn is_in_pipeline() -> Option<bool> {
     Some(is_pipe && !descriptors.any(|descriptor| is_stdin(&descriptor.path())))
 }
 
-/// Reads `file` from `offset` until its end, or until the position has passed `end`. Uses `pread`,
-/// so that the file's offset does not move, because the shell may share it, as in a `while read`
-/// loop.
+/// Reads `file` from `offset` to position `end`, or to the end of the file if that comes first. The
+/// last read may go beyond `end`. Uses `pread`, because the shell may share the file's position, as
+/// in a `while read` loop.
 fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut part = vec![0; ENTRY_BYTES];

@@ -1,4 +1,5 @@
-//! What the client does in a job's working directory: it follows a move, and deletes the backups.
+//! What the client does in a job's working directory: it records the new path of a directory that
+//! the user has moved, and deletes the job's backups of files.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

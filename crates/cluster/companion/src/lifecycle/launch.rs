@@ -157,8 +157,8 @@ pub(super) fn open_input(
 }
 
 /// Opens the file at `path` as the program's standard input, with the flags and the offset that it
-/// had at submission. Fails unless its inode, size and modification time show that it is still the
-/// file that `input` describes.
+/// had at submission. Fails unless it appears to be the file that `input` describes or, if the job
+/// has not stored the contents, another file with the same size and modification time.
 fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Result<File> {
     // Check before opening: the name may now belong to a FIFO, on which `open` would block.
     let found = path.metadata()?;

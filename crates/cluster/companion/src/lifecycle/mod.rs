@@ -61,7 +61,7 @@ fn run(stage: &mut Stage) -> Result<()> {
     let start = Instant::now();
     raise_descriptor_limit()?;
 
-    let number = environment.job;
+    let job_number = environment.job;
     let slot = environment.slot;
     let Some(station) = join(environment, &namespaces)? else {
         // The job has already ended.
@@ -72,10 +72,10 @@ fn run(stage: &mut Stage) -> Result<()> {
     plurix::retain_freed_memory();
     if slot > 0 {
         // A node never ends successfully.
-        let Err(error) = node_connections::run_node(station, &namespaces, number, slot);
+        let Err(error) = node_connections::run_node(station, &namespaces, job_number, slot);
         return Err(error);
     }
-    run_home(station, number, namespaces, || {
+    run_home(station, job_number, namespaces, || {
         *stage = Stage::Running;
         debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
     })
@@ -121,14 +121,14 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
     Ok(Some(station))
 }
 
-/// Runs job `number` as its *home*, the worker that has the program's processes. Takes over from
-/// the previous worker, if any, and runs the program to its end. Calls `on_started` once the
+/// Runs job `job_number` as its *home*, the worker that has the program's processes. Takes over
+/// from the previous worker, if any, and runs the program to its end. Calls `on_started` once the
 /// program has been started or restored.
 ///
 /// If the program has already exited under the previous worker, only ends the job.
 fn run_home(
     mut station: Station,
-    number: u64,
+    job_number: u64,
     namespaces: Namespaces,
     on_started: impl FnOnce(),
 ) -> Result<()> {
@@ -139,7 +139,7 @@ fn run_home(
         Ok(*state)
     };
     let state = station
-        .transaction(|tx| UnmodifiedState::update(tx, number, fence_and_read_state))
+        .transaction(|tx| UnmodifiedState::update(tx, job_number, fence_and_read_state))
         .map_err(host_error)?;
 
     // `exit` is encoded so that even the exit code 0 is nonzero.
@@ -147,14 +147,14 @@ fn run_home(
     if has_exited {
         // The program has exited, but the previous worker failed before it could end the job.
         // Delete the backups that were kept for rolling back the program's files.
-        crate::clean_up(&mut station, number).map_err(host_error)?;
-        return program_exit::end_job(&mut station, number, state.exit);
+        crate::clean_up(&mut station, job_number).map_err(host_error)?;
+        return program_exit::end_job(&mut station, job_number, state.exit);
     }
 
-    let program = UnmodifiedState::program(&mut station, number).map_err(host_error)?;
+    let program = UnmodifiedState::program(&mut station, job_number).map_err(host_error)?;
     // `None` means that the job has ended meanwhile, and its executable has been freed.
     let program = program.ok_or(Error::Gone)?;
-    let startup = Startup::load(station, number, state, &program)?;
+    let startup = Startup::load(station, job_number, state, &program)?;
     run_program(startup, program, namespaces, on_started)
 }
 

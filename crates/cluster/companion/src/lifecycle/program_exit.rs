@@ -110,9 +110,9 @@ fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -
     std::process::exit(0)
 }
 
-/// Marks job `number` as ended in its record, which is what clients and stations see. `status` is
-/// the program's exit code or fatal signal, as `encode_exit` has encoded it.
-pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result<()> {
+/// Marks job `job_number` as ended in its record, which is what clients and stations see. `status`
+/// is the program's exit code or fatal signal, as `encode_exit` has encoded it.
+pub(super) fn end_job(station: &mut Station, job_number: u64, status: u64) -> Result<()> {
     let ending = Ending::decode(status);
     let exit = JobExit {
         // Identifies this process as the one that saw the exit. The cluster rejects the exit if it
@@ -123,7 +123,7 @@ pub(super) fn end_job(station: &mut Station, number: u64, status: u64) -> Result
         // All output is already in the job's journal.
         output_tail: &[],
     };
-    plurix_jobs::finish(station, number, &exit).map_err(host_error)?;
+    plurix_jobs::finish(station, job_number, &exit).map_err(host_error)?;
     Ok(())
 }
 
@@ -271,7 +271,7 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
     };
 
     let verdict = heap.update(|tx, job| {
-        // `failed_execution` is zero until one has failed. `starts` numbers the current one.
+        // `failed_execution` is zero until an execution fails. `starts` numbers the current one.
         let is_first_failure = job.failed_execution == 0;
         // Mark this execution as failed. The next restore then returns to the checkpoint that this
         // execution was restored from, because later ones may contain the damage.

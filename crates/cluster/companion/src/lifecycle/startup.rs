@@ -46,21 +46,21 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    /// Loads what is needed to start or restore job `number`: its record, the manifest of its
+    /// Loads what is needed to start or restore job `job_number`: its record, the manifest of its
     /// executable and libraries, its latest checkpoint without the pages, and its unpublished
     /// output. Also announces a coming restore in the cluster's status.
     pub(super) fn load(
         mut station: Station,
-        number: u64,
+        job_number: u64,
         state: UnmodifiedState,
         program: &Program,
     ) -> Result<Self> {
-        let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
+        let job = plurix_jobs::poll(&mut station, job_number).map_err(host_error)?;
         // `team` is the id under which the job's checkpoints are stored.
         let mut store = CheckpointStore::open(&mut station, state.team, job.checkpoint_policy)
             .map_err(host_error)?;
         let bundle = Bundle::open(&mut station, program.bundle)?;
-        let heap = JobHeap::new(station, number, store.failure_timeout());
+        let heap = JobHeap::new(station, job_number, store.failure_timeout());
 
         let latest = Checkpoint::load_latest(&mut store, &state)?;
         let transfer = latest.as_ref().map(|checkpoint| Transfer {

@@ -196,8 +196,8 @@ impl Output {
     /// filter drops what the program had already printed before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
         let stream = &mut self.streams[index];
-        // The filter compares whole lines. If a full stdio buffer has split the last line, keep its
-        // start for the next write. The start that the previous write has kept precedes `lines`.
+        // The filter compares whole lines. If a full stdio buffer has split the last line, defer
+        // that `partial` line to the next write. `earlier_partial` was deferred to this write.
         let (lines, partial) = split_partial_line(bytes);
         let earlier_partial = std::mem::replace(&mut stream.partial_line, partial.to_vec());
 

@@ -178,7 +178,7 @@ impl Driver {
                     Command::PollStatus(period) => self.probe.poll_every(period),
                     Command::Run(task) => self.spawn_task(task),
                     Command::Reply(reply) => self.reply(reply),
-                    Command::Exit => return self.free_space(),
+                    Command::Exit => return self.delete_unneeded_data(),
                 }
             }
         }
@@ -234,8 +234,8 @@ impl Driver {
                     process.inject(fault);
                 }
             }
-            // The job has finished at `commit`. `free_space` deletes the older checkpoints after
-            // the page servers have stopped.
+            // The job has finished at `commit`. `delete_unneeded_data` deletes the older
+            // checkpoints after the page servers have stopped.
             Input::Request(Request::Shrink(commit)) => self.final_commit = Some(commit),
             Input::Notice(text) => self.reply(Reply::Notice(text)),
             // The daemon handles the other requests, and the probe repeats a failed status request.
@@ -244,8 +244,8 @@ impl Driver {
         None
     }
 
-    /// Forwards a line that the process of `member` (a station or page server) has printed to the
-    /// launchers. A line is an alert in JSON, another JSON message, or plain text. Returns
+    /// Sends the launchers a `line` of output from the process of `member` (a station or page
+    /// server). A line is an alert in JSON, another JSON message, or plain text. Returns
     /// `Event::Ready` if the line announces that the member is ready.
     fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
         if let Ok(alert) = serde_json::from_str(&line) {
@@ -385,7 +385,7 @@ impl Driver {
     /// Frees disk space after this host's page servers have stopped. If the host has been drained
     /// (removed from the job), deletes their directories. If the job has ended with `final_commit`,
     /// deletes only the shards and the old checkpoints. Otherwise keeps everything for a resume.
-    fn free_space(&self) {
+    fn delete_unneeded_data(&self) {
         let job = self.supervisor.job();
         for server in job.all_servers().filter(|it| it.host == self.host) {
             let dir = self.site.dir_of(server);

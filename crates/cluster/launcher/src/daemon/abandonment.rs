@@ -41,9 +41,9 @@ impl Daemon {
 }
 
 impl HostedJob {
-    /// Tracks in `busy_at` when the job may last have had work, for `is_finished_or_blocked`. Has
-    /// the agent check the heap for work while launchers have left the job `unattended` for more
-    /// than a failure timeout. The job counts as busy unless that check has found none.
+    /// Tracks in `busy_at` when the job may last have had work, for `is_finished_or_blocked`. The
+    /// job counts as busy unless the agent has found no work in the heap. The agent is asked to
+    /// check only while `unattended`, the silence of all launchers, exceeds a failure timeout.
     fn update_busy_time(&mut self, now: Duration, unattended: Duration) {
         let liveness = &self.agent.liveness;
         let should_check = unattended > self.job.settings.failure_timeout;

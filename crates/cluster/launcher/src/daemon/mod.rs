@@ -286,8 +286,8 @@ impl Daemon {
         Ok(Next::Continue)
     }
 
-    /// Handles a `reply` of the agent that runs the job `job_id`, and ignores it if another job has
-    /// replaced that one. An alert about a stop signal is left to `poll_stop_signal`, and any other
+    /// Handles a `reply` of the agent that runs the job `job_id`, unless the daemon no longer hosts
+    /// that job. An alert about a stop signal is left to `poll_stop_signal`, and any other
     /// reply is passed on to all launchers. Returns `Next::Exit` if the agent has failed or ended.
     fn handle_agent_reply(&mut self, job_id: u64, reply: &Reply) -> Next {
         let Some(hosted) = self.hosted.as_mut().filter(|it| it.job.id == job_id) else {

@@ -88,14 +88,13 @@ impl FinalCheckpoint {
             // An earlier request has already called for the checkpoint.
             return false;
         }
-        let is_wanted = self.is_resumable && self.program_stage != Stage::Finish;
-        if is_wanted {
-            self.wanted_since = Some(now);
-        } else {
+        if !self.is_resumable || self.program_stage == Stage::Finish {
             // Recording any result makes the run stop immediately.
             self.abandon(CheckpointError::Disabled);
+            return false;
         }
-        is_wanted
+        self.wanted_since = Some(now);
+        true
     }
 
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.

@@ -276,7 +276,7 @@ impl Supervisor {
         let is_first_request = !matches!(self.phase, Phase::Stopping(_));
         if is_first_request {
             let is_not_running = |member: MemberId| !self.members.processes.contains_key(&member);
-            report_missing_backup(is_not_running, cx);
+            report_missing_backup_if(is_not_running, cx);
         }
         // A graceful stop lets the page servers write a final checkpoint. That is useful only if
         // the heap outlives the run, or is backed up.
@@ -294,7 +294,8 @@ impl Supervisor {
     fn start_due(&mut self) {
         let cx = &mut self.cx;
         let members = &mut self.members;
-        // A local job starts its voting page servers first, and the rest once those are ready.
+        // A local job starts in two stages: first its voters, and once those are ready, its other
+        // members. The second stage commits the job.
         let is_local_startup = cx.job.is_local && !cx.job.is_committed;
         let voters = &cx.job.servers;
         let awaits_voters =
@@ -364,7 +365,7 @@ impl Supervisor {
             if member.is_server() && process.ready_at.is_some() {
                 report_unclean_exit(&cause, message, cx);
             } else {
-                report_missing_backup(|it| it == member, cx);
+                report_missing_backup_if(|it| it == member, cx);
             }
             return;
         }
@@ -409,7 +410,8 @@ impl Supervisor {
     /// over. In any other case, the agent reports that it has failed.
     fn give_up(&mut self, member: MemberId, failure: Failure) {
         let cx = &mut self.cx;
-        if !member.is_server() && cx.job.is_committed && !cx.job.is_local {
+        let can_move_to_other_host = !member.is_server() && cx.job.is_committed && !cx.job.is_local;
+        if can_move_to_other_host {
             self.stations.retire(&mut self.members, cx);
             cx.reply(Reply::Retired(failure));
         } else {
@@ -420,7 +422,7 @@ impl Supervisor {
 
     /// Applies a new `layout` (the job's hosts, and the roles of their page servers), unless it is
     /// outdated, and reports it to the launchers. Stops all processes if this host has been
-    /// drained, which means removed from the job.
+    /// drained (removed from the job), and restarts its page server if that has a new role.
     fn apply_layout(&mut self, layout: Layout) {
         let cx = &mut self.cx;
         let old_server = cx.job.server_on(cx.host).cloned();
@@ -455,7 +457,7 @@ fn servers_on(host: usize, servers: &[Server]) -> Vec<MemberId> {
 }
 
 /// Reports that the final backup is missing if a voter on this host `is_down`.
-fn report_missing_backup(is_down: impl Fn(MemberId) -> bool, cx: &mut Context) {
+fn report_missing_backup_if(is_down: impl Fn(MemberId) -> bool, cx: &mut Context) {
     let is_due = cx.job.settings.backup.is_some() && cx.job.is_committed;
     let mut voters = cx.job.servers.iter().filter(|it| it.host == cx.host);
     if is_due && voters.any(|it| is_down(it.member)) && !cx.simulates_bug(Mutant::AssumeBackup) {

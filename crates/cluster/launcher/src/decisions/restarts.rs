@@ -115,8 +115,8 @@ impl MemberTable {
     }
 
     /// Asks the process of `member`, if it has one, to exit. `on_tick` kills the process if it is
-    /// still alive after `grace`. A zero `grace` kills it immediately. A repeated call can only
-    /// shorten the grace period.
+    /// still alive after `grace`. A zero `grace` kills it immediately. A repeated call replaces the
+    /// `reason`, and can shorten the grace period but not extend it.
     pub(super) fn stop(
         &mut self,
         member: MemberId,
@@ -267,9 +267,9 @@ impl MemberTable {
     }
 }
 
-/// Returns the kind of failure as which the restart policy counts the `exit` of a process: an error
-/// of its own, a lack of memory, or an interruption from outside. Fails if a restart would only
-/// fail in the same way. `reason` is the last message of the process.
+/// Classifies the `exit` of a process for the restart policy: as the process's own error, a lack of
+/// memory, or an interruption from outside. Fails if a restart would only fail in the same way.
+/// `reason` is the last message of the process.
 fn classify_exit(
     member: MemberId,
     process: &Process,

@@ -80,7 +80,7 @@ struct Host {
     seen_at: Duration,
     /// Set if stations cannot start on this host. Counts their attempts.
     failed_starts: Option<usize>,
-    period: Option<Duration>,
+    poll_period: Option<Duration>,
     polled_at: Duration,
     /// A status that is on its way to the host.
     status: Option<Event>,
@@ -89,7 +89,7 @@ struct Host {
     has_unused_checkpoint: bool,
     /// The members that were ready when they were asked to shut down.
     backed_up: BTreeSet<MemberId>,
-    has_failed_backup: bool,
+    reported_no_backup: bool,
     is_retired: bool,
     is_stopping: bool,
     has_exited: bool,
@@ -244,13 +244,13 @@ impl World {
                         .get(&member)
                         .is_some_and(|it| it.host == index);
                     let is_working = is_listed && killed == Some(Process::Ready);
-                    // A working station may be killed only if its host gives up running stations.
+                    // Only a host on which station starts fail may kill a working one, to retire.
                     require(NO_FALSE_KILLS, !is_working || host.failed_starts.is_some())?;
                 }
-                Command::PollStatus(period) => host.period = Some(period),
+                Command::PollStatus(period) => host.poll_period = Some(period),
                 Command::Run(task) => host.tasks.push(task),
                 Command::Reply(Reply::Retired(_)) => host.is_retired = true,
-                Command::Reply(Reply::BackupFailed(_)) => host.has_failed_backup = true,
+                Command::Reply(Reply::BackupFailed(_)) => host.reported_no_backup = true,
                 Command::Reply(_) => {}
                 Command::Exit => host.has_exited = true,
             }
@@ -370,7 +370,7 @@ impl World {
         } else if let Some(pending_status) = host.status.take() {
             self.deliver(index, pending_status)?;
         } else if host
-            .period
+            .poll_period
             .is_some_and(|it| self.now >= host.polled_at + it)
         {
             // The status is computed now, but delivered in a later step, so it can be stale.
@@ -519,7 +519,7 @@ impl World {
                 let host = &self.hosts[*host];
                 require(
                     CONFIRMED_BACKUP,
-                    host.has_failed_backup || host.backed_up.contains(member),
+                    host.reported_no_backup || host.backed_up.contains(member),
                 )?;
             }
         }

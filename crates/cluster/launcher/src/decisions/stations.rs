@@ -132,7 +132,8 @@ impl Stations {
     }
 
     /// Chooses how often the agent polls the leader's status: rarely if the last status was settled
-    /// (no station was missing or moving) and is still current, and often otherwise.
+    /// (no station was missing or moving) and is still current, or if this host has retired, and
+    /// often otherwise.
     pub(super) fn update_poll_period(&mut self, cx: &mut Context) {
         // While a local job's page servers are still starting, there is no leader to poll.
         if cx.job.is_local && !cx.job.is_committed {
@@ -171,9 +172,9 @@ impl Stations {
         members: &mut MemberTable,
         cx: &mut Context,
     ) {
-        let has_dropped = members.kill_dropped_stations(requested_at, status, cx);
+        let is_any_dropped = members.kill_dropped_stations(requested_at, status, cx);
         // The job is settled if no station is missing or has to move.
-        let mut is_settled = !has_dropped;
+        let mut is_settled = !is_any_dropped;
         if !cx.job.is_local && !self.is_retired {
             is_settled &= self.follow_placement(requested_at, status, members, cx);
         }
@@ -229,11 +230,11 @@ impl Stations {
         // After a restart of the whole cluster, the other agents need a failure timeout to rejoin.
         // So assume that all hosts are alive until this agent has been a member for that long.
         let timeout = cx.job.settings.failure_timeout;
-        let has_waited = self
+        let had_time_to_rejoin = self
             .session
             .is_some_and(|it| requested_at > it.joined_at + timeout);
         let may_take_over =
-            cx.job.is_committed && has_waited && !cx.simulates_bug(Mutant::NoTakeover);
+            cx.job.is_committed && had_time_to_rejoin && !cx.simulates_bug(Mutant::NoTakeover);
         // `agent_number` is the station number under which a host's agent joins the cluster.
         let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
         // `place` assigns each station of an unusable host to the least loaded usable one.
@@ -254,8 +255,10 @@ impl Stations {
         let to_move = stations_to_move(intended_hosts, status, members, cx);
         let is_moving = !to_move.is_empty();
         // A station that an earlier call has stopped needs no further action until it exits.
-        let mut to_stop = to_move;
-        to_stop.retain(|(member, _)| members.processes[member].stop_reason.is_none());
+        let to_stop: Vec<_> = to_move
+            .into_iter()
+            .filter(|(member, _)| members.processes[member].stop_reason.is_none())
+            .collect();
 
         // A job that commits all its work to the heap needs no checkpoint.
         let needs_checkpoint = cx.job.settings.recovery != Recovery::Heap

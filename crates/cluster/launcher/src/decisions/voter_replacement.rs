@@ -41,8 +41,8 @@ pub(crate) enum Action {
 #[derive(Debug, Default)]
 pub(super) struct VoterRepair {
     /// The action that the statuses call for, and since when.
-    due: Option<(Action, Duration)>,
-    is_busy: bool,
+    needed_action: Option<(Action, Duration)>,
+    is_action_running: bool,
 }
 
 impl VoterRepair {
@@ -52,15 +52,15 @@ impl VoterRepair {
     /// failure timeouts, and while shards are being copied.
     pub(super) fn on_status(&mut self, status: &Status, cx: &mut Context) {
         let Some(action) = next_action(&cx.job, cx.host, status) else {
-            self.due = None;
+            self.needed_action = None;
             return;
         };
         // Track for how long consecutive statuses have called for this same action.
-        let needed_since = match self.due {
+        let needed_since = match self.needed_action {
             Some((earlier_action, since)) if earlier_action == action => since,
             _ => cx.now,
         };
-        self.due = Some((action, needed_since));
+        self.needed_action = Some((action, needed_since));
 
         if matches!(action, Action::Replace(_)) && !cx.simulates_bug(Mutant::ReplaceVoterEarly) {
             // Give the lost host time to return.
@@ -73,15 +73,15 @@ impl VoterRepair {
                 return;
             }
         }
-        if !self.is_busy {
-            self.is_busy = true;
+        if !self.is_action_running {
+            self.is_action_running = true;
             cx.commands.push(Command::Run(Task::Voters(action)));
         }
     }
 
     /// Allows the next step after `action` has ended, and informs the user of a replaced voter.
     pub(super) fn on_finished(&mut self, action: Action, outcome: TaskOutcome, cx: &mut Context) {
-        self.is_busy = false;
+        self.is_action_running = false;
         if outcome == TaskOutcome::Succeeded
             && let Action::Replace(lost) = action
         {

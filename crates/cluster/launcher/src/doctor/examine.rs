@@ -53,6 +53,7 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
     let mut checkpoint = None;
     // Only x86-64 can checkpoint unmodified executables.
     if cfg!(target_arch = "x86_64") {
+        // Keep the checkpoint only if this host can resume from it.
         let restored = test_jobs::checkpoint().and_then(|it| test_jobs::resume(&it).map(|()| it));
         checks.push(Check::of("checkpoint and restore", &restored));
         // The launcher later has other hosts resume from this checkpoint.

@@ -104,7 +104,8 @@ fn wait(
     Ok(ended_at)
 }
 
-/// Sends `request` to all reachable hosts, and waits for their answers.
+/// Sends `request` to all reachable hosts, and waits for their answers. Returns, for each host,
+/// when it answered or was given up.
 fn ask(
     remote: &mut Connections,
     request: &Request,
@@ -151,7 +152,7 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     });
     // The names and ports of the hosts that have answered.
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
-    let own_round_trips = round_trips(&endpoints)?;
+    let round_trips_from_here = round_trips(&endpoints)?;
 
     // Have each host examine itself, and its connections to those ports.
     let asked_at = SystemTime::now();
@@ -180,7 +181,12 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
             check_cpu(&findings.cpu, cpus[start_cpu_index], &cpus),
             check_clock(findings.times, [asked_at, received_at]),
         ]);
-        checks.extend(check_connections(host, findings, &peers, &own_round_trips));
+        checks.extend(check_connections(
+            host,
+            findings,
+            &peers,
+            &round_trips_from_here,
+        ));
         let host = host.name.clone();
         HostReport { host, checks }
     };

@@ -177,8 +177,8 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     workspace.run("restore --from ../backup --dir ../heap", 0)?;
     // The program created `ready` before its checkpoint, but in another workspace.
     File::create(workspace.path("ready"))?;
-    // This lets the program finish. It fails if it finds `resumed` at its start, so a success
-    // proves that it did not start over.
+    // This lets the program finish. A program that started over would fail on finding `resumed`,
+    // so a success proves that it has resumed.
     File::create(workspace.path("resumed"))?;
     workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
 }

@@ -79,7 +79,7 @@ fn with_job<T>(
     let mut remote = Connections::new(hosts, Some(dir), ANSWER_TIMEOUT / 2)?;
     remote.connect()?;
     let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
-    // This process may not stop the job, so this only disconnects.
+    // `remote.may_stop_job` is false, so this only disconnects.
     remote.shut_down(FinalBackup::None, |_, _| {});
     result
 }
@@ -285,8 +285,9 @@ impl Resize<'_> {
 
         // `choose_addresses` returns the best address that this machine reaches, if there is one.
         // It only prefers those that `via` reaches too, so check that here.
-        let count = 1;
-        match choose_addresses(&endpoints, &reached_from_here, &[&reached_from_via], count)[..] {
+        let server_count = 1;
+        let from_hosts = [reached_from_via.as_slice()];
+        match choose_addresses(&endpoints, &reached_from_here, &from_hosts, server_count)[..] {
             [(_, ip)] if reached_from_via[0].contains(&ip) => Ok(SocketAddr::new(ip, port)),
             _ => bail!(
                 Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \

@@ -16,7 +16,7 @@ pub(crate) enum Availability {
 
 /// Returns the index of the host on which each station should run. That is its entry in `homes` if
 /// that host is usable, or else the usable host with the fewest stations. Later hosts win ties,
-/// because the first ones also run the page servers.
+/// because the first ones also run the page servers. If no host is usable, returns `homes`.
 pub(crate) fn place(homes: &[usize], hosts: &[Availability]) -> Vec<usize> {
     let mut load = count_per_host(homes, hosts.len());
     let mut placed = homes.to_vec();

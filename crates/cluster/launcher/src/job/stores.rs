@@ -107,7 +107,7 @@ impl Job {
         // If the job lacks a voter, this moves the new server to `self.servers`. A former voter of
         // `host` does not count as a voter here.
         let leaving_host = None;
-        self.promote_store(leaving_host, |other| other == host);
+        self.promote_store(leaving_host, |candidate| candidate == host);
 
         // Remove that former voter. Its address distinguishes it from the new server.
         let is_former = |it: &Server| it.host == host && it.address != address.to_string();
@@ -116,11 +116,11 @@ impl Job {
 
     /// Keeps the number of Raft voters at `voter_count`, not counting the voter on the host
     /// `leaving`. If one is missing, turns the store-only page server of an active host that
-    /// satisfies `is_spare` into a voter. Does nothing if there is no such server.
+    /// satisfies `is_eligible_host` into a voter. Does nothing if there is no such server.
     pub(crate) fn promote_store(
         &mut self,
         leaving: Option<usize>,
-        is_spare: impl Fn(usize) -> bool,
+        is_eligible_host: impl Fn(usize) -> bool,
     ) {
         let is_active = |it: &Server| self.states[it.host] == HostState::Active;
         // A voter's entry is outdated if its host has since been given a new store-only server.
@@ -130,7 +130,7 @@ impl Job {
         if remaining_voters >= self.voter_count {
             return;
         }
-        let can_be_promoted = |it: &Server| is_active(it) && is_spare(it.host);
+        let can_be_promoted = |it: &Server| is_active(it) && is_eligible_host(it.host);
         let Some(spare) = self.stores.iter().position(can_be_promoted) else {
             return;
         };

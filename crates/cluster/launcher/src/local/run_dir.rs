@@ -3,6 +3,7 @@
 //! A *page server* stores the job's heap. A run has either one *standalone* server, number 0, which
 //! uses the data directory itself, or several *replicated* ones, which are numbered from 1 and each
 //! have a subdirectory. The *peers* are the replicated servers that the previous run has recorded.
+//! The field `heap` is the path of the data directory.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -180,7 +181,8 @@ impl RunDir {
         Ok(())
     }
 
-    /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout).
+    /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout)
+    /// in the next run. Does nothing for a temporary directory or a standalone server.
     pub(super) fn record_layout(&self) -> Result<()> {
         if !self.is_persistent {
             return Ok(());

@@ -298,8 +298,8 @@ impl Block {
     pub(super) fn accept(&mut self, sender: NodeId, supply: &Supply) {
         let mask = supply.pages.mask;
         // `supply.contents` may omit pages of `mask` that this cache already has.
-        let new_here = supply.contents.pages.mask & !self.valid;
-        self.stage(new_here, &supply.contents);
+        let newly_valid = supply.contents.pages.mask & !self.valid;
+        self.stage(newly_valid, &supply.contents);
         self.valid |= mask;
         // Pages can arrive unrequested. Mark those too, so that later faults do not prefetch them
         // as pages that this cache has never had.

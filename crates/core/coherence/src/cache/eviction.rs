@@ -79,7 +79,7 @@ impl Cache {
         for (node, acceptable) in nodes_with_copies.chain(fallback) {
             let for_node = block.owned & acceptable & !moved;
             if for_node != 0 {
-                self.queue.push(eviction(node, pages(for_node)));
+                self.queue.push(eviction_request(node, pages(for_node)));
                 moved |= for_node;
             }
         }
@@ -88,7 +88,7 @@ impl Cache {
 
     /// Starts to move the owned ones among `pages` to `node`.
     pub fn give_away(&mut self, pages: Pages, node: NodeId) {
-        self.queue.push(eviction(node, pages));
+        self.queue.push(eviction_request(node, pages));
     }
 
     /// Returns whether no request waits at this cache.
@@ -99,7 +99,7 @@ impl Cache {
 
     /// Invalidates the copies of `pages` that `holder` wants to drop.
     pub(super) fn on_evict(&mut self, holder: NodeId, pages: Pages) {
-        self.invalidate_copies(eviction(self.id, pages), |it| it == holder);
+        self.invalidate_copies(eviction_request(self.id, pages), |it| it == holder);
     }
 
     /// Returns the size of the pages that memory lacks, in bytes.
@@ -117,7 +117,7 @@ impl Cache {
 
 /// Returns a write request that this cache makes up on behalf of `requester`. Serving it moves the
 /// ownership of `pages` to `requester`, and thereby frees their memory here.
-fn eviction(requester: NodeId, pages: Pages) -> Request {
+fn eviction_request(requester: NodeId, pages: Pages) -> Request {
     Request {
         requester,
         pages,

@@ -231,7 +231,8 @@ impl Cache {
         }
     }
 
-    /// Sets or clears the contended mark of the page of `fault`.
+    /// Marks the page of `fault` as contended if the node has only just lost it, and otherwise
+    /// clears that mark. Contended pages are normally not prefetched.
     fn update_contention(&mut self, fault: Fault, now: Micros) {
         // The time since a loss is measured on the thrashing detector's clock `useful`, which runs
         // only while the threads compute. Report the fault first, to bring that clock up to date.
@@ -255,8 +256,9 @@ impl Cache {
     /// node wastes much time on *refaults*: faults on pages that it has just fetched and lost.
     fn update_thrashing(&mut self, page: Pages) {
         let block = self.blocks.of(page);
-        // Each mask is empty again when its counter advances. `phase` counts only OpenMP barriers,
-        // and `barriers` also probable ones of other kinds, such as spin loops.
+        // `get` returns only the pages that were inserted since the given counter last advanced.
+        // `phase` counts only OpenMP barriers, and `barriers` also probable ones of other kinds,
+        // such as spin loops.
         let fetched = block.faulted_in_phase.get(self.phase);
         let lost = block.lost_since_barrier.get(self.barriers);
         let is_refault = fetched & lost & page.mask != 0;
@@ -311,8 +313,7 @@ impl Cache {
             return;
         }
 
-        // Send one request per block. The first is for the block of the fault, so only that one
-        // includes the optional pages.
+        // Send one request per block.
         let wanted = self.predict_wanted_pages(fault, group, access);
         for (index, pages) in wanted.into_iter().enumerate() {
             let in_mapping = Pages::within(pages.block, mapping).mask;
@@ -320,7 +321,8 @@ impl Cache {
             // The faulting page is never excluded. This mask is empty for other blocks.
             let faulting_page = pages.overlap(page);
             let required = faulting_page | (pages.mask & prefetchable);
-            let optional_in_block = if index == 0 {
+            let is_faulting_block = index == 0;
+            let optional_in_block = if is_faulting_block {
                 optional & prefetchable & !required
             } else {
                 NO_OPTIONAL_PAGES
@@ -412,7 +414,7 @@ impl Cache {
         block.requested |= pages.mask;
         block.ever_requested |= pages.mask | optional;
 
-        let age = self.age_of_new_request();
+        let age = self.timestamp_for_request();
         // Queue the part for pages that this cache owns, and send the rest towards their owners.
         self.route_request(Request {
             requester: self.id,
@@ -426,7 +428,7 @@ impl Cache {
 
     /// Returns the Lamport timestamp (`age`) for a new request, which is lower for an older one. A
     /// node in a time slice defers the requests that are younger than that slice.
-    fn age_of_new_request(&mut self) -> u64 {
+    fn timestamp_for_request(&mut self) -> u64 {
         if self.id == MEMORY {
             // The original process needs pages for system calls, which must never be deferred.
             Request::OLDEST_AGE

@@ -361,8 +361,8 @@ impl Cache {
         let block = self.blocks.of(supply.pages);
         let gained = supply.pages.mask & !block.valid;
 
-        // `requested` omits the requests that were made in advance for a phase. A lost page that
-        // returns without that mark therefore counts as pushed.
+        // A lost page is *pushed* if it returns without a fault, through a request made in advance
+        // for a phase. Such requests are not recorded in `requested`.
         let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
         self.gained_pages += i64::from(gained.count_ones());
         self.pushed_pages += u64::from(pushed.count_ones());

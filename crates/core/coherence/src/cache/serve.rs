@@ -228,10 +228,12 @@ impl Cache {
     ) -> Result<u64, F::Error> {
         // Another cache gets neither reserved pages, nor those that this node still needs.
         let is_own = request.requester == self.id;
-        let mut allowed = request;
-        if !is_own {
-            allowed.pages.mask &= !(*reserved | self.retained(request, now));
-        }
+        let withheld = if is_own {
+            0
+        } else {
+            *reserved | self.retained(request, now)
+        };
+        let allowed = request.with(request.pages.mask & !withheld);
 
         let ready = if request.claim == Claim::Read {
             // No new copies are made of a page while its existing ones are being invalidated.

@@ -79,6 +79,7 @@ impl Snapshot {
                 block,
                 mask: ALL_PAGES,
             };
+            // No change is imminent. This only copies the block's unsaved pages to the buffer.
             self.save_before_change(blocks.of(whole_block), frames, whole_block)?;
         }
         let next = self.buffer.pop_front();

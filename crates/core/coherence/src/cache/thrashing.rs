@@ -91,7 +91,8 @@ impl Thrashing {
     }
 
     /// Splits the time that has `elapsed` since the last observation into time *wasted* on page
-    /// transfers and *useful* time, which is free of transfers. Some time counts as neither.
+    /// transfers and *useful* time, which is free of transfers. Some time counts as neither. Time
+    /// spent running also uses up the `remaining_switch_cost`.
     fn split_elapsed(&mut self, elapsed: Micros) -> Clock {
         let mut spent = Clock::default();
         match self.node_state {

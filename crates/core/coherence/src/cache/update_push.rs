@@ -270,9 +270,10 @@ impl History {
         })
     }
 
-    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases (barriers)
-    /// after another node takes it at `position` in the program. Pages with the same three values
-    /// share a *rule*, which is created in the current `phase` if necessary.
+    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases after
+    /// another node takes it at `position` in the program. Pages with the same access, distance and
+    /// position share a rule, which is created in the current `phase` if necessary. A `distance` of
+    /// zero only removes the page from its rule.
     fn move_to_rule(
         &mut self,
         page: u64,

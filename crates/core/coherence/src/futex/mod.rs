@@ -171,9 +171,10 @@ pub struct Futexes {
     combining: Option<Combining>,
     /// Number of the node's threads that have passed the latest barrier.
     local_threads_at_last_barrier: usize,
-    /// Numbers of calls so far, for the tickets and for fairness.
-    waits: u64,
-    wakes: u64,
+    /// The sequence number of this node's latest wait.
+    last_ticket: u64,
+    /// Number of `FUTEX_WAKE` calls so far, for fairness.
+    wake_calls: u64,
     commands: VecDeque<FutexCommand>,
 }
 
@@ -203,11 +204,11 @@ impl Futexes {
 
     /// Adds a new wait of `thread` to this node's queue.
     fn add_waiter(&mut self, thread: ThreadId, Futex { address, bitset }: Futex) -> Waiter {
-        self.waits += 1;
+        self.last_ticket += 1;
         let waiter = Waiter {
             thread,
             node: self.id,
-            ticket: self.waits,
+            ticket: self.last_ticket,
             address,
             bitset,
         };
@@ -240,11 +241,11 @@ impl Futexes {
     /// `thread` waits until the futex's *manager*, the node that queues the waiters of all nodes,
     /// has woken the rest.
     pub fn wake(&mut self, thread: ThreadId, futex: Futex, count: usize) {
-        self.wakes += 1;
+        self.wake_calls += 1;
 
         // Every `FAIRNESS_PERIOD`th call selects no local waiter, and so leaves the choice to the
         // manager. Otherwise, the waiters on other nodes could starve.
-        let prefers_local = !self.wakes.is_multiple_of(FAIRNESS_PERIOD);
+        let prefers_local = !self.wake_calls.is_multiple_of(FAIRNESS_PERIOD);
         let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
         let resumed = self.local_waiters.take(futex.address, count, is_selected);
 
@@ -391,9 +392,9 @@ impl Futexes {
 
     /// Handles a futex message from node `sender`, which may be this node itself.
     ///
-    /// `Woken` and `Done` come from a futex's *manager*, the node that queues the waiters of all
-    /// nodes. The others are requests to this node as a manager. It notifies the nodes of the
-    /// waiters whose waits the request has ended, and then confirms the request.
+    /// `Woken` and `Done` come from a futex's manager. The other messages are requests to this node
+    /// as a manager. For those, this node reports the waits that the request has ended to the
+    /// waiters' nodes, and then confirms the request to `sender`.
     pub fn receive(&mut self, sender: NodeId, message: FutexMessage) {
         let ended = match message {
             FutexMessage::Woken(ended) => return self.on_woken(&ended),

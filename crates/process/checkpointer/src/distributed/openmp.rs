@@ -126,11 +126,11 @@ impl Team {
         self.get(RELEASED)
     }
 
-    /// Returns the node on which the team's primary thread should start: `wanted` if it is between
-    /// two parallel regions, where it may follow its data, and otherwise the home node.
+    /// Returns the node on which the team's primary thread should start: `wanted` if the thread is
+    /// in serial code, where it may follow its data, and otherwise the home node.
     ///
-    /// In the first case, also stores in the team's `SERIAL` word whether the thread is away from
-    /// home. The preloaded library then has it moved back before it next synchronizes.
+    /// In serial code, also stores in the team's `SERIAL` word whether the thread is away from
+    /// home. If so, the preloaded library has the thread moved home before it next synchronizes.
     pub(super) fn place_primary(&mut self, wanted: NodeId) -> NodeId {
         let is_in_parallel_region = self.get(SERIAL) == 0;
         if is_in_parallel_region {

@@ -125,8 +125,8 @@ impl Remote<'_> {
 
         // The number of bytes of pages that may be sent. It is zero while a connection is
         // congested.
-        let granted = send_budget(self.mesh.connections());
-        let deadline = self.node.advance(granted)?;
+        let budget = send_budget(self.mesh.connections());
+        let deadline = self.node.advance(budget)?;
         while let Some(message) = self.node.poll() {
             match message {
                 // A remote node uploads its pages for a checkpoint itself.
@@ -143,7 +143,7 @@ impl Remote<'_> {
         self.node.resume_released()?;
 
         // If the flush has ended a congestion, the node can supply more pages immediately.
-        let has_larger_budget = send_budget(self.mesh.connections()) > granted;
+        let has_larger_budget = send_budget(self.mesh.connections()) > budget;
         Ok(if has_larger_budget {
             Some(IMMEDIATELY)
         } else {

@@ -89,7 +89,8 @@ impl<'a> Paths<'a> {
         resolver.entry(&path)
     }
 
-    /// Looks up `argument`. A null path names the descriptor `argument.directory` itself.
+    /// Returns the file that the path `argument` names, or its directory entry if there is no such
+    /// file. A null path names the descriptor `argument.directory` itself.
     fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
         let path = match argument.address {
             0 => None,
@@ -254,6 +255,8 @@ impl Request {
 
     /// Looks up the files that this request names, and returns the operation for the undo log.
     /// Returns `None` if the call changes no file, or is bound to fail.
+    ///
+    /// Paths are read from the memory of `tracee`, unless `copies` already has them.
     pub(crate) fn resolve(
         &self,
         tracee: Tracee,
@@ -331,8 +334,8 @@ fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
     Ok(has_effect.then_some(Operation::Resize(file, size)))
 }
 
-/// Returns an `O_PATH` descriptor and the status of the file of the descriptor `number` of
-/// `tracee`. Returns `None` if that descriptor is closed or not open for writing.
+/// Reopens the file that `tracee` has open as descriptor `number`, with `O_PATH`, and returns it
+/// with its status. Returns `None` if the tracee's descriptor is closed or not open for writing.
 pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, Stat)> {
     let link = format!("/proc/{}/fd/{number}", tracee.tid);
     // The kernel sets the link's write permission exactly if the descriptor is open for writing.

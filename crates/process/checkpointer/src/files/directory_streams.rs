@@ -131,8 +131,8 @@ impl Listing {
     fn open(directory: &File, slot: u64, recorder: Arc<Recorder>) -> io::Result<Self> {
         // Reopen the directory, so that reading it does not move the program's offset.
         let reopened = File::open(procfs::path_of(directory));
-        // If the directory has become unreadable, only the program's descriptor can read it. Its
-        // offset is about to be overwritten, so all entries must be read now instead of on demand.
+        // If the directory has become unreadable, only the program's descriptor can read it. That
+        // descriptor's offset will soon hold a position in the listing, so read all entries now.
         let must_read_all = reopened.is_err();
         let mut stream = Dir::new(reopened.or_else(|_| directory.try_clone())?)?;
         stream.rewind();

@@ -37,7 +37,8 @@ impl LockFiles {
     ///
     /// A lock file is a directory or an empty file that the job has locked with `flock` to guard
     /// other files. Once it is released, other processes may use those files. If the job has
-    /// changed files, the recorder then requests a checkpoint, so that no rollback undoes that.
+    /// changed files, the recorder then requests a checkpoint, so that no rollback undoes changes
+    /// that those processes may have seen.
     pub(crate) fn poll(&mut self, processes: &[Pid], recorder: &Recorder) {
         // If the job has locked none, skip the scan of `/proc`.
         if self.locked_at.is_empty() {

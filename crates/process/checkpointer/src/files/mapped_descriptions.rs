@@ -62,8 +62,8 @@ impl MappedDescriptions {
     /// sets `may_be_shared` if the job gains a Unix socket through which it could pass a mapped
     /// file to an outside process (`SCM_RIGHTS`).
     ///
-    /// A `connect` gives the job such a socket only if it succeeds. In that case this returns
-    /// `true`, and the caller awaits the result and sets the flag on success.
+    /// A `connect` gives the job such a socket only if it succeeds. This returns `true` for a
+    /// `connect` that could do so: the caller must await its result, and set the flag on success.
     pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
         // A socket address starts with its two-byte family. `AF_UNIX` is 1, and a path follows it.
         let is_unix = |address| matches!(tracee.read::<[u8; 2]>(address), Ok([1, 0]));

@@ -230,27 +230,27 @@ impl<'a> Resolver<'a> {
     /// Looks up `path` as the traced thread would. Returns an `O_PATH` descriptor of the file or,
     /// if only the last component is missing, the directory entry that `O_CREAT` would create.
     ///
-    /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
+    /// A relative `path` starts at `base` or, if that is `None`, at the system call's own
     /// directory.
     fn resolve_from(
         &mut self,
-        start: Option<File>,
+        base: Option<File>,
         path: &Path,
         final_link: FinalLink,
     ) -> io::Result<Resolved> {
         let (parent, name) = split(path);
         // A path that ends with `.`, `..` or a slash can only name an existing directory.
         if !is_entry_name(name) || has_trailing_slash(path) {
-            return self.open_existing(start, path).map(Resolved::Existing);
+            return self.open_existing(base, path).map(Resolved::Existing);
         }
 
         // Open the parent. Only `open_directory` uses the cache, whose relative paths all start at
         // the system call's own directory.
-        let directory = if start.is_none() && self.cache.is_some() {
+        let directory = if base.is_none() && self.cache.is_some() {
             let (directory, _stat) = self.open_directory(parent)?;
             directory
         } else {
-            Arc::new(self.open_existing(start, parent)?)
+            Arc::new(self.open_existing(base, parent)?)
         };
 
         // The kernel must not follow a link, because it would use our root and our `/proc/self`.
@@ -280,12 +280,12 @@ impl<'a> Resolver<'a> {
     /// Returns an `O_PATH` descriptor of the existing file at `path`, as the traced thread sees it:
     /// all symbolic links are followed, and `..` stays within the thread's root directory.
     ///
-    /// A relative `path` starts at `start` or, if that is `None`, at the system call's own
+    /// A relative `path` starts at `base` or, if that is `None`, at the system call's own
     /// directory.
-    fn open_existing(&mut self, start: Option<File>, path: &Path) -> io::Result<File> {
-        let (directory, path) = match (path.strip_prefix("/"), start) {
+    fn open_existing(&mut self, base: Option<File>, path: &Path) -> io::Result<File> {
+        let (directory, path) = match (path.strip_prefix("/"), base) {
             (Ok(below_root), _) => (self.open_root()?, below_root),
-            (Err(_relative), Some(start)) => (start, path),
+            (Err(_relative), Some(base)) => (base, path),
             (Err(_relative), None) => (self.open_start()?, path),
         };
 

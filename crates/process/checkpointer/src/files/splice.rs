@@ -122,8 +122,9 @@ impl Splice {
     /// tracer can then make the call without blocking, and the undo log knows its length in
     /// advance.
     ///
-    /// Returns whether the call is ready, would wait for an empty pipe, or moves nothing. An error
-    /// is passed to the program as the result of its call.
+    /// Returns whether the call is ready, would wait for an empty pipe, or requests no bytes. At
+    /// the end of the source, the call is ready with a length of zero. An error is passed to the
+    /// program as the result of its call.
     fn limit_to_available(&mut self) -> io::Result<Readiness> {
         if self.length == 0 {
             return Ok(Readiness::HasNoEffect);
@@ -175,7 +176,7 @@ impl Splice {
             file: self.target.file.try_clone()?,
             length: self.length,
             // The undo log calls this to fetch the bytes to be written. Here they are not in the
-            // program's memory, so it always fails.
+            // program's memory, so the closure always fails.
             read: Box::new(|_, _| Err(io::ErrorKind::Unsupported.into())),
             offset: self.target.offset,
             flags: 0,

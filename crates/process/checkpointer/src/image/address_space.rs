@@ -160,9 +160,9 @@ impl<'a> MemoryRestorer<'a> {
         let mappings = self.image.mappings();
         let segments = mappings.filter_map(|mapping| mapping.segment().zip(mapping.object()));
         // The map removes duplicates, so that a segment with several mappings is loaded once.
-        for (id, object) in BTreeMap::from_iter(segments) {
+        for (segment_id, object) in BTreeMap::from_iter(segments) {
             // Attach the segment to the restorer's own process, which fills it directly.
-            let mut segment = Attachment::new(id).context(ACTION)?;
+            let mut segment = Attachment::new(segment_id).context(ACTION)?;
             // These are the checkpoint addresses of the segment's pages.
             let addresses = &self.index.objects[object];
             let pages = self.index.pages.within(addresses.clone()).collect();
@@ -308,7 +308,8 @@ impl<'a> MemoryRestorer<'a> {
         Ok(())
     }
 
-    /// Opens the file behind `mapping`. Anonymous memory and System V segments have none.
+    /// Opens the file behind `mapping`: a memfd for code or shared memory, or else the mapped file
+    /// itself. Anonymous memory and System V segments have none.
     fn open_backing(
         &mut self,
         mapping: &'a Mapping,
@@ -374,7 +375,8 @@ impl<'a> MemoryRestorer<'a> {
             Some(file) => file,
             None => self.create_object(id, process)?,
         };
-        if pending.remaining_mappings > 1 {
+        let is_needed_again = pending.remaining_mappings > 1;
+        if is_needed_again {
             let rest = PendingObject {
                 remaining_mappings: pending.remaining_mappings - 1,
                 file: Some(Arc::clone(&file)),

@@ -127,12 +127,13 @@ impl KernelState {
 
         // The descriptors of all processes come before any mappings, because a process may map a
         // deleted file or a memfd that only another process has open.
-        let mut tables = tree.for_each(|process| Descriptors::capture(process, collector))?;
+        let mut descriptor_tables =
+            tree.for_each(|process| Descriptors::capture(process, collector))?;
         // Sockets belong to the whole job, so any process will do for them.
         let any_pid = *tree.ids().first().ok_or(Error::Gone)?;
         collector.add_sockets(&mut tree.target(any_pid))?;
         let processes = tree.for_each(|process| {
-            let descriptors = tables.remove(&process.pid).ok_or(Error::Gone)?;
+            let descriptors = descriptor_tables.remove(&process.pid).ok_or(Error::Gone)?;
             ProcessImage::capture(process, descriptors, &collector.unnamed)
         })?;
 

@@ -29,7 +29,8 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// Takes a `socket` whose peer is descriptor 0 of `process`, and moves the peer to `number`.
+    /// Creates a channel from `socket`, whose peer is descriptor 0 of `process`. Moves the peer to
+    /// the unused descriptor `number`, so that restoring the program's descriptors leaves it open.
     pub(super) fn new(
         process: &mut Target<'_>,
         socket: Arc<UnixDatagram>,

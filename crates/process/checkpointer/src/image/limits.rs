@@ -46,7 +46,7 @@ impl ProcessImage {
     }
 
     /// Fails if the process already uses more than a hard limit of this host. Otherwise, returns a
-    /// warning for each limit that will be lower than before.
+    /// warning for each saved soft limit that exceeds this host's hard limit.
     pub(super) fn check_limits(&self) -> Result<Vec<String>> {
         // This checks the numbers of descriptors and mappings.
         check(self.descriptors.required_limit(), self.mappings.len())?;
@@ -57,10 +57,10 @@ impl ProcessImage {
             return unsupported(text);
         }
         let mut warnings = Vec::new();
-        for (resource, name, option) in NAMES {
+        for (resource, name, ulimit_option) in NAMES {
             if host[resource as usize].hard < self.limits[resource as usize].soft {
                 warnings.push(format!(
-                    "this host lowers the program's limit on {name}; see 'ulimit -H{option}'"
+                    "this host lowers the program's limit on {name}; see 'ulimit -H{ulimit_option}'"
                 ));
             }
         }
@@ -89,19 +89,19 @@ impl Image {
         // Compute the stack limit for both layouts. With randomization, the largest limit of any
         // process suffices, because the kernel adds room for the random offset of a stack.
         let stack_limits = self.processes.iter().map(|it| it.limits[STACK].soft);
-        let randomized_limit = stack_limits.fold(initial[STACK].soft, u64::max);
-        let fixed_limit = self.stack_limit_for_fixed_layout(randomized_limit);
+        let limit_if_randomized = stack_limits.fold(initial[STACK].soft, u64::max);
+        let limit_if_fixed = self.stack_limit_for_fixed_layout(limit_if_randomized);
 
         // Prefer a fixed layout, so that the work that the program repeats after each restore gets
         // the same pointers from `mmap`. Some sandboxes forbid turning randomization off.
         let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
-        let has_fixed_layout = fixed_limit <= hard_limit && sys::can_fix_layout();
+        let has_fixed_layout = limit_if_fixed <= hard_limit && sys::can_fix_layout();
         // The caller caps each limit at this host's hard limit when it starts the process.
         let mut limits = vec![UNLIMITED; initial.len()];
         limits[STACK].soft = if has_fixed_layout {
-            fixed_limit
+            limit_if_fixed
         } else {
-            randomized_limit
+            limit_if_randomized
         };
         Ok(RestoreLimits {
             limits,

@@ -189,6 +189,7 @@ impl MappingFlags {
                     entries.push(std::mem::take(&mut entry));
                 }
                 (name, _) if name.ends_with(':') => {}
+                // This is the first line of an entry.
                 _ => entry.range = procfs::Vma::parse(line.as_bytes()).map_or(0..0, |it| it.range),
             }
         }

@@ -282,12 +282,12 @@ impl ProcessImage {
 
         // Pass the file to the process, which sets it with `prctl(PR_SET_MM)` and then closes it.
         let mut batch = Batch::default();
-        let number = channel.pass(process, &mut batch, file.as_fd())?;
+        let passed_fd = channel.pass(process, &mut batch, file.as_fd())?;
         let call = self
             .resources
             .memory_layout
-            .set_executable(&mut batch, number);
-        batch.try_call(libc::SYS_close, &[number]);
+            .set_executable(&mut batch, passed_fd);
+        batch.try_call(libc::SYS_close, &[passed_fd]);
         process.run(&mut batch)?;
         // The call fails without namespaces, for example. The tracer then corrects the program's
         // accesses to the link instead.

@@ -135,6 +135,7 @@ impl Value {
                 Setting::Speculation(kind) => {
                     (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
                 }
+                // This query writes its value to an address, instead of returning it.
                 Setting::Option(prctl) if prctl.is_stored => {
                     (SYS_prctl, [prctl.get as u64, number_at, 0])
                 }

@@ -43,7 +43,8 @@ pub(super) fn pending_signals(tid: Pid, queue: Queue) -> Result<Vec<SignalInfo>>
     Ok(signals)
 }
 
-/// Returns a saved signal as it must be queued again.
+/// Prepares a saved signal for being queued again: translates its sender's process id, if it has
+/// one, to the restored id. Also records the sender as a process of the job.
 pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
     let sender = if has_sender(info) {
         restored_id(info.sender)

@@ -78,8 +78,8 @@ pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
         return;
     }
 
-    let is_named = |object: &Object| key_or_id == if is_key { object.key } else { object.id };
-    let has_object = |objects: Vec<Object>| objects.iter().any(is_named);
+    let is_requested = |object: &Object| key_or_id == if is_key { object.key } else { object.id };
+    let has_object = |objects: Vec<Object>| objects.iter().any(is_requested);
     // `list_outside` lists the host's objects, or returns `None` if the job shares its namespace.
     let exists_on_host = list_outside(class).is_some_and(has_object);
     let exists_in_job = || list(class).is_ok_and(has_object);

@@ -196,8 +196,8 @@ impl Terminals {
 /// `ioctl(2)` on it with the request `code`. Job control requests work only from within the
 /// terminal's session.
 ///
-/// The argument points to the new id of the process group `saved_group`, which is 0 for a request
-/// that needs none.
+/// The request's argument points to the new id of the process group `saved_group`. Pass 0 if the
+/// request takes no argument.
 fn inject_ioctl(
     events: &mut Events,
     saved_pid: Pid,

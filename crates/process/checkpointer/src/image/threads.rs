@@ -51,10 +51,8 @@ impl Threads {
         for Thread { tid, .. } in &self.0[1..] {
             // Ask for the id that the program knows, and record the id that the new thread gets.
             let wanted = ids.visible(*tid);
-            on_restored(
-                *tid,
-                fork_with_id(process.events, process.pid, flags, wanted)?,
-            );
+            let new_tid = fork_with_id(process.events, process.pid, flags, wanted)?;
+            on_restored(*tid, new_tid);
         }
         Ok(())
     }

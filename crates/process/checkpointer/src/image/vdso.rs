@@ -65,8 +65,8 @@ impl Vdso {
     /// - If both have the same code and there is room, the kernel's vDSO is moved over the copy.
     /// - Otherwise, the copy's functions are patched to jump to `new`.
     ///
-    /// `kernel_code` is the range in which vDSO code runs, where a checkpoint must not pause a
-    /// thread. It is the range of `new` on entry, so only the first two ways update it.
+    /// `process.state.kernel_code` is the range in which vDSO code runs, where a checkpoint must
+    /// not pause a thread. It is the range of `new` on entry, so only the first two ways update it.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let main = Tracee::main(process.pid);
         let maps = procfs::maps(process.pid)?;
@@ -128,8 +128,8 @@ impl Vdso {
         self.redirect(tracee, &replacement)
     }
 
-    /// Makes the functions in the restored copy of this vDSO call those of `new`. A function that
-    /// `new` lacks makes a system call instead.
+    /// Patches the functions of this vDSO in `tracee` to jump to those of `new`. `getrandom`, and
+    /// any function that `new` lacks, makes a system call instead.
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         const ACTION: &str = "redirect the vDSO";
         for (slot_from_end, (call, offset)) in (1..).zip(&self.offsets) {

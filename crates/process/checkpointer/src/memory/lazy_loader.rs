@@ -154,7 +154,7 @@ pub struct Loader {
     /// The part of `stored` that has been requested.
     requested: RangeSet,
     /// Number of requested bytes that have not arrived.
-    outstanding: u64,
+    bytes_in_flight: u64,
     /// Where background requests continue. It follows the program's accesses.
     cursor: u64,
     pub(crate) progress: Arc<Progress>,
@@ -192,7 +192,7 @@ impl Loader {
             mappings,
             stored,
             requested: RangeSet::default(),
-            outstanding: 0,
+            bytes_in_flight: 0,
             cursor: 0,
             progress: Arc::new(Progress {
                 state: Mutex::new(state),
@@ -240,12 +240,12 @@ impl Loader {
 
             // Prefetch other pages, but keep few bytes in flight, because the next fault queues
             // behind them.
-            while self.outstanding < WINDOW_BYTES
+            while self.bytes_in_flight < WINDOW_BYTES
                 && let Some(address) = self.next_unrequested()
             {
                 self.request(source, address..address + PAGE_BYTES)?;
             }
-            if self.outstanding == 0 {
+            if self.bytes_in_flight == 0 {
                 // Nothing is in flight, and nothing was left to request.
                 break;
             }
@@ -253,7 +253,7 @@ impl Loader {
             // Wait for pages, but return early for a new fault or system call.
             let wake = [self.userfault.as_fd(), self.progress.wake.as_fd()];
             for (range, bytes) in source.receive(&wake)? {
-                self.outstanding = still_outstanding(self.outstanding, &range);
+                self.bytes_in_flight = still_outstanding(self.bytes_in_flight, &range);
                 self.install(range, &bytes).context(ACTION)?;
             }
         }
@@ -297,7 +297,7 @@ impl Loader {
         let blocks = first_block..range.end.next_multiple_of(BLOCK_BYTES);
         let stored: RangeSet = self.stored.within(blocks.clone()).collect();
         for range in stored.difference(&self.requested).iter() {
-            self.outstanding += range.end - range.start;
+            self.bytes_in_flight += range.end - range.start;
             source.request(range)?;
         }
 

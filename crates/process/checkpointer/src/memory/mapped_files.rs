@@ -128,8 +128,8 @@ impl MappedFiles {
         }
 
         // Write protection misses the writes of system calls and of outside processes, so exclude
-        // the files that may have had any. The survey remains useful for the others, so the
-        // returned flag is ignored.
+        // the files that may have had any. The survey remains useful for the other files, so ignore
+        // the result, which is whether none was excluded.
         self.exclude_otherwise_written(tree);
 
         // `begin` has write-protected only the mappings of the large files that the survey covers.

@@ -73,7 +73,7 @@ impl Pool {
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
-                // The pool accepts a page if it has an equal one, or its address is not in use.
+                // A candidate is accepted if it equals the pool's page, or its address is unused.
                 let (accepted, newly_changed) = self.offer(member, &candidates, &in_use);
                 member.pooled = member.pooled.union(&accepted);
                 in_use = in_use.union(&accepted);

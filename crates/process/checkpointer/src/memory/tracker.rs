@@ -55,7 +55,7 @@ pub struct Tracker {
     mapped_files: Option<MappedFiles>,
     clean: RangeSet,
     /// Whether the job was running during the last scan.
-    job: JobState,
+    job_state: JobState,
 }
 
 /// Chooses the base of a new process or pool: `former` if that is free, or else the lowest free
@@ -89,7 +89,7 @@ impl Tracker {
             inventory: tree.files.inventory.clone(),
             mapped_files: None,
             clean: RangeSet::default(),
-            job: JobState::Paused,
+            job_state: JobState::Paused,
         }
     }
 
@@ -269,7 +269,7 @@ impl Tracker {
     /// checkpoint consists of, and the dirty ones among them: those that must be copied because
     /// they have no up-to-date stored copy.
     pub fn scan(&mut self) -> Result<(PageIndex, RangeSet)> {
-        self.job = JobState::Paused;
+        self.job_state = JobState::Paused;
         let index = self.collect_changes()?;
         // An inconsistent index would only be noticed at a restore, so check it now.
         index.assert_consistent();
@@ -282,7 +282,7 @@ impl Tracker {
 
     /// Scans the running job. Returns the pages that are not clean, and are worth copying now.
     pub fn scan_running(&mut self) -> Result<RangeSet> {
-        self.job = JobState::Running;
+        self.job_state = JobState::Running;
         let index = self.collect_changes()?;
         let dirty = index.pages.difference(&self.clean);
         Ok(dirty.difference(&self.pause_only()))
@@ -299,7 +299,7 @@ impl Tracker {
         let mut changed = RangeSet::default();
         // Collect each process's writes. This also updates `space.needed`, its pages to store.
         for (&base, space) in &mut self.spaces {
-            let written = space.scan(self.job).context(SCAN)?;
+            let written = space.scan(self.job_state).context(SCAN)?;
             extend_shifted(&mut changed, &written, base);
         }
 
@@ -345,7 +345,7 @@ impl Tracker {
                 .spaces
                 .values_mut()
                 .filter(|space| space.family == pool.family);
-            let updated = pool.update(&mut Vec::from_iter(members), self.job);
+            let updated = pool.update(&mut Vec::from_iter(members), self.job_state);
             let (in_use, changed_in_pool) = updated.context(SCAN)?;
             extend_shifted(&mut pool_pages, &in_use, base);
             extend_shifted(changed, &changed_in_pool, base);
@@ -446,7 +446,7 @@ impl Tracker {
                 Some(count) => Ok(count),
                 // All processes have modified the page since the scan. That is normal while they
                 // run, but impossible while they are paused.
-                None if self.job == JobState::Running => Ok(0),
+                None if self.job_state == JobState::Running => Ok(0),
                 None => Err(io::Error::other("a shared page has changed in the pause")),
             };
         }
@@ -480,7 +480,8 @@ impl Tracker {
         self.spaces.iter().filter_map(move |(&base, space)| {
             let pages = RangeSet::from_iter(relative_to(pages, base)).intersection(&space.forkable);
             // Forking a page is about `COPY_COST` times as fast as copying it.
-            (pages.len() >= bytes_min.max(space.needed.len() / COPY_COST)).then_some((base, pages))
+            let break_even_bytes = space.needed.len() / COPY_COST;
+            (pages.len() >= bytes_min.max(break_even_bytes)).then_some((base, pages))
         })
     }
 

@@ -277,6 +277,7 @@ impl Space {
 
     /// Returns the pages of this process whose contents may have changed since the last scan, and
     /// restarts write tracking. Also updates `self.needed`, the pages that a checkpoint must have.
+    /// Does nothing for a running process without a userfaultfd.
     pub(super) fn scan(&mut self, job: JobState) -> io::Result<RangeSet> {
         // Soft-dirty bits cannot be read and cleared atomically, so without a userfaultfd the
         // changes are left for the scan in the next pause.
@@ -378,7 +379,7 @@ impl Space {
             Contents::None => Ok(()),
             // The flags of a running process can change, so leave them to the scan in the pause.
             Contents::Modified if job == JobState::Running => Ok(()),
-            Contents::Modified => self.scan_pagemap_entries(range, visit),
+            Contents::Modified => self.peek_private(range, visit),
             // Without soft-dirty bits, the caller counts the whole mapping as written.
             Contents::All if !self.uses_soft_dirty => Ok(()),
             Contents::All => self.read_pagemap(range, |page, flags| {
@@ -485,7 +486,7 @@ impl Space {
         for table in range.start / TABLE_BYTES..range.end.div_ceil(TABLE_BYTES) {
             let start = range.start.max(table * TABLE_BYTES);
             let mut exists = false;
-            self.scan_pagemap_entries(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
+            self.peek_private(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
             if !exists {
                 visit(start..range.end.min((table + 1) * TABLE_BYTES));
             }
@@ -495,7 +496,7 @@ impl Space {
 
     /// Calls `visit` for each private page in `range`, with whether its soft-dirty bit or its other
     /// flags show that it may have been written. Unlike `scan_private`, this protects no page.
-    fn scan_pagemap_entries(
+    fn peek_private(
         &self,
         range: &Range<u64>,
         mut visit: impl FnMut(Range<u64>, PageState),

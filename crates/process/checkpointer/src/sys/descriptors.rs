@@ -70,7 +70,8 @@ pub(crate) fn set_owner(file: impl AsFd, (owner, signal): (FileOwner, c_int)) ->
 }
 
 /// Returns whether two descriptors share an open file description. The signal for signal-driven I/O
-/// belongs to the description, so this changes it briefly through one, and reads it from the other.
+/// belongs to the description, so this briefly changes that signal through `one`, and checks
+/// whether `other` shows the change.
 pub(crate) fn share_signal([one, other]: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
     let fcntl = |file: BorrowedFd<'_>, command, value: c_int| {
         // SAFETY: both commands take at most an integer.

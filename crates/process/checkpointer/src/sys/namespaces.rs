@@ -306,8 +306,8 @@ pub(crate) fn mount_terminals() -> io::Result<()> {
 /// Waits for this process's only child, the first process of a PID namespace, and ends in the same
 /// way, so that our parent sees the child's fate.
 ///
-/// An exit code is passed on. If the child was killed, this process dies of SIGKILL. It also does
-/// for the code `EXIT_KILLED`, which the child uses because it cannot send SIGKILL to itself.
+/// An exit code is passed on. This process instead dies of SIGKILL if the child was killed, or has
+/// exited with `EXIT_KILLED`. The child uses that code because it cannot send SIGKILL to itself.
 fn exit_like_child() -> ! {
     if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
         && let Some(code) = status.exit_status()
@@ -337,7 +337,7 @@ pub(super) fn set_signal_mask(mask: u64) -> io::Result<()> {
 /// Starts a thread that has no capabilities and sleeps forever, and returns its id.
 ///
 /// The traced program opens this process's descriptors through that thread's `/proc/TID/fd`. The
-/// kernel denies such access to a thread that has more capabilities than the program.
+/// kernel denies that access if the thread has more capabilities than the program.
 fn start_unprivileged_thread() -> io::Result<Pid> {
     let (sender, started) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || {

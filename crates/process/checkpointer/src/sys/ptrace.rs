@@ -328,9 +328,9 @@ static HAS_INHERITED_FILTER: LazyLock<bool> = LazyLock::new(|| {
 /// overwrite the result that the tracer has set. So the thread makes a harmless call instead, and
 /// gets the intended registers back at that call's exit.
 ///
-/// Returns `true` in that case. The stop at the exit is not collected, because the caller may be
-/// about to wait for it. Returns `false` without any effect if thread `tid` is not at the entry of
-/// a skipped call.
+/// Returns `true` once thread `tid` has stopped at that exit. The stop is not collected, because
+/// the caller may be about to wait for it. Returns `false` without any effect if the thread is not
+/// at the entry of a skipped call.
 fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
     let intended = registers(tid)?;
     let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
@@ -415,7 +415,7 @@ enum SyscallStop {
 }
 
 /// Emulates `PTRACE_GET_SYSCALL_INFO` for an old kernel, from the registers of the stopped thread
-/// `tid`. Those do not show whether it is at the call's entry or exit, so `stop` does.
+/// `tid`. `stop` specifies the call's entry or exit, which the registers do not reveal.
 fn syscall_from_registers(tid: Pid, stop: SyscallStop) -> io::Result<Syscall> {
     let registers = registers(tid)?;
     let call_end = registers.instruction_pointer();

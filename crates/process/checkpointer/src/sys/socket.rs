@@ -11,7 +11,8 @@ use super::{adopt, check};
 /// The level and the name of a socket option.
 pub(crate) type OptionId = (c_int, c_int);
 
-/// Reads the socket option `id`, a level and a name, as raw bytes. `length` is its maximum size.
+/// Reads the socket option `id`, a level and a name, as raw bytes. `length` is its maximum size,
+/// which the kernel replaces with the actual one.
 pub(crate) fn option(socket: impl AsFd, id: OptionId, mut length: u32) -> io::Result<Vec<u8>> {
     // `SO_GET_FILTER` counts its length in BPF instructions, and every other option in bytes.
     let unit_bytes = match id {

@@ -62,6 +62,9 @@ impl Allocations {
     /// stack. `result` is the call's return value.
     pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
         let range = self.allocated_range(call, result);
+        if call.number == SYS_brk {
+            self.program_break = Some(result);
+        }
         if range.is_empty() {
             return;
         }
@@ -93,12 +96,12 @@ impl Allocations {
     }
 
     /// Returns the addresses that an `mmap`, `mremap` or `brk` with `result` has allocated. For
-    /// `brk`, also remembers the new end of the heap, at which the next range starts.
-    fn allocated_range(&mut self, call: &Syscall, result: u64) -> Range<u64> {
+    /// `brk`, they start at `program_break`, the end of the heap before the call.
+    fn allocated_range(&self, call: &Syscall, result: u64) -> Range<u64> {
         match (call.number, call.arguments) {
             // The first `brk` only reveals the end of the heap, so its range is empty.
             (SYS_brk, _) => {
-                let previous_break = self.program_break.replace(result).unwrap_or(result);
+                let previous_break = self.program_break.unwrap_or(result);
                 previous_break..result
             }
             (SYS_mremap, [_, _, new_length, ..]) => result..result + new_length,

@@ -143,8 +143,7 @@ impl ProcessTree {
         call: Syscall,
     ) -> Result<Outcome> {
         // A rollback may have left a directory on disk that did not exist at the checkpoint. For a
-        // path in it, the verdict is to return `ENOENT`. Other stale paths are repaired, or
-        // cause an error.
+        // path in it, the verdict is `ENOENT`. Other stale paths are repaired, or cause an error.
         let path_verdict = files::check_paths(&self.files, tracee, &call)?;
         // The start time in `/proc/PID/stat` would reveal a restore. If the call opens such a file,
         // mark the thread, so that the tracer learns the descriptor and can correct later reads.
@@ -152,7 +151,7 @@ impl ProcessTree {
             .before_open(self.tasks.get(tracee.tid), &call);
 
         // If `treat` lets the thread run the call to its end, `Events::complete_syscall` sets
-        // `completed_result`. Clear it, so that the result of an earlier call is not taken for it.
+        // `completed_result`. Clear any value that an earlier call has left there.
         self.events.completed_result = None;
         let outcome = match path_verdict {
             Outcome::Proceed => self.treat(host, tracee, call)?,
@@ -473,7 +472,7 @@ impl ProcessTree {
                 let observed = &mut self.processes.get(tracee.pid).observed;
                 observed.on_return(&mut self.tasks, tracee, call, result as u64);
             }
-            // Remove termination signals from outside the job from the returned set.
+            // In the returned set, hide the termination signals that came from outside the job.
             Observed::InspectSignals if call.number == SYS_rt_sigpending => {
                 after_sigpending(tracee, call)?;
             }

@@ -38,7 +38,7 @@ impl ProcessTree {
     /// `T::default()` if the job has none.
     ///
     /// An error while the threads are distributed kills their process, which cannot continue
-    /// without the nodes, and usually the whole job. After the latter, every call fails with
+    /// without the nodes. Usually the whole job is killed too, and every later call then fails with
     /// `Error::Gone`.
     pub(crate) fn with_home<T: Default>(
         &mut self,

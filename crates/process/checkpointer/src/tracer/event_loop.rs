@@ -26,8 +26,8 @@ impl ProcessTree {
         let mut handled_events = 0;
         let mut last_event_at = Instant::now();
         while !self.has_ended() {
-            // The home has its own event loop. It is due while threads run on other hosts, and when
-            // it is time to try to move them there.
+            // The home's own event loop takes over while threads run on other hosts, and when an
+            // attempt to move them there is due.
             if self.home.as_ref().is_some_and(|home| home.is_due(self)) {
                 let is_woken_or_ended = self.run_home(host, wake)?;
                 if is_woken_or_ended {
@@ -57,7 +57,8 @@ impl ProcessTree {
 
                     // Check `wake` now and then, so that many events cannot starve the caller.
                     let must_check_wake = handled_events % EVENTS_PER_POLL == 0;
-                    if must_check_wake && self.wait(wake, Some(Duration::ZERO))? {
+                    let is_woken = must_check_wake && self.wait(wake, Some(Duration::ZERO))?;
+                    if is_woken {
                         break;
                     }
                 }

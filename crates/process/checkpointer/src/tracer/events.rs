@@ -76,9 +76,9 @@ impl Events {
             return Ok(None);
         };
 
-        // Checkpoints and signal handlers must find a thread in the program's own code. That check
-        // costs a ptrace request for the thread's address. At a seccomp stop or an emulated call,
-        // the caller reads that address anyway, so it makes the check itself.
+        // Checkpoints and signal handlers must find a thread in the program's own code. Checking
+        // for the handler costs a ptrace request for the instruction pointer. At a seccomp stop or
+        // an emulated call, the caller reads that pointer anyway, and so makes the check itself.
         let is_checked_by_caller =
             stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
         if is_checked_by_caller {
@@ -205,8 +205,8 @@ impl Events {
         }
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
-        // The event loop will not see the stop at this return. Leave the result for
-        // `check_and_treat`, which converts the results of a restored job in its place.
+        // The event loop will not see the stop at this return, where it would convert a restored
+        // job's ids and times. Leave the result for `check_and_treat`, which converts them instead.
         self.completed_result = Some(result);
         Ok(result)
     }

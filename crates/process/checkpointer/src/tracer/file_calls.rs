@@ -50,8 +50,8 @@ impl ProcessTree {
         // which it assumes only for a single thread.
         let is_alone = self.tasks.by_id.len() == 1;
         // The undo log acts in a thread's place only if both have the same rights, and caches that
-        // comparison here. `/proc` does not show which threads are in a sandbox, so preset it to
-        // `false` for all once any is.
+        // comparison here. `/proc` does not show which threads are in a sandbox, so once the job
+        // has a sandbox, assume different rights for every thread.
         let same_rights = if self.file_calls.has_sandboxes {
             Arc::new(OnceLock::from(false))
         } else {
@@ -345,8 +345,8 @@ impl ProcessTree {
         // Relaying reads the source on the tracer's main thread, which deadlocks if the job itself
         // serves that file through FUSE. Such a job has changed its mounts, which sets `obstacle`
         // (a note of any state that cannot be restored).
-        let may_serve_source = self.tasks.get(tracee.tid).obstacle.is_some();
-        if may_serve_source {
+        let may_deadlock = self.tasks.get(tracee.tid).obstacle.is_some();
+        if may_deadlock {
             // This error makes the program fall back to `read` and `write`.
             return Ok(Outcome::Return(-i64::from(EINVAL)));
         }

@@ -37,8 +37,8 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Adds a call that must succeed, and returns its index. `action` is phrased to follow
-    /// "cannot".
+    /// Adds a call that must succeed, and returns its index. If the call fails, running the batch
+    /// fails with the message "cannot {action}".
     pub(crate) fn call(
         &mut self,
         action: &'static str,

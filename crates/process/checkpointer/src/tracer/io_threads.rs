@@ -3,6 +3,8 @@
 //!
 //! The calling thread stays *parked* at its stop meanwhile. Only the tracer may resume it.
 //! The *work* for a call ends with an `Outcome`, which determines how that thread continues.
+//! A call's `Stage` advances from `AtEntry` through `Executing` to `AtExit` if the work needs the
+//! call's result. It becomes `Dead` if the parked thread dies.
 //! Messages such as "T1" name the invariants that the `task` module lists.
 //!
 //! ```text
@@ -249,8 +251,8 @@ fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
 
 impl ProcessTree {
     /// Hands the file I/O (`work`) for the system call `number` of `tracee` to an I/O thread, and
-    /// returns `Proceed`. The calling thread stays stopped (*parked*) until `handle_replies`
-    /// applies the real outcome.
+    /// returns `Proceed`. That is only a placeholder: `tracee` stays stopped (*parked*) until
+    /// `handle_replies` applies the real outcome.
     ///
     /// If no I/O thread can be used, runs `work` immediately and returns its outcome, or returns
     /// `Retry` while other calls are in progress.

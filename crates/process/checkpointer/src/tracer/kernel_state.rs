@@ -185,14 +185,14 @@ impl Observed {
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
-        let is_fully_noted = self.note_without_result(call);
+        let is_fully_noted = self.try_note_at_entry(call);
         !is_fully_noted
     }
 
-    /// Notes the state that `call` may change, or returns `false` if that depends on its result.
-    /// Most notes only make checkpoints read the current state from the kernel, so they are
-    /// harmless if the call fails.
-    fn note_without_result(&mut self, call: &Syscall) -> bool {
+    /// Notes the state that `call` may change, and returns `true`. Returns `false`, and notes
+    /// nothing, if the call's result is needed. Most notes only make checkpoints read the current
+    /// state from the kernel, so they are harmless if the call fails.
+    fn try_note_at_entry(&mut self, call: &Syscall) -> bool {
         // A setting is, for example, the scheduling policy.
         if let Some(setting) = Setting::changed_by(call) {
             self.settings.insert(setting);
@@ -361,12 +361,13 @@ impl Observed {
 /// Returns whether an observed `call` asks the kernel to kill its process later, when the parent
 /// exits or the CPU time is up. The seccomp filter selects the limit calls only for `RLIMIT_CPU`.
 fn requests_kill(call: &Syscall) -> bool {
-    let [first, second, third, ..] = call.arguments;
-    match call.number {
-        SYS_prctl => first as c_int == PR_SET_PDEATHSIG && second as c_int == SIGKILL,
-        SYS_setrlimit => true,
+    match (call.number, call.arguments) {
+        (SYS_prctl, [option, signal, ..]) => {
+            option as c_int == PR_SET_PDEATHSIG && signal as c_int == SIGKILL
+        }
+        (SYS_setrlimit, _) => true,
         // Without a new limit, the call is only a query.
-        SYS_prlimit64 => third != 0,
+        (SYS_prlimit64, [_, _, new_limit, ..]) => new_limit != 0,
         _ => false,
     }
 }

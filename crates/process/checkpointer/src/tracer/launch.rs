@@ -160,8 +160,8 @@ impl ProcessTree {
         drop(start_pipe);
 
         // Create the tracer's state, which is needed to wait for the child's `execve`.
-        let mut tree = Self::before_execution(pid, namespaces, launch, files, skeleton)?;
-        tree.wait_for_execution(&launch.path)?;
+        let mut tree = Self::initial_state(pid, namespaces, launch, files, skeleton)?;
+        tree.wait_for_execve(&launch.path)?;
         // Use this first stop to find out whether the kernel can describe system calls.
         ptrace::probe_syscall_info(pid);
 
@@ -181,7 +181,7 @@ impl ProcessTree {
 
     /// Returns the tracer's initial state for a job whose first process, `pid`, has yet to execute
     /// the program. No thread or process is registered in it.
-    fn before_execution(
+    fn initial_state(
         pid: Pid,
         namespaces: Namespaces,
         launch: &Launch,
@@ -218,7 +218,7 @@ impl ProcessTree {
 
     /// Waits until the job's first process has completed its `execve`, and leaves it stopped there.
     /// `path` names the executable in the error message.
-    fn wait_for_execution(&mut self, path: &Path) -> Result<()> {
+    fn wait_for_execve(&mut self, path: &Path) -> Result<()> {
         loop {
             match self.events.next()? {
                 Some((_, Stop::Executed)) => return Ok(()),

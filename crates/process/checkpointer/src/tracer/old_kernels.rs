@@ -166,7 +166,7 @@ fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> R
 
 /// Receives one datagram from the non-blocking `socket`, and returns the descriptor that it
 /// carries. Any local process can send to the socket, so the result is `None` unless the kernel's
-/// credentials show that process `sender` has sent the datagram.
+/// credentials show that process `sender` has sent the datagram. Fails if the queue is empty.
 fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);

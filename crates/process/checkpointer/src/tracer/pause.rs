@@ -303,7 +303,7 @@ impl ProcessTree {
     /// checkpoint, or has a thread that does not stop in time.
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
         // The child of a `vfork` keeps its parent from stopping, and counts as an obstacle after
-        // this time. Checking equally often notices that soon.
+        // this time. Check at the same interval, to notice that obstacle promptly.
         let check_interval = VFORK_TIMEOUT;
         self.tasks.interrupt_running(&mut self.processes)?;
         let started_at = Instant::now();
@@ -314,7 +314,7 @@ impl ProcessTree {
                 ignore_gone(self.on_event_while_stopping(host, tid, stop))?;
             } else if self.events.is_mailbox_busy() {
                 // A thread can post a change to a directory in shared memory (the mailbox), without
-                // a stop. One is still being recorded, and no event announces the end, so poll.
+                // a stop. No event announces that the change has been recorded, so poll.
                 self.wait_for_event(super::SPIN);
             } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.is_idle() {
                 // No thread can be missing, because a thread reports the threads that it has
@@ -394,7 +394,8 @@ impl ProcessTree {
         self.handle_and_interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
     }
 
-    /// Handles `stop` as usual, and interrupts the thread when it has run for `run_time`.
+    /// Handles a `stop` at which thread `tid` cannot be paused, which normally resumes the thread.
+    /// Then sleeps for `run_time`, and interrupts the thread to try again.
     fn handle_and_interrupt_after(
         &mut self,
         host: &mut dyn Host,

@@ -122,8 +122,8 @@ impl Process {
         self.expects_kill |= inherited.expects_kill;
         self.observed.add_inherited(&inherited.observed);
 
-        // An `execve` has replaced the remaining state, which is then correct already. `execve`
-        // sets `family` to the process's own `space`, while a fork inherits it.
+        // If the process has called `execve` meanwhile, the remaining state is correct already.
+        // `execve` sets `family` to the process's own `space`, while a fork inherits `family`.
         let has_executed = self.executable.family == self.space;
         if has_executed {
             return;

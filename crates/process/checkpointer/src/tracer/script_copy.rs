@@ -63,7 +63,7 @@ impl Script {
             word.starts_with('-') && !word.starts_with("--") && word.contains(['c', 's'])
         };
         let arguments = arguments.iter().copied();
-        let mut paths: Vec<_> = match name {
+        let candidates: Vec<_> = match name {
             "R" => Vec::from_iter(arguments.filter_map(|it| it.strip_prefix("--file="))),
             // The script is the first argument other than `-w`. If that is an option such as `-e`,
             // it is removed below, so that nothing is copied.
@@ -73,8 +73,8 @@ impl Script {
             }
             _ => return None,
         };
-        paths.retain(|it| !it.starts_with('-'));
-        let paths = Vec::from_iter(paths.into_iter().map(PathBuf::from));
+        let operands = candidates.into_iter().filter(|it| !it.starts_with('-'));
+        let paths = Vec::from_iter(operands.map(PathBuf::from));
         (!paths.is_empty()).then_some(Self::Expected { paths, calls: 0 })
     }
 }
@@ -89,7 +89,8 @@ impl Task {
             return Ok(());
         };
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
-        // Compute the next state. `None` ends the following.
+        // The state advances from `Expected` to `Opening` to `None`. It skips to `None` if there
+        // can be no copy, or if the script is not opened within `CALLS_MAX` calls.
         self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {

@@ -120,7 +120,7 @@ impl Filter {
         // filter for a call that is allowed unconditionally, and a test of the instruction pointer
         // would defeat that optimization.
         let may_stop_or_fail = !code.is_empty();
-        if may_stop_or_fail && let Some(exempt) = self.exempt_code(policy) {
+        if may_stop_or_fail && let Some(exempt) = self.exempt_addresses(policy) {
             let clauses = clauses_for_caller_in(exempt).into_iter();
             let exemption = clauses.flat_map(|clause| compile_clause(&clause, Action::Allow));
             code = exemption.chain(code).collect();
@@ -132,7 +132,7 @@ impl Filter {
     /// Returns the address range of the tracer's injected code (the stub, or the fast path's
     /// handler) from which a call with `policy` passes the seccomp filter without a stop. Returns
     /// `None` if no code is exempt.
-    fn exempt_code(&self, policy: &Policy) -> Option<Range<u64>> {
+    fn exempt_addresses(&self, policy: &Policy) -> Option<Range<u64>> {
         match policy.exemption? {
             // The stub is at the start of the `RESERVED` addresses, and `END` is the offset of its
             // end. Include that, because the filter sees the address after a `syscall` instruction.

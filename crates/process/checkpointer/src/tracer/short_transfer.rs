@@ -32,7 +32,7 @@ impl Transfer {
     /// Makes a thread that is stopped in signal delivery continue its transfer, if it has one.
     pub(super) fn set_up_continuation(tracee: Tracee) -> Result<Option<Self>> {
         let original = ptrace::registers(tracee.tid).context(ACTION)?;
-        let Some(next) = next_call(tracee, original) else {
+        let Some(next) = continuation_registers(tracee, original) else {
             return Ok(None);
         };
         ptrace::set_registers(tracee.tid, next).context(ACTION)?;
@@ -84,7 +84,7 @@ fn is_interruption(result: i64) -> bool {
 ///
 /// Returns `None` unless `registers` show a call that has just returned a partial count, and that
 /// would have kept blocking without the stop.
-fn next_call(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
+fn continuation_registers(tracee: Tracee, mut registers: Registers) -> Option<Registers> {
     // The thread must have moved some bytes, and still be right after its `syscall` instruction.
     if registers.result() <= 0 || !registers.is_at_syscall_return() {
         return None;
@@ -118,8 +118,9 @@ fn remaining_part(
     registers: &Registers,
     done: u64,
 ) -> Option<(c_long, c_int, Buffer)> {
-    let in_buffer = |address, length| first_remaining([Buffer { address, length }], done);
-    let in_iovecs = |address, count| first_remaining(tracee.read_buffers(address, count), done);
+    let in_buffer = |address, length| rest_of_current_buffer([Buffer { address, length }], done);
+    let in_iovecs =
+        |address, count| rest_of_current_buffer(tracee.read_buffers(address, count), done);
     let in_message = |header: u64| {
         let iovecs_field = header + offset_of!(msghdr, msg_iov) as u64;
         let [address, count]: [u64; 2] = tracee.read(iovecs_field).ok()?;
@@ -142,7 +143,10 @@ fn remaining_part(
 
 /// Skips the first `done` bytes of `buffers`, and returns the rest of the buffer in which that
 /// position lies. Returns `None` if `done` covers all buffers.
-fn first_remaining(buffers: impl IntoIterator<Item = Buffer>, mut done: u64) -> Option<Buffer> {
+fn rest_of_current_buffer(
+    buffers: impl IntoIterator<Item = Buffer>,
+    mut done: u64,
+) -> Option<Buffer> {
     for Buffer { address, length } in buffers {
         if done < length {
             return Some(Buffer {

@@ -24,10 +24,10 @@ impl ProcessTree {
         self.events.drain_output(host, &self.tasks)?;
 
         // A thread stays parked at the return of a call that an I/O thread is still recording.
-        // `unpark` later passes the stop directly to `on_syscall_stop`, so `follow_script` would
-        // miss it. That function follows an interpreter's calls until it has opened its script.
         let stays_parked = self.io_threads.on_event(tid, stop);
         if stays_parked {
+            // `follow_script` must see each call of an interpreter that has yet to open its script.
+            // Call it now, because `unpark` later passes this stop directly to `on_syscall_stop`.
             return self.tasks.get(tid).follow_script(host, &self.files);
         }
         if let Stop::Exited(_) | Stop::Killed(_) = stop {
@@ -77,8 +77,8 @@ impl ProcessTree {
         if let Stop::Interrupted | Stop::Suspended = stop {
             // Either stop answers a `PTRACE_INTERRUPT`.
             task.has_pending_interrupt = false;
-            // The first stop of a new thread is also one of these. Translate the id that `clone`
-            // has stored in its memory before it runs. This does nothing for other threads.
+            // A new thread's first stop is also one of these. Before that thread runs, translate
+            // the id that `clone` has stored in memory. This does nothing for other threads.
             translation::correct_new_thread(task.id)?;
         }
 
@@ -114,17 +114,16 @@ impl ProcessTree {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;
         // Forget the timeout of an interrupted blocking call once that call is over.
-        self.tasks
-            .get(tid)
-            .timed_wait
-            .take_if(|wait| wait.is_over(&call));
+        let timed_wait = &mut self.tasks.get(tid).timed_wait;
+        timed_wait.take_if(|wait| wait.is_over(&call));
+
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
         } else if let Some(loading) = &self.tasks.loading
             && !loading.admit(&call)
         {
             // `admit` waits for the pages that a common call touches. It has returned `false`
-            // because it does not know those of this call.
+            // because it cannot determine which pages this call touches.
             self.tasks.hold(tid, 0);
             return Ok(());
         }
@@ -154,7 +153,7 @@ impl ProcessTree {
             transfer.end(tracee, Some(result))?;
         }
 
-        self.prepare_restart_and_interrupt(tracee, result)?;
+        self.prepare_restart_and_renew_interrupt(tracee, result)?;
 
         // Correct a read of `/proc/PID/stat`, whose times would reveal a restore.
         self.start_times
@@ -170,7 +169,7 @@ impl ProcessTree {
 
     /// At the exit of a system call with `result`, prepares the call's restart if it was
     /// interrupted, and renews any interrupt that the tracer is waiting for.
-    fn prepare_restart_and_interrupt(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+    fn prepare_restart_and_renew_interrupt(&mut self, tracee: Tracee, result: i64) -> Result<()> {
         let task = self.tasks.get(tracee.tid);
         // The kernel will continue this call as `restart_syscall`, which a checkpoint cannot save.
         // Remember the original call.

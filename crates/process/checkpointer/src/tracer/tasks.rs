@@ -222,8 +222,8 @@ impl Tasks {
         // Of the caller's state, only an obstacle to checkpoints survives, such as a seccomp
         // filter.
         let obstacle = self.get(caller).obstacle.take();
-        // Remove all threads of the process. Test the caller's id too: if `get` has only just
-        // registered it, `/proc` no longer shows its process.
+        // Remove all threads of the process. Test the caller's id too: `/proc` no longer has it,
+        // so if `get` has only just registered the caller, the record has the wrong process id.
         self.by_id
             .retain(|tid, task| task.id.pid != pid && *tid != caller);
         let task = Task {

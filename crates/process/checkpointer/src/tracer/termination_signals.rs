@@ -71,7 +71,7 @@ impl StopSignals {
     }
 
     /// Removes the *stop signals* (SIGTERM, SIGINT and SIGHUP) from the mask of the signalfd
-    /// `number`, which `call` has just created or changed.
+    /// `descriptor`, which `call` has just created or changed.
     ///
     /// The program must not see those signals if they come from outside the job, but its reads of a
     /// signalfd are not traced. `before_send` restores the requested mask when the job sends one
@@ -80,7 +80,7 @@ impl StopSignals {
         &mut self,
         tracee: Tracee,
         call: &Syscall,
-        number: i32,
+        descriptor: i32,
     ) -> Result<()> {
         // Without `pidfd_getfd`, the tracer could not restore the mask while the process runs.
         if !*HAS_PIDFD_GETFD {
@@ -89,7 +89,8 @@ impl StopSignals {
         let mask_address = call.arguments[1];
         let requested_mask: u64 = tracee.read(mask_address).context(ACTION)?;
         let status = procfs::status(tracee.tid)?;
-        self.signalfds.insert((tracee.pid, number), requested_mask);
+        self.signalfds
+            .insert((tracee.pid, descriptor), requested_mask);
 
         // A stop signal that is pending already, for the process or the thread, stays in the mask.
         // The job may have sent it, and `before_send` will not run for it again.
@@ -98,7 +99,7 @@ impl StopSignals {
         let accepted = requested_mask & !hidden;
         // A failure is harmless: another thread may have closed the descriptor.
         let _ = tracee
-            .descriptor(number)
+            .descriptor(descriptor)
             .and_then(|it| set_signalfd_mask(&it, accepted));
         Ok(())
     }
@@ -144,6 +145,7 @@ impl StopSignals {
         self.blocked = if !is_pending {
             BlockedSignal::Absent
         } else if self.blocked == BlockedSignal::Examined {
+            // The sender has been read already, so do not interrupt the program again.
             BlockedSignal::Examined
         } else {
             // The sender can be read only from a stopped thread. This fails if the program has
@@ -182,8 +184,8 @@ pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Proc
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
     let buffer = if process.has_injected_code() {
-        // The tracer has mapped a data area along with its code. That ends with `INFO_SLOTS`
-        // buffers, counted from the end, of which the thread id selects one.
+        // The data area that the tracer has mapped along with its code ends with `INFO_SLOTS`
+        // buffers. The thread id selects one of them, counting from the end.
         let slot = tracee.tid as u64 % INFO_SLOTS;
         let end_of_mapped_data = OVERFLOW.start;
         end_of_mapped_data - (slot + 1) * INFO_BYTES

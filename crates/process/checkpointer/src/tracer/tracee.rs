@@ -110,6 +110,7 @@ impl Tracee {
         if sys::write_memory(self.tid, address, bytes).is_ok_and(|it| it == bytes.len()) {
             return Ok(());
         }
+        // Fall back to `/proc/PID/mem`, which ignores page protections.
         self.open_memory()?.write_all_at(bytes, address)
     }
 

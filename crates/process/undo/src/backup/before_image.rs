@@ -125,9 +125,9 @@ impl BeforeImage {
     /// Returns the unsaved bytes to save before `range` is overwritten. Each save costs a sync, so
     /// `range` is widened to aligned blocks, in the hope that later writes hit them.
     ///
-    /// A block is used once the earlier saves near it have cost as much as copying it whole, as
-    /// in the ski rental problem. The blocks of a sequential overwrite therefore double in size,
-    /// while scattered writes copy little.
+    /// The block size is the largest for which the earlier saves nearby have cost as much as
+    /// copying one block, as in the ski rental problem. The blocks of a sequential overwrite
+    /// therefore double in size, while scattered writes copy little.
     pub(crate) fn ranges_to_save(&self, range: Range<u64>) -> RangeSet {
         if self.unsaved(range.clone()).is_empty() {
             return RangeSet::default();

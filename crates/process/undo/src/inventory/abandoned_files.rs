@@ -85,7 +85,7 @@ impl Catalog {
     fn log_upcoming_ctime_changes(&mut self, context: &Context<'_>, scan: &Scan) -> Result<()> {
         let mut files = Vec::new();
         for (file, Entry { status, .. }) in &self.entries {
-            // `changed` is the ctime. Logging a file clears it, so this file is logged already.
+            // `changed` is the ctime, which is cleared when a file is logged. Do not log it twice.
             if status.changed.is_none() {
                 continue;
             }

@@ -61,6 +61,7 @@ impl Changes {
         });
     }
 
+    /// Queues the rename of `from` to `to`, so that the next checkpoint lists the new name.
     pub(crate) fn on_renamed(
         &mut self,
         scratch_space: &ScratchSpace,
@@ -204,9 +205,9 @@ impl Files {
     }
 
     /// Returns the kind of database transaction that the program has open through `descriptor`, an
-    /// entry of `/proc/PID/fd`. An `fcntl(2)` lock on a file with data counts as a transaction. It
-    /// is shared if other processes use the file too, and could thus invalidate a checkpoint taken
-    /// now.
+    /// entry of `/proc/PID/fd`. An `fcntl(2)` lock on a file with data counts as a transaction. The
+    /// transaction is shared if other processes use the file too, because their writes could
+    /// invalidate a checkpoint taken now.
     fn transaction_of(&self, descriptor: &fs::DirEntry) -> Option<Transaction> {
         let kind_if_shared = match held_lock(descriptor) {
             RangeLock::None => return None,
@@ -459,7 +460,8 @@ impl Catalog {
         });
     }
 
-    /// Adds or updates the entry of a `file` that the program has used in `role`.
+    /// Adds or updates the entry of a `file` that the program has used in `role`. The entry keeps
+    /// the highest role so far, stops counting as staged, and will have its metadata read again.
     fn note_change(&mut self, file: Location, role: Role) {
         let entry = self.entries.entry(file).or_default();
         if role == Role::Created {

@@ -102,7 +102,7 @@ impl Checksums {
         size: u64,
         budget: &mut u64,
     ) -> io::Result<()> {
-        let missing = self.select_missing_blocks(size);
+        let missing = self.prune_and_list_missing_blocks(size);
         // A large file gets one checksum even without budget, so that its replacement is noticed.
         let needs_sample = size > BLOCK_BYTES && self.blocks.is_empty();
         if missing.is_empty() || (*budget == 0 && !needs_sample) {
@@ -125,7 +125,7 @@ impl Checksums {
 
     /// Returns the indices of the blocks that still need a checksum in a file of `size` bytes. In a
     /// huge file, only every `stride`-th block gets one, and the other checksums are dropped.
-    fn select_missing_blocks(&mut self, size: u64) -> Vec<u64> {
+    fn prune_and_list_missing_blocks(&mut self, size: u64) -> Vec<u64> {
         let block_count = size.div_ceil(BLOCK_BYTES);
         let stride = block_count.div_ceil(BLOCKS_MAX).next_power_of_two();
         self.blocks.retain(|index, _| index % stride == 0);

@@ -227,9 +227,10 @@ impl Entry {
         let then = std::mem::replace(&mut self.status, now);
         // If the file on standard output or error has grown, assume that the job's caller has
         // appended to it, which leaves the earlier bytes valid.
-        let has_new_lines = self.output.is_some() && now.size > then.size;
+        let has_output_grown = self.output.is_some() && now.size > then.size;
         // The modification time has changed although the program has not touched the file.
-        let has_foreign_write = !self.is_touched && now.modified != then.modified && !has_new_lines;
+        let has_foreign_write =
+            !self.is_touched && now.modified != then.modified && !has_output_grown;
         if now.id != then.id {
             self.checksums = Checksums::default();
             self.stored = None;
@@ -435,7 +436,8 @@ impl Inventory {
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
             let is_up_to_date = if entry.is_touched {
-                // The program has changed the file, so read its metadata again.
+                // The program has changed the file, so read its metadata again. This returns
+                // `false` if the file is gone or no longer needed.
                 entry.refresh(&self.root, &self.catalog.scratch_space, file)
             } else {
                 Status::at(&self.root.resolve(file)) == Some(entry.status)

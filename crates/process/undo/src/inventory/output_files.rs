@@ -60,20 +60,20 @@ impl Recovery {
     }
 
     /// Writes what the job had printed at the checkpoint back to the files on standard output and
-    /// standard error that `check_outputs` has found truncated. `source` fetches the checkpoint's
-    /// pages.
-    pub(crate) fn refill_outputs(&self, root: &Root, source: &mut LoadPages<'_>) -> Result<()> {
+    /// standard error that `check_outputs` has found truncated. `load_pages` fetches the
+    /// checkpoint's pages.
+    pub(crate) fn refill_outputs(&self, root: &Root, load_pages: &mut LoadPages<'_>) -> Result<()> {
         for file in &self.truncated {
             let entry = &self.catalog.entries[file];
-            let mut former = vec![0; entry.status.size as usize];
-            entry.load(source, |offset, bytes| {
-                former[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+            let mut printed = vec![0; entry.status.size as usize];
+            entry.load(load_pages, |offset, bytes| {
+                printed[offset as usize..][..bytes.len()].copy_from_slice(bytes);
             })?;
             if let Some(output) = entry
                 .output
                 .and_then(|stream| root.outputs[stream].as_ref())
             {
-                refill(output, &former).context(format_args!("refill {}", root.describe(file)))?;
+                refill(output, &printed).context(format_args!("refill {}", root.describe(file)))?;
             }
         }
         Ok(())

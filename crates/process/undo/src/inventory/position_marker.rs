@@ -154,7 +154,8 @@ impl Marker {
     }
 
     /// Makes the undo log durable after the job's files have been synced. If the job has a marker,
-    /// also writes the log's end position to it, however recent the last write was, and syncs it.
+    /// also writes the log's end position to the marker, however recent its last write was, and
+    /// syncs the marker.
     pub(crate) fn complete(&self, root: &Root, journal: &Journal) -> Result<()> {
         let position = journal.sync()?;
         if self.exists() {

@@ -149,8 +149,8 @@ impl Catalog {
     }
 
     /// Creates the checkpoint's scratch directories that this host lacks, and returns them. They
-    /// have mode 0700 until the caller has filled them. Also logs that the job uses the scratch
-    /// directories again that it has once abandoned.
+    /// have mode 0700 until the caller has filled them. Also logs that previously abandoned
+    /// directories are in use again.
     fn recreate_directories(&mut self, context: &Context<'_>) -> Result<Vec<Location>> {
         let root = context.root;
         let mut created = Vec::new();
@@ -182,9 +182,11 @@ impl Catalog {
         Ok(())
     }
 
-    /// Gives each listed file the identity that it has after the restore, and makes the next
-    /// checkpoint examine and store it again. Also marks a database, that is, a file written under
-    /// locks, as shared with other processes if its modification time has changed.
+    /// Updates each entry with the `FileId` that its file has after the restore, and makes the next
+    /// checkpoint examine and store the file again.
+    ///
+    /// A database (a file written under locks) whose mtime differs from the checkpoint's is also
+    /// marked as *contended*, so that the job expects other writers.
     fn refresh_identities(&mut self, files: &Files) {
         for (file, entry) in &mut self.entries {
             let now = Status::at(&files.root.resolve(file)).unwrap_or_default();
@@ -309,14 +311,14 @@ impl Recovery {
     /// `TMPDIR`. The others are re-created after the rollback.
     pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
         for (location, entry) in self.catalog.scratch_directories() {
-            // The job has renamed or deleted it after the checkpoint, which the rollback must undo
-            // first.
+            // The rollback must first undo the job's rename or deletion of the directory.
             if self.is_renamed_or_deleted(location) {
                 continue;
             }
             let exists = entry.verify_directory(root, location)?;
+            // A `Parent` is listed only for the sake of the files below it.
             let is_made_by_program = entry.role != Role::Parent;
-            // If its parent is missing too, the directory has to wait until after the rollback.
+            // A directory whose parent is missing too is created after the rollback.
             if !exists && !is_made_by_program && root.resolve(&location.parent()).exists() {
                 create_or_mount_directory(root, location)?;
             }

@@ -259,9 +259,11 @@ impl Catalog {
 }
 
 impl Recovery {
-    /// Makes each missing, unused staged file unlisted if the checkpoint lacks its contents, or if
-    /// another process has deleted it on purpose. The restore then neither re-creates the file nor
-    /// fails because of it, and the job stops only if the program looks for it.
+    /// Turns unused staged files that are missing into unlisted ones, so that the restore neither
+    /// re-creates them nor fails. The job then stops only if the program looks for one.
+    ///
+    /// This applies to files that cannot be re-created, and to those that another process has
+    /// deleted on purpose.
     pub(super) fn drop_lost_staged_files(&mut self, root: &Root) {
         let surviving_directories = self.catalog.surviving_temporary_directories(root);
         // In reverse order, a directory is examined after its children.

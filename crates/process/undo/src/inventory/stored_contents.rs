@@ -126,8 +126,8 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Makes the file at `path`, which `entry` describes, readable at the addresses in `stored`.
-    /// Moves its changed pages from `stored` to those that the next checkpoint must store.
+    /// Registers the file at `path`, which `entry` describes, as the source of the addresses in
+    /// `stored`. Moves `stored.dirty` to `self.dirty`, converting file offsets to addresses.
     fn add_file(&mut self, path: PathBuf, entry: &Entry, stored: &mut Stored) {
         let dirty_offsets = std::mem::take(&mut stored.dirty);
         // Holes are not stored.
@@ -156,9 +156,9 @@ impl Pages {
         }
     }
 
-    /// Reads stored files by their addresses in the checkpoint: fills `buffer` from the file that
-    /// `address` belongs to, with zeros after its end, and stops at the first address of the next
-    /// file. Returns the number of bytes, and the file that they come from.
+    /// Fills `buffer` from the file on disk that the checkpoint `address` belongs to. Pads with
+    /// zeros after the end of that file, and stops at the next file's first address. Returns the
+    /// number of bytes filled, and the file.
     fn read(&self, address: u64, buffer: &mut [u8]) -> io::Result<(usize, &Source)> {
         let containing_file = self.sources.range(..=address).next_back();
         let (file_start, source) = containing_file.ok_or(io::ErrorKind::NotFound)?;

@@ -257,7 +257,8 @@ pub(super) fn judge_missing(
     Verdict::Refuse("the program has written it, but this host does not see it")
 }
 
-/// Returns whether the timestamps of a file show no write by another process.
+/// Returns whether the timestamps of the `present` file show no write by another process since the
+/// checkpoint, at which the file had the status `then`.
 fn times_show_no_other_writer(then: Status, present: &Present<'_>) -> bool {
     let now = present.status;
     // A writer can set the mtime back, but not the ctime (`changed`). A new ctime thus suggests a

@@ -306,9 +306,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Records in `findings` that re-creating the missing file separates it from hard links that
-    /// the checkpoint does not list. That is a conflict if the program writes the file, since those
-    /// links would miss the writes, and otherwise only worth a warning.
+    /// Records in `findings` that the `examined` file, once re-created, no longer shares its inode
+    /// with hard links that the checkpoint does not list. That is a conflict if the program may
+    /// write the file, since those links would miss the writes, and otherwise a warning.
     fn note_separated_links(
         &self,
         root: &Root,
@@ -336,10 +336,9 @@ impl Recovery {
         }
     }
 
-    /// Compares each file in the checkpoint's list with what the rollback will leave, and sorts it
-    /// into `findings`: tolerated, to re-create, to substitute with a copy, or a conflict. Each
-    /// of these also counts as `changed`, so that its checksums are discarded. Fails for a conflict
-    /// that the user cannot override.
+    /// Compares each listed file with what the rollback will leave. Unless the verdict is `Keep`,
+    /// adds the file to the matching list in `findings`, and also to `findings.changed`, whose
+    /// checksums the caller discards. Fails for a conflict that the user cannot override.
     fn check_entries(
         &self,
         context: &Context<'_>,

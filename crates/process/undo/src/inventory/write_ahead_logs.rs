@@ -79,9 +79,9 @@ impl Catalog {
         })
     }
 
-    /// Called for a `file` that would stay as another process has left it. Fails if the program had
-    /// it open as an SQLite database in WAL mode, or as the log of one. The program's outdated log
-    /// would override the other process's pages, so not even `--on-conflict` permits that.
+    /// Fails if the program had `file` open as an SQLite database in WAL mode, or as the log of
+    /// one. Call this for a file that would keep another process's changes: the program's outdated
+    /// log would override those pages, which not even `--on-conflict` permits.
     pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
         let mut databases = self.open_databases();
         let Some(open) = databases.find(|open| open.database == file || open.log == file) else {

@@ -79,14 +79,15 @@ impl ChangeSet {
         node.unfinished_change.is_some() && (node.version.changed..end).contains(&time)
     }
 
-    /// Returns whether the job accounts for the status change time of the file `node`. Otherwise,
-    /// another process may have overwritten it and set its modification time back, as `tar` does.
+    /// Returns whether the ctime in `now` gives no reason to suspect another writer of the file
+    /// `node`. An unexplained ctime may mean that another process has overwritten the file and set
+    /// its mtime back, as `tar` does.
     pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
         let ctime = now.version.changed;
         // `renamed_until` is the latest ctime that the job's changes to names can have caused.
         let is_during_call = ctime <= node.renamed_until || self.is_during_change(node, ctime);
-        // If a host failure may have lost the record of the call's end, the call only seems to
-        // last until `ctime`, so it explains nothing.
+        // If a host failure may have lost the call's result, the call seems to last until the lease
+        // expired. It may have ended long before `ctime`, so it explains nothing.
         let is_end_lost = node.may_have_lost_rename_result
             || (node.may_have_lost_result && node.unfinished_change.is_some());
         // An empty file has no data to lose. The ctime also advances when another hard link
@@ -108,10 +109,10 @@ fn is_explained_by_power_failure(node: &Node, now: Version) -> bool {
     let is_earlier = now.changed < recorded.changed
         || (now.changed == recorded.changed && now.size <= recorded.size);
 
-    // Or it has lost data whose blocks were not allocated yet, but has kept the newer status change
-    // time from a rename by the job.
+    // Or the file has lost data whose blocks were not allocated yet, but has kept the newer ctime
+    // from a rename by the job.
     let has_lost_data = now.size < recorded.size && now.modified <= recorded.modified;
-    // `renamed_until` is the latest such time that the job's renames can have caused.
+    // `renamed_until` is the latest ctime that the job's renames can have caused.
     let is_time_from_own_rename = now.changed <= node.renamed_until;
     is_earlier || (has_lost_data && is_time_from_own_rename)
 }

@@ -383,15 +383,15 @@ impl ChangeSet {
         }));
     }
 
-    /// Notes that the job's changes have led to `version`.
+    /// Applies the result of the job's announced changes to object `id`, which now has `version`.
     fn on_changed(&mut self, id: NodeId, version: Version) {
         let node = &mut self.nodes[id.0];
         node.note_own_growth(version.size);
         // A truncation may have removed bytes that the job has appended.
         node.appended.remove(version.size..u64::MAX);
         node.set_version(version);
-        // A call that changes an entry sets the status change times of both the directory and the
-        // object, so the directory's new time bounds that of the object.
+        // If `id` is a directory, its renames, links and unlinks have ended. Each has set the ctime
+        // of both the directory and the named object, so `version` bounds the object's ctime.
         for renaming in self.renamings.extract_if(.., |it| it.directory == id) {
             self.nodes[renaming.object.0].renamed_until = version.changed + TIMESTAMP_LAG;
         }
@@ -408,8 +408,8 @@ impl ChangeSet {
             // another process.
             self.expect_status_change(directory, occupant);
         }
-        // These objects have another process's data, but no name at the checkpoint. A rollback
-        // uses this name to report them, or for a copy of the data.
+        // An occupant with another process's data may have had no name at the checkpoint. Save this
+        // name, which a rollback uses to report the object, or for a copy of the data.
         if let Some(node) = occupant
             && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
             && let Some(location) = self.location_of(&entry)
@@ -455,12 +455,12 @@ impl ChangeSet {
         // Do not use `find`, which skips an object that was just created and has no name yet.
         let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
         let previous = self.entry_state_at(&entry).current;
-        let has_other_occupant = occupant != previous;
+        let is_occupant_changed = occupant != previous;
 
-        // The job repeats this call after a rollback, when another process may have used the name.
-        // `Fails` is the least destructive effect, so it leaves the maximum below unchanged.
+        // After a rollback the job repeats this call, and another process may have taken the name.
+        // The entry keeps the most destructive effect of that. `Fails` is the least destructive.
         let if_name_taken = match occupant {
-            Some(node) if has_other_occupant => self.classify_naming_call(node),
+            Some(node) if is_occupant_changed => self.classify_naming_call(node),
             _ => IfNameTaken::Fails,
         };
 
@@ -474,14 +474,14 @@ impl ChangeSet {
             // A rollback may leave a file with `Creation::Open` in place, because the program will
             // repeat that `open` and find it. That is uncertain once the file has another name, so
             // record it as created by some other call.
-            if has_other_occupant && self[node].is_new() {
+            if is_occupant_changed && self[node].is_new() {
                 self.nodes[node.0].creation = Some(Creation::Other);
             }
         }
 
         let state = self.set_occupant(entry, occupant);
         // A rollback may reuse a new directory only if no other object has had its name before.
-        state.has_lost_occupant |= previous.is_some() && has_other_occupant;
+        state.has_lost_occupant |= previous.is_some() && is_occupant_changed;
         let is_free_after_rollback = state.old.is_none();
         if is_free_after_rollback {
             state.if_name_taken = state.if_name_taken.max(if_name_taken);

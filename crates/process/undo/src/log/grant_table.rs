@@ -450,12 +450,14 @@ impl<'a> Slot<'a> {
         self.word(slot::FLAGS).fetch_and(!slot::IS_ENABLED, Relaxed);
     }
 
-    /// Iterates over the granted ranges, as far as threads may have written them.
+    /// Iterates over the byte ranges that the fast path may have written: the granted ranges,
+    /// clipped to the span from `WRITTEN_START` to `WRITTEN_END`.
     pub(crate) fn written_ranges(self) -> impl Iterator<Item = Range<u64>> {
         let start = self.get(WRITTEN_START);
         // `WRITTEN_END` is set before the call, and a copy between descriptors may request more
         // bytes than its source has. No write ends beyond the size of the file.
         let end = self.get(WRITTEN_END).min(self.get(slot::NEXT_SIZE));
+        // Each granted range takes two words: its start and its end.
         (slot::RANGES..slot::WORDS)
             .step_by(2)
             .map(move |word| self.get(word).max(start)..self.get(word + 1).min(end))
@@ -534,7 +536,8 @@ pub(crate) struct SlotGuard<'a> {
 
 impl SlotGuard<'_> {
     /// Fills this locked slot with a grant, which lets the program's threads write the `writable`
-    /// ranges of the file with `stat` without a request. `flags` tell which kinds of writes.
+    /// ranges of a file without a request. `stat` is the file's current metadata, and `flags` are
+    /// bits such as `slot::APPENDS`. Only the first `RANGES_MAX` ranges are granted.
     pub(crate) fn issue(&self, stat: &Stat, flags: u64, writable: &[Range<u64>]) {
         let grant = self.slot;
         let [inode, device] = stat.id.key();

@@ -228,8 +228,8 @@ impl Journal {
         queue.required_end = queue.end;
     }
 
-    /// Syncs the log, unless the records up to the latest call of `require_sync` are durable
-    /// already. Fails if the journal has failed before.
+    /// Syncs the log if records that must precede the next change are not durable yet, as after
+    /// `require_sync` or when the ring is half full. Fails if the journal has failed before.
     pub(crate) fn sync_if_required(&self) -> Result<()> {
         let queue = lock(&self.queue);
         queue.check_not_failed()?;
@@ -290,8 +290,9 @@ impl Journal {
         self.send(&mut position, queue, Durability::Immediate)
     }
 
-    /// Empties and unlocks `queue`, and appends its records to the host's log with `durability`.
-    /// Advances `position`, the locked position of the log's next entry, and returns its new value.
+    /// Takes the records from `queue`, unlocks it, and appends them to the host's log with
+    /// `durability`. `position` is that of the log's next entry, whose lock the caller holds.
+    /// Advances `position`, and returns its new value.
     fn send(
         &self,
         position: &mut u64,

@@ -155,7 +155,8 @@ impl Recorder {
         }
     }
 
-    /// Lets the thread make a call that destroys `range`, and leaves `next_size` bytes.
+    /// Saves the old bytes in `range` of `target`, and then records and performs the call of the
+    /// thread `caller` that replaces or removes them. `next_size` is the file's size afterward.
     fn replace_range(
         &self,
         caller: &mut dyn Caller,
@@ -165,6 +166,7 @@ impl Recorder {
     ) -> Result<Outcome> {
         self.save_old_contents(target, range.clone())?;
         self.begin_change(target, ChangeKind::Write, next_size)?;
+        // Note the changed bytes for the next checkpoint.
         self.state().on_written(target.stat.id, range);
         let result = caller.execute();
         self.end_change(target);

@@ -390,7 +390,7 @@ impl Recorder {
         let has_fewer_backups = directories_before.is_some_and(|before| directories_now < before);
         let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
         // Set this before calling `is_reclaim_useful`. Once a checkpoint has been refused, that
-        // holds only if the backups are large or numerous enough to give up the rollback for.
+        // function requires backups so large or numerous that they justify losing the rollback.
         state.space.was_checkpoint_refused = !has_checkpoint;
         drop(state);
 

@@ -3,7 +3,8 @@
 //! A *lease* is a record of the period in which the job may change files. Under a *lazy* lease,
 //! *grants* let the program's threads write on the *fast path*, without a request to the recorder.
 //! The *change set* lists the objects that the epoch has touched. The *marker file* has the undo
-//! log's position, so that a resume from an outdated copy of the log is detected.
+//! log's position, so that a resume from an outdated copy of the log is detected. An object is
+//! *claimed* once the log has its original state, which precedes its first change in the epoch.
 //!
 //! ```text
 //!   no lease ── a request ──▶ ordinary lease ── frequent requests ──▶ lazy lease
@@ -52,7 +53,7 @@ pub(super) struct Load {
 }
 
 impl Default for Load {
-    /// Returns the load of a job that has made no file operation yet.
+    /// Returns the activity statistics of a job that has made no file operation yet.
     fn default() -> Self {
         let now = Instant::now();
         Self {
@@ -332,6 +333,7 @@ impl Recorder {
     ) {
         for (id, node) in changes.iter().filter(|(_, node)| node.is_claimed_or_new()) {
             let device = node.device();
+            // An object needs no entry of its own if its whole file system will be synced.
             if needs_sync(device)
                 && !unsynced.has_file_system(device)
                 && let Some(location) = changes.location(id)

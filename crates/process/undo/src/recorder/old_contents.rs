@@ -108,7 +108,7 @@ impl Caller for MappingOwner {
 
 impl Recorder {
     /// Returns the result of `select` for the saved contents of `target`, or the default value if
-    /// no rollback needs its old contents.
+    /// no rollback needs them: the file is new or untracked, or this epoch cannot be rolled back.
     fn with_before_image<T: Default>(
         &self,
         target: &Target<'_>,

@@ -8,6 +8,7 @@
 //!
 //! An *epoch* is the time between two checkpoints. Its change set (`changes`) has a *node* for each
 //! object that the job has touched. A *lock file* is an empty file whose lock guards other files.
+//! A node is *claimed* once the log has the object's original state, before the job changes it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -100,7 +101,7 @@ impl OtherWriters {
     }
 
     /// Returns the next `EXAMINED_FILES` objects of `changes` to search for conflicts, and advances
-    /// the cursor. It starts over after the last object, so that repeated calls cover all of them.
+    /// the cursor. The cursor wraps around, so that repeated calls cover all objects.
     fn next_to_examine<'a>(
         &mut self,
         changes: &'a ChangeSet,
@@ -289,7 +290,8 @@ impl Recorder {
     ///
     /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
     pub fn find_conflicts(&self) -> Option<String> {
-        // Only a new checkpoint makes the lost backups unnecessary.
+        // Another process, such as `git clean`, may have deleted backups that a rollback needs.
+        // Request a checkpoint then, which makes them unnecessary.
         if self.backups.is_any_deleted() {
             self.state().other_writers.needs_checkpoint = true;
         }
@@ -307,8 +309,8 @@ impl Recorder {
     /// the job has written in this epoch, and is not writing now.
     fn files_to_examine(&self) -> Vec<FileId> {
         let state = &mut *self.state();
-        // The log switches to lazy syncs when the job changes files frequently. Skip its new files
-        // then, so that these checks do not compete with it for the file server.
+        // The log switches to lazy syncs when the job changes files frequently. Skip new files
+        // then, so that these checks do not compete with the job for the file server.
         let is_job_busy = self.journal.is_lazy();
         let is_worth_examining = |node: &&Node| {
             let is_written_file = node.kind == libc::S_IFREG && node.access != Access::None;

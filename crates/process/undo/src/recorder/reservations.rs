@@ -33,7 +33,8 @@ impl Reservations {
         self.reserve_both([id; 2])
     }
 
-    /// Reserves two objects atomically, so that opposite renames cannot deadlock.
+    /// Waits until neither of `ids` is reserved, and reserves both until the result is dropped.
+    /// Taking both atomically keeps renames in opposite directions from deadlocking.
     pub(super) fn reserve_both(&self, ids: [FileId; 2]) -> Reservation<'_> {
         let mut state = lock(&self.state);
         while ids.iter().any(|id| state.reserved.contains(id)) {

@@ -449,11 +449,11 @@ fn can_emulate(write: &Write, file: OpenFile, end: u64) -> bool {
     // This process cannot read the source of a call such as `sendfile`, and passes no `pwritev2`
     // flags.
     let is_plain_write = !write.copies_from_descriptor && write.flags == 0;
-    // Its buffer is not aligned for direct I/O.
+    // This process's buffer is not aligned for direct I/O.
     let needs_alignment = file.flags.contains(OFlags::DIRECT);
-    // The program's `RLIMIT_FSIZE` does not apply to it.
+    // The program's `RLIMIT_FSIZE` does not apply to this process.
     let exceeds_limit = end > write.size_limit;
-    // It may be privileged enough to keep a set-ID bit that the write should clear.
+    // This process may be privileged enough to keep a set-ID bit that the write should clear.
     let has_set_id_bit = file.mode & (S_ISUID | S_ISGID) != 0;
     is_plain_write && !needs_alignment && !exceeds_limit && !has_set_id_bit
 }

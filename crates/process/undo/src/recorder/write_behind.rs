@@ -37,7 +37,8 @@ impl GrowingFiles {
         }
     }
 
-    /// Returns the chunks that have been completed since the previous call.
+    /// Returns each file's byte range of complete chunks that await writeback. Leaves an empty
+    /// range at their end, so that the next call continues from there.
     fn take_chunks(&mut self) -> Vec<(FileId, Range<u64>)> {
         let mut chunks = Vec::new();
         for (id, range) in &mut self.unwritten {

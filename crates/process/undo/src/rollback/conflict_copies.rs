@@ -60,7 +60,7 @@ impl<'a> ConflictCopies<'a> {
         if ranges.is_empty() || Mutant::NoSalvage.is_active() {
             return Ok(());
         }
-        copy_sparse(file, ranges, &self.salvage_path(name)?)
+        copy_sparse(file, ranges, &self.prepare_salvage_path(name)?)
     }
 
     /// Preserves all of `file`, which the rollback is about to delete without changing it. A hard
@@ -74,7 +74,7 @@ impl<'a> ConflictCopies<'a> {
         if Stat::of(file)?.is_empty() || Mutant::NoSalvage.is_active() {
             return Ok(());
         }
-        let path = self.salvage_path(name)?;
+        let path = self.prepare_salvage_path(name)?;
         match linkat(
             CWD,
             procfs::path_of(file),
@@ -90,8 +90,8 @@ impl<'a> ConflictCopies<'a> {
 
     /// Returns an unused path for salvaged data of the file `name`, which is that name below the
     /// salvage directory. If that path is taken or cannot be created, returns one directly in the
-    /// directory, with a random suffix.
-    fn salvage_path(&mut self, name: &Location) -> io::Result<PathBuf> {
+    /// directory, with a random suffix. The first call creates the salvage directory.
+    fn prepare_salvage_path(&mut self, name: &Location) -> io::Result<PathBuf> {
         // A backup's own name would hide the data from the user.
         let unnamed = Location::new("unnamed".into());
         let name = if name.is_hidden() { &unnamed } else { name };
@@ -142,7 +142,8 @@ impl<'a> ConflictCopies<'a> {
 /// process may have written them. `node` is what the undo log records about the file, `old_state`
 /// is its claim, and `size` is its present size.
 ///
-/// Timestamps do not show which bytes have changed, so these are all that the rollback discards.
+/// Timestamps do not show which bytes have changed, so the ranges cover all bytes that the rollback
+/// discards. They cover the whole of an unmapped database, and of a small file that loses bytes.
 pub(super) fn unattributed_bytes(
     root: &Root,
     node: &Node,
@@ -171,6 +172,7 @@ pub(super) fn unattributed_bytes(
 
 /// Creates a private directory for copies of discarded data whose author is unknown, and shows its
 /// path in a warning. Tries the job's `--dir`, its working directory and `TMPDIR`, in this order.
+/// The warning also names `first_file`, the first file to be salvaged.
 fn create_salvage_directory(context: &Context<'_>, first_file: &Location) -> io::Result<PathBuf> {
     let name = format!("plurix-unattributed-{:08x}", random() as u32);
     let parents = [

@@ -141,7 +141,8 @@ impl Planner<'_> {
             && let Some(location) = changes.old_location(id)
             && !self.recovery.covers_loss_of(self.context.root, &location)
         {
-            let problem = if node.names.is_empty() {
+            let is_deleted_by_job = node.names.is_empty();
+            let problem = if is_deleted_by_job {
                 "the job has removed it, and its hidden backup was deleted or replaced"
             } else {
                 "the job has changed it, and it was deleted or replaced since"
@@ -151,8 +152,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Preserves everything that the job has written. After `gzip` or `sed -i`, that may be all
-    /// that remains of a lost file, and the repeated work cannot produce it again.
+    /// Plans to copy the job's writes for the user before they are undone, because an object from
+    /// the checkpoint is lost. The output of `gzip` or `sed -i` may be all that remains of a lost
+    /// input file, without which the restored program cannot produce that output again.
     fn salvage_all_changes(&mut self) {
         for (&id, found) in &self.scan.found {
             if found.stat.is_file()
@@ -206,7 +208,8 @@ impl Planner<'_> {
         };
 
         // Plurix's own messages do not count as another writer's. If they are the only foreign text
-        // in a file that was and still is an output file, undo it and append them again.
+        // in a file that was and still is an output file, the rollback undoes all writes to the
+        // file, and then appends the messages again.
         let is_standard_stream = node.sharing.is_output && context.root.output(stat.id).is_some();
         if is_standard_stream && let Some(messages) = file.find_messages() {
             self.plan.messages_to_append.insert(id, messages);
@@ -231,7 +234,8 @@ impl Planner<'_> {
     }
 
     /// Infers from size and timestamps who has last written the file `id`. The answer is `Unknown`
-    /// instead of `Job` for a file that the job has mapped for writing but has not created.
+    /// instead of `Job` for a file that an apparent copy has replaced, and for one that the job
+    /// has mapped for writing but has not created.
     fn last_writer(&self, id: NodeId) -> Author {
         let changes = &self.scan.changes;
         let author = self.scan.author(id);

@@ -38,20 +38,20 @@ impl Planner<'_> {
     }
 
     /// Plans for the directory entries that other processes have created (`Foreign`). Such an entry
-    /// shows that its directory has other writers. That casts doubt on the entries in it that are
-    /// attributed to the job only by their timestamps, so those are checked too.
+    /// shows that its directory has other writers. They may also have created the entries there
+    /// that only timestamps attribute to the job, so those entries are checked too.
     pub(super) fn plan_foreign_entries(&mut self) {
         let scan = self.scan;
-        let mut with_other_writers = BTreeSet::new();
+        let mut contended_directories = BTreeSet::new();
         for (entry, occupant) in &scan.entries {
             if let Occupant::Foreign(_) = occupant {
-                with_other_writers.insert(entry.directory);
+                contended_directories.insert(entry.directory);
             }
         }
         for (entry, occupant) in &scan.entries {
             match *occupant {
                 Occupant::Foreign(kind) => self.plan_foreign_entry(entry, kind),
-                Occupant::Node(id) if with_other_writers.contains(&entry.directory) => {
+                Occupant::Node(id) if contended_directories.contains(&entry.directory) => {
                     self.check_presumed_creation(entry, id);
                 }
                 Occupant::Node(_) => {}
@@ -64,13 +64,13 @@ impl Planner<'_> {
     fn plan_foreign_entry(&mut self, entry: &Place, kind: u32) {
         let changes = &self.scan.changes;
         let logged = changes.entry_state_at(entry);
-        let (object_at_checkpoint, object_of_job) = (logged.old, logged.current);
+        let (object_at_checkpoint, last_logged_object) = (logged.old, logged.current);
 
         // If the job has created a directory of this name too, the restored program can use the
         // other process's directory when it repeats its `mkdir`.
         let is_new_directory = |id: NodeId| changes[id].is_directory() && changes[id].is_new();
         let has_job_made_directory =
-            object_at_checkpoint.is_none() && object_of_job.is_some_and(is_new_directory);
+            object_at_checkpoint.is_none() && last_logged_object.is_some_and(is_new_directory);
         if kind == libc::S_IFDIR && has_job_made_directory {
             self.plan.kept_directories.push(entry.clone());
             self.plan.kept_entries.insert(entry.clone());
@@ -79,7 +79,7 @@ impl Planner<'_> {
 
         // The rollback, or the program's repeated call, would replace the other process's object.
         let job_needs_name =
-            logged.is_changed && (object_at_checkpoint.is_some() || object_of_job.is_some());
+            logged.is_changed && (object_at_checkpoint.is_some() || last_logged_object.is_some());
         let would_be_harmed = kind == libc::S_IFREG && self.would_repeated_call_harm(entry);
         if (job_needs_name || would_be_harmed) && !self.is_exempt(entry) {
             // If the job has used the name only temporarily, the other process may soon free it
@@ -161,8 +161,8 @@ impl Planner<'_> {
     /// was lost with the job's host, and other processes also write to its directory.
     fn check_presumed_creation(&mut self, entry: &Place, id: NodeId) {
         let node = &self.scan.changes[id];
-        // `is_unattributed` means that either the creator or a writer is uncertain. It can be the
-        // creator only if the scan has reconstructed the creation, which yields these two kinds.
+        // `is_unattributed` means that either the creator or a writer is uncertain. The creator can
+        // be uncertain only if `infer_creation` made the record, which has one of these two kinds.
         let may_be_reconstructed =
             matches!(node.creation, Some(Creation::Other | Creation::Directory));
         if !(node.is_unattributed && may_be_reconstructed) {
@@ -229,7 +229,7 @@ impl Planner<'_> {
                 self.keep_parent_if_entry_stays(entry);
             }
             self.keep_parents_of_returning_objects();
-            self.keep_objects_without_way_back();
+            self.keep_objects_that_cannot_return();
             if kept_count(&self.plan) == count_before {
                 return;
             }
@@ -255,8 +255,8 @@ impl Planner<'_> {
     /// that directory after the checkpoint but the entry will still exist after the rollback.
     fn keep_parent_if_entry_stays(&mut self, entry: &Place) {
         let parent = entry.directory;
-        let existed_at_checkpoint = self.scan.changes.entry_state_at(entry).old.is_some();
-        let exists_afterwards = existed_at_checkpoint || self.plan.keeps_or_sets_aside(entry);
+        let has_old_occupant = self.scan.changes.entry_state_at(entry).old.is_some();
+        let exists_afterwards = has_old_occupant || self.plan.keeps_or_sets_aside(entry);
         if exists_afterwards && self.scan.changes[parent].is_new() {
             let is_newly_kept = self.plan.keeping_name.insert(parent);
             if is_newly_kept {
@@ -326,7 +326,7 @@ impl Planner<'_> {
 
     /// Makes each object from the checkpoint stay where it is if it cannot return to its old name.
     /// The exception is a file whose loss the restore can cope with, as by re-creating it.
-    fn keep_objects_without_way_back(&mut self) {
+    fn keep_objects_that_cannot_return(&mut self) {
         let (scan, recovery, root) = (self.scan, self.recovery, self.context.root);
         for (id, node) in scan.changes.iter() {
             let is_top_directory = id == NodeId::WORKING || id == NodeId::ROOT;

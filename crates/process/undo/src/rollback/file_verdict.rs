@@ -52,7 +52,7 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     }
     // A shared log can stay, because the program's repeated appends are dropped.
     let is_append_only_log = node.can_stay_as_log();
-    // That requires the original appends, which another process may have truncated away.
+    // Dropping them requires the original appends, which another process may have truncated away.
     let has_lost_appends = author == Author::Other && node.appended.overlaps(size..u64::MAX);
     if is_shared && is_append_only_log && !has_lost_appends {
         return Verdict::Stay;

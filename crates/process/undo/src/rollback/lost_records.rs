@@ -22,21 +22,21 @@ impl Scan {
     }
 
     /// Concludes that the job has deleted the entry `name` of `directory`, unless that is recorded.
-    /// The entry referred to the object `victim` of the file type `kind`.
+    /// The entry referred to the object `deleted` of the file type `kind`.
     pub(super) fn infer_deletion(
         &mut self,
         directory: FileId,
         name: &OsStr,
-        victim: FileId,
+        deleted: FileId,
         kind: u32,
     ) {
-        if let Some(node) = self.changes.find(directory)
-            && !self.changes.entry_state(node, name).is_changed
-            && let Some(parent) = self.changes.location(node)
+        if let Some(directory_node) = self.changes.find(directory)
+            && !self.changes.entry_state(directory_node, name).is_changed
+            && let Some(parent) = self.changes.location(directory_node)
         {
             // `Found` gives the object its old name, and `Restoring` marks that entry as changed by
             // the job, so that the rollback restores it.
-            self.infer(Record::Found(victim, kind, Some(parent.child(name))));
+            self.infer(Record::Found(deleted, kind, Some(parent.child(name))));
             self.infer(Record::Object(directory, Event::Restoring(name.to_owned())));
         }
     }
@@ -111,8 +111,8 @@ impl Scan {
     }
 
     /// Reconstructs the lost record that the job has created the object with `stat`, and returns
-    /// the identity in that record. It has the number `device` that the file system had on the
-    /// job's former host, so that it matches the other records.
+    /// the `FileId` in that record. To match the other records, this id uses `device`, the file
+    /// system's device number on the job's former host.
     fn infer_creation(&mut self, stat: &Stat, device: u64) -> FileId {
         let id = FileId { device, ..stat.id };
         // A rename of a directory always has a durable record, so this directory comes from

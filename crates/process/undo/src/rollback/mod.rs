@@ -152,6 +152,7 @@ impl Files {
         // Protect the files that can change or vanish without an intercepted call.
         snapshot.catalog.retain_write_ahead_logs(&files.recorder)?;
         if is_job_start {
+            // Staged files are those that the user has put into `TMPDIR` before the job's start.
             files.inventory.lock().add_staged(&files.recorder)?;
         }
         let (no_earlier_backups, no_unchanged_bytes) = (ChangeSet::default(), BTreeMap::new());
@@ -361,7 +362,7 @@ fn undo_once(
 
 /// Reads the changes since the checkpoint from the undo log. Fails if they cannot be undone.
 fn read_log(context: &Context<'_>) -> Result<Log> {
-    // An earlier attempt of this rollback may have changed files. Log that it has stopped, and
+    // An earlier attempt of this rollback may have changed files. Log the attempt's end, and
     // write out its records, so that they are read too.
     context.journal.end_lease();
     context.journal.send_queued()?;

@@ -54,10 +54,10 @@ impl AppendedFile<'_> {
         }
 
         // The file has been rotated if it no longer contains the job's first append.
-        let Some(first) = bytes.within(0..size).next() else {
+        let Some(first_append) = bytes.within(0..size).next() else {
             return OwnAppends::default();
         };
-        if !self.still_has_first_append(&first) {
+        if !self.still_has_first_append(&first_append) {
             return OwnAppends::default();
         }
 
@@ -69,7 +69,7 @@ impl AppendedFile<'_> {
         if may_lack_records && is_output {
             // On standard output or standard error, count everything up to the end as the job's.
             // Other processes are not expected to add lines there until the job is resumed.
-            bytes.insert(first.start..size);
+            bytes.insert(first_append.start..size);
         }
         // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the job
         // has used the file purely as a log.

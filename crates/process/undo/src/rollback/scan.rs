@@ -341,11 +341,10 @@ impl Scan {
     }
 
     /// Lists the backup directories, and returns the objects in them that existed at the
-    /// checkpoint.
+    /// checkpoint. Adds new files that have another process's data to `deleted_foreign_data`.
     ///
-    /// The job deletes a file by moving it there, under a name that encodes its identity and its
-    /// former directory entry. If the record of the deletion is lost, it is reconstructed from that
-    /// name.
+    /// The name of a backup encodes the deleted object's identity and its former directory entry.
+    /// If the record of the deletion is lost, this reconstructs the record from that name.
     fn read_backups(&mut self, root: &Root) -> Result<Vec<FoundBackup>> {
         let mut backups = Vec::new();
         for directory_node in self.changes.backup_directories.clone() {
@@ -539,8 +538,8 @@ fn delete_nfs_leftovers(root: &Root, snapshot: &Snapshot) {
         let path = root.resolve(&directory);
         nfs::delete_silly_renamed(&path, |found| found == *inode);
         if directory.is_hidden() {
-            // The file was in a backup directory, and may have kept it from being deleted when it
-            // expired. The call fails harmlessly if the directory still has backups. `keeping_time`
+            // The file was in a backup directory, whose deletion the `.nfsXXXX` name may have
+            // prevented. Retry that, which fails harmlessly if backups remain. `keeping_time`
             // preserves the modification time of the parent, which the user can see.
             let _ = keeping_time(&path, || fs::remove_dir(&path));
         }

@@ -222,7 +222,7 @@ impl Connections {
         }
 
         // The agents must keep running until this launcher has taken the final checkpoint. A
-        // launcher that is still attaching, or has been displaced, lacks `may_stop_job`.
+        // launcher lacks `may_stop_job` while attaching, and after another has taken the job over.
         let is_resumable = self.dir.is_some();
         let is_starting = self.job.is_none();
         if is_resumable && (self.may_stop_job || is_starting) {
@@ -352,7 +352,8 @@ impl Connections {
             }
             Reply::Stopped => {
                 host.has_stopped = true;
-                // A local agent has no remote shell whose end would still be reported.
+                // A remote link stays open until `LinkEvent::Closed`, which a local agent, having
+                // no remote shell, never causes.
                 host.is_link_open = !is_local;
             }
             Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
@@ -381,9 +382,9 @@ impl Connections {
         let own_id = self.job.as_ref().map(|it| it.id);
         let runs_own_job = running_job.as_ref().is_some_and(|it| Some(it.id) == own_id);
         if host.has_failed && !runs_own_job {
-            // Only `plurix add-host` may restart the job on a failed host, and may be about to, so
-            // do not stop the agent. That command's next layout change makes this launcher
-            // reconnect.
+            // Only `plurix add-host` may restart the job on a failed host. Leave the agent running,
+            // in case that command is using it. The command then changes the layout, which makes
+            // this launcher reconnect.
             host.exclude_and_disconnect();
             return;
         }
@@ -507,7 +508,7 @@ impl Connections {
 
     /// Applies the timeouts of host number `index`: marks it as silent if its heartbeats are
     /// missing, kills a remote shell that hangs, and reconnects with an exponential back-off once
-    /// the job runs.
+    /// the job runs. Excludes the host after `RECONNECTS_MAX` attempts.
     fn apply_timeouts(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let silence = self.clock.now() - host.last_seen;

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   connect ──► a committed job may have a quorum ──────────────────────────────► attach
-//!      └─► prepare ──► choose addresses ──► start ──► all have joined ──► commit
-//!             ▲                               │ a host is lost: exclude it
-//!             └───────────────────────────────┘
+//!      └─► reserve --dir ──► prepare ──► choose addresses ──► start ──► all have joined ──► commit
+//!                               ▲                               │ a host is lost: exclude it
+//!                               └───────────────────────────────┘
 //! ```
 //!
 //! A new cluster needs all its page servers, so losing a host before the commit starts over
@@ -201,9 +201,10 @@ impl Startup<'_, '_> {
             // Without `--dir`, there is nothing to reserve.
             return Ok(());
         };
-        let dir = dir.into();
-        let run = self.lease_id;
-        let recipients = self.run.remote.send_all(&Request::Reserve { dir, run });
+        let recipients = self.run.remote.send_all(&Request::Reserve {
+            dir: dir.into(),
+            run: self.lease_id,
+        });
         let started_at = self.run.remote.clock.now();
 
         // The agents' messages about other runs that still hold the directory.
@@ -259,6 +260,7 @@ impl Startup<'_, '_> {
     /// host was lost meanwhile, in which case the caller tries again without it.
     fn launch(&mut self) -> Result<Option<Cluster>> {
         self.exclude_lost()?;
+        self.fit_page_servers_to_hosts()?;
         // This launcher starts the job, so it must also stop the job when the run ends.
         self.run.remote.may_stop_job = true;
         let Some(prepared) = self.prepare()? else {
@@ -316,8 +318,7 @@ impl Startup<'_, '_> {
                 state,
                 ..
             } = &self.run.remote.hosts[up[seed.host]];
-            let has_failed = *state != State::Up;
-            ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
+            ensure!(*state == State::Up, Directory: "cannot resume on host {name}: {problem}");
         }
         Ok(())
     }
@@ -347,8 +348,8 @@ impl Startup<'_, '_> {
     }
 
     /// Excludes the hosts that are not up from the run, and fails unless more than half of all
-    /// hosts remain, and enough for the page servers. Requiring a majority keeps a partitioned
-    /// launcher from starting a second copy of a running job.
+    /// hosts remain. Requiring a majority keeps a partitioned launcher from starting a second copy
+    /// of a running job.
     fn exclude_lost(&mut self) -> Result<()> {
         let hosts = &self.run.remote.hosts;
         let lost = hosts.iter().filter(|it| it.state != State::Up);
@@ -369,8 +370,13 @@ impl Startup<'_, '_> {
                 self.run.view.emit(Instant::now(), event);
             }
         }
+        Ok(())
+    }
 
-        // If permitted, fall back to one page server when too few hosts are left for replication.
+    /// Fails unless a host is up for each voting page server. If permitted, first falls back to one
+    /// page server when too few hosts are left for replication.
+    fn fit_page_servers_to_hosts(&mut self) -> Result<()> {
+        let up = self.run.remote.hosts_up().len();
         if self.run.config.may_run_standalone {
             self.run.config.page_servers = default_page_servers(up);
         }
@@ -382,7 +388,8 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
+    /// Waits for the answers of the hosts with the indices `recipients`, and takes each answer with
+    /// its host's index. Returns `None` if a host was lost or has not answered in time.
     fn collect_answers(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
         let answer = |index: &usize| {

@@ -64,7 +64,7 @@ impl Startup<'_, '_> {
         let (testers, from_hosts): (Vec<_>, Vec<_>) = results.unzip();
 
         // Each voter is an index into `prepared`, with an address. `choose_addresses` considers
-        // only hosts that this machine reaches, so too few voters mean that it misses some hosts.
+        // only hosts that this machine reaches, so too few voters mean that some are unreachable.
         let voter_count = self.run.config.page_servers as usize;
         let voters = choose_addresses(endpoints, from_launcher, &from_hosts, voter_count);
         if voters.len() < voter_count {

@@ -69,7 +69,7 @@ impl Context {
 
     /// Builds an XSAVE area in this CPU's layout from the saved floating-point and vector
     /// registers, which may come from another CPU model. Fails if they use a component that this
-    /// CPU lacks.
+    /// CPU lacks, unless `can_drop_component` permits omitting it.
     fn xsave(&self, tid: Pid) -> Result<Vec<u8>> {
         // Start from the current area of thread `tid`, which has the size that the kernel expects.
         let mut area = xsave::read_area(tid).context(ACTION)?;

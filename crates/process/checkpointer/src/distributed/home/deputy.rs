@@ -65,13 +65,12 @@ impl Home {
         let task = tree.tasks.get(tid);
         task.is_paused = false;
 
-        // If the thread was interrupted in a system call with a timeout, `timed_wait` is the
-        // tracer's record of that timeout. Keep it in `thread` until that call continues.
+        // `timed_wait` is the tracer's record of an interrupted call's timeout. Take the record,
+        // because the tracer would apply it to the sleep in the stub.
         if let Some(thread) = self.threads.get_mut(&tid) {
-            // Always take it from the tracer, which would apply it to the sleep in the stub.
             let timed_wait = task.timed_wait.take();
 
-            // Save it only if the call has no result yet, and so will continue.
+            // Save the record only if the call has no result yet, and so will continue.
             if timed_wait.is_some() && thread.result.is_none() {
                 thread.timed_wait = timed_wait;
             }
@@ -163,8 +162,9 @@ impl Home {
         Ok(())
     }
 
-    /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks it,
-    /// unless its system call needs it, or all deputies are being stopped (`Phase::Pausing`).
+    /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks the
+    /// deputy, unless it has a system call to start or continue, or all deputies are being stopped
+    /// (`Phase::Pausing`).
     ///
     /// A deputy without a call is first used to free the pages that have moved to the nodes.
     fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {

@@ -135,8 +135,9 @@ impl Balance {
         self.start
     }
 
-    /// Returns how many microseconds distribution may lose: the cost of moving the threads and
-    /// their `pages` home and back, or that of learning which pages to push if that is more.
+    /// Returns how many microseconds distribution may lose: `LOSS_MIN` plus the cost of moving
+    /// `pages` pages home and back. If the nodes learn which pages to push, the cost of learning
+    /// applies instead where it is higher.
     fn tolerance(&self, pages: u64) -> f64 {
         let moving = PAGE_COST * pages as f64;
         if !self.is_learning {
@@ -144,6 +145,8 @@ impl Balance {
         }
         // The clock starts at zero in this process, so a timestamp approximates the job's age.
         let job_age = self.start;
+
+        // A program that starts out slower rarely gains later, so a young job may lose only little.
         let limit = self.computing_time.max(job_age / LEARNING_ONE_IN);
         let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
         LOSS_MIN + moving.max(learning)
@@ -202,9 +205,9 @@ impl Balance {
         Some(self.end_distribution(tolerance, pages))
     }
 
-    /// Adds the time that distributing the threads has saved in one measurement window to the
-    /// totals. A loss is a negative `gain`. The threads *thrash* if one host would have been
-    /// several times faster.
+    /// Adds one measurement window's `gain`, which is negative for a loss, to `total_gain`. Also
+    /// tracks the peak of that sum, and the time lost to *thrashing*, during which the home alone
+    /// would have been several times faster.
     fn add_estimate(&mut self, Estimate { gain, is_thrashing }: Estimate) {
         // The sum is capped, so that an early gain cannot excuse losses forever.
         self.total_gain = (self.total_gain + gain).min(GAIN_MAX);

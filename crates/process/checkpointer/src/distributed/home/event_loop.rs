@@ -67,8 +67,9 @@ impl Home {
     /// threads still run on this host, only tries to move them to the nodes. Otherwise, serves the
     /// nodes until the threads must stop, handles the reason for that, and resumes them.
     ///
-    /// Returns `true` if the caller must take over, because `wake` is readable or the job has
-    /// ended. Returns `false` if the caller should just continue its loop.
+    /// Returns `true` if the descriptor `wake` is readable or the job has ended, and no stop is
+    /// due. Returns `false` after an attempt to distribute or a stop, so that the tracer's loop
+    /// continues.
     pub(crate) fn run(
         &mut self,
         tree: &mut ProcessTree,

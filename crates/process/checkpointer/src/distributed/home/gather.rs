@@ -105,7 +105,8 @@ impl Home {
         Ok(())
     }
 
-    /// Moves the paused threads and all pages to this host, or fails if the pages do not fit.
+    /// Moves the paused threads and all pages to this host, or fails if the pages do not fit. Warns
+    /// the user only if there is a `reason`.
     ///
     /// `reason` is what the program has done that works only on one host, if anything. It is shown
     /// to the user, and is phrased to follow "the program".
@@ -116,7 +117,8 @@ impl Home {
         reason: Option<String>,
     ) -> Result<()> {
         if !self.fits_at_home() {
-            // The error must name a cause. A gather for a signal passes none, so assume that one.
+            // The error must name a cause. A gather for a signal has no `reason`, so assume a
+            // signal.
             let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
             return Err(Error::Incompatible(format!(
                 "the program {reason}, which requires all of its memory on one host; resume the \

@@ -76,9 +76,9 @@ impl Monitor {
 
     /// Passes on what the nodes have reported, at most once per `REPORT_PERIOD_MIN`.
     ///
-    /// The total number of their modified pages goes to the counter in `options`, for the caller
-    /// that takes the checkpoints. The available memory of all nodes goes to those that are short
-    /// of memory, so that they know where to evict pages to.
+    /// Stores the total number of modified pages in `options`, for the code that takes the
+    /// checkpoints. Sends every node's available memory to each node that is short of memory, so
+    /// that the receiver can choose where to evict pages to.
     fn share_reports(&mut self, peers: &mut Peers, options: &HomeOptions) -> Result<()> {
         if now() < self.shared_at + REPORT_PERIOD_MIN {
             return Ok(());
@@ -123,8 +123,8 @@ impl Monitor {
 
         // This starts the next window. It returns the percentage of communication only for the
         // first window that deserves the warning.
-        let share_to_report = communication.end_window(now, times, peers.resident_bytes());
-        if let Some(share) = share_to_report
+        let percent_to_report = communication.end_window(now, times, peers.resident_bytes());
+        if let Some(share) = percent_to_report
             && !options.is_profiling
         {
             host.warn(format!(
@@ -156,8 +156,9 @@ impl Communication {
     /// Ends a measurement window, and starts the next. `times` has the threads' cumulative times,
     /// and `resident` is the size of the pages on all nodes in bytes.
     ///
-    /// Returns the percentage of the window's active time that went to communication, if that
-    /// deserves a warning to the user. This happens at most once.
+    /// Returns the percentage of the window's active time that went to communication, if
+    /// communication dominated and the user has not been warned yet. Then sets `has_warned`, and
+    /// leaves the warning to the caller.
     fn end_window(&mut self, now: Micros, times: Times, resident: u64) -> Option<u64> {
         let running = times.running.saturating_sub(self.times.running);
         let waiting = times.communicating.saturating_sub(self.times.communicating);

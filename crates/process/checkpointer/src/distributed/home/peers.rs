@@ -1,4 +1,7 @@
 //! The home's connections to the nodes, and what it knows about each of them.
+//!
+//! The *home* is the host of the original process. It coordinates the *nodes*, which run the
+//! program's threads, and is itself node 0.
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -51,7 +54,7 @@ pub(super) struct Peer {
 }
 
 impl Peers {
-    /// Starts with node 0, which has this `name`.
+    /// Creates a list with only node 0, which runs in this process and is called `name`.
     pub(super) fn new(name: String) -> Self {
         Self {
             nodes: vec![Peer::new(name, None, Cpus::current())],
@@ -301,8 +304,8 @@ impl Peer {
         operation(connection).map_err(|error| Error::NodeLost(format!("{}: {error}", self.name)))
     }
 
-    /// Reads and drops the messages that this node has sent since the threads last ran on it,
-    /// before they are distributed again. Fails if the connection is broken.
+    /// Reads and drops this node's messages from an ended distribution, so that the next
+    /// distribution does not see them. Fails if the connection is broken.
     ///
     /// The confirmations of [`ToNode::Clear`] are still counted, because the node's messages are
     /// ignored until all of those have arrived.

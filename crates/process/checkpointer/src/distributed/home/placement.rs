@@ -23,8 +23,8 @@ impl Placement {
         }
     }
 
-    /// Returns the node that runs thread `tid`. That follows from the thread's *rank*: the lowest
-    /// number that was free when it was first placed, which it keeps until it exits.
+    /// Returns the node for thread `tid`, based on the thread's *rank*. The first call for a thread
+    /// assigns it the lowest free rank, which the thread keeps until it exits.
     pub(super) fn place(&mut self, tid: Pid, node_count: usize) -> NodeId {
         let rank = self
             .ranks

@@ -69,8 +69,9 @@ impl Primary {
     /// Returns the node on which the primary thread should continue, and counts that move. It is
     /// `cost.node`, from which the thread fetches much data, unless an earlier move has failed.
     ///
-    /// A move has failed if the thread still mostly waits (`is_stalled`), because it then needs the
-    /// pages of several nodes. It returns to the home, and needs more reports to leave again.
+    /// A move has failed if the thread still mostly waits (`is_stalled`), which means that it needs
+    /// the pages of several nodes. The result is then the home, and the next move takes more
+    /// reports.
     fn choose_target(&mut self, cost: SerialCost) -> NodeId {
         let has_move_failed = self.moves > 0 && cost.is_stalled;
         if has_move_failed {

@@ -12,7 +12,8 @@ use crate::procfs::{self, Vma};
 use crate::tracer::{Allocations, Host, ProcessTree};
 
 impl Home {
-    /// Fetches the page faults that the stopped nodes have recorded.
+    /// If profiling is enabled, fetches the page faults that the stopped nodes have recorded into
+    /// each [`Peer`]. Also saves the process's mappings, to which the faults' addresses refer.
     pub(super) fn collect_profile(
         &mut self,
         tree: &mut ProcessTree,
@@ -41,8 +42,8 @@ impl Home {
 /// Returns a node's part of the profile: how its threads have spent their time, and its recorded
 /// page faults, which are removed from `peer`.
 fn take_node_profile(peer: &mut Peer) -> NodeProfile {
-    // A node learns only at the end of a futex wait that it was for a lock, and has counted it as
-    // `synchronizing` by then. Move that time to `locking`.
+    // A node counts a futex wait as `synchronizing`, and learns only afterwards whether the thread
+    // was waiting for a lock. Move the time of such waits to `locking`.
     let mut usage = peer.report.usage;
     let lock_waits = usage.lock_waits.min(usage.synchronizing);
     usage.synchronizing -= lock_waits;

@@ -107,7 +107,8 @@ impl Pending {
     /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
     ///
     /// A signal with a handler is normally delivered in place. Any other leads to a gather if the
-    /// pages fit at home.
+    /// pages fit at home. If they do not, an unblocked signal that would stop the process is
+    /// discarded.
     fn classify(self, conditions: Conditions) -> Delivery {
         // Each delivery in place stops all nodes, which is too slow for frequent signals.
         let has_handler = self.disposition == Disposition::Handled;
@@ -284,9 +285,9 @@ impl Home {
         Ok(Handling::Done)
     }
 
-    /// Makes the kernel deliver the signal `info` to the paused thread `tracee`, so that its
-    /// registers point to the handler. The pages for the signal frame are first fetched from the
-    /// nodes. Returns the other signals that have arrived meanwhile.
+    /// Makes the kernel deliver the signal `info` to the paused thread `tracee`. If the signal has
+    /// a handler, the thread's registers then point to it. The pages for the signal frame are first
+    /// fetched from the nodes. Returns the other signals that have arrived meanwhile.
     fn enter_handler(
         &mut self,
         tree: &mut ProcessTree,

@@ -71,7 +71,8 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Starts a snapshot, in which each node saves its entry of `shares`.
+    /// Starts a snapshot. `shares` is indexed by node id, and has the addresses that each node must
+    /// save and the orders for its uploader.
     fn begin(&mut self, peers: &mut Peers, shares: Vec<NodeShare>) -> Result<()> {
         self.number += 1;
 
@@ -214,9 +215,9 @@ impl Home {
 
             // Each cache counts the transfers that it has sent minus those that it has received, so
             // the sum is the number in transit. Freezing this cache again only reads its count.
-            let nodes_count: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
-            let own_count = self.cache.freeze().in_transit;
-            if nodes_count + own_count == 0 {
+            let nodes_net_sent: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
+            let own_net_sent = self.cache.freeze().in_transit;
+            if nodes_net_sent + own_net_sent == 0 {
                 return Ok(());
             }
         }
@@ -236,7 +237,8 @@ impl Home {
         }
     }
 
-    /// Returns the addresses that each node owns, if the threads are paused on the nodes.
+    /// Returns the addresses of the pages that each node owned at the latest `freeze`, indexed by
+    /// node id. The list is empty unless the distributed threads are paused.
     pub(crate) fn pages_by_node(&self) -> Vec<RangeSet> {
         if self.phase != Phase::Paused {
             return Vec::new();
@@ -275,7 +277,8 @@ impl Home {
         Ok(std::mem::take(&mut self.snapshot.pages))
     }
 
-    /// Takes the uploaders' reports. A paused job waits up to `REPORT_WAIT` for the uploads to end.
+    /// Takes the uploaders' new reports, and returns them with whether any node is still saving
+    /// pages. If the job is paused, first waits about `REPORT_WAIT` for the snapshot to end.
     pub(crate) fn read_upload_reports(
         &mut self,
         tree: &mut ProcessTree,

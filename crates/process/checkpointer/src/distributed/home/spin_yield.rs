@@ -55,8 +55,8 @@ impl SpinSearch {
             }
         }
 
-        // A search stops every thread, so a slow one postpones the next. Without a search, there is
-        // no excess time.
+        // A search stops every thread, so one that has exceeded `SEARCH_TIME_MAX` postpones the
+        // next in proportion to the excess.
         let excess_time = (now() - start).saturating_sub(SEARCH_TIME_MAX);
         self.due_at = self.due_at.max(now() + SEARCH_PAUSE_FACTOR * excess_time);
         Ok(self.due_at)

@@ -257,7 +257,7 @@ impl Home {
         let may_start = self.may_start(&delegation.call);
         let pin = delegation.pin;
         let has_all_pages = pin.is_none_or(|it| self.cache.is_pinned(it));
-        let is_node_waiting = pin.is_some_and(|it| self.cache.is_pin_contended(it));
+        let is_pin_contended = pin.is_some_and(|it| self.cache.is_pin_contended(it));
 
         // `may_start` is false while the threads are being stopped, or are about to be.
         match delegation.stage() {
@@ -272,7 +272,7 @@ impl Home {
             Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
             // The pages have arrived. This executes the call, or finds further buffers.
             Stage::Pinning if has_all_pages => self.prepare_call(tree, tid)?,
-            Stage::Executing { since } if is_node_waiting => {
+            Stage::Executing { since } if is_pin_contended => {
                 // A node needs one of the call's pages. A call that runs this long probably blocks,
                 // so it is interrupted, which releases the pages until it is restarted.
                 if now < since + BLOCKING_AFTER {
@@ -406,7 +406,8 @@ impl Home {
         // After an interruption, the deputy's registers still describe the call.
         if !delegation.is_in_deputy_registers {
             delegation.is_in_deputy_registers = true;
-            ptrace::set_registers(tid, at_stub(delegation.call.registers)).context(ACTION)?;
+            let registers = deputy_registers(delegation.call.registers);
+            ptrace::set_registers(tid, registers).context(ACTION)?;
         }
         delegation.stage = Stage::Executing { since: now() };
 
@@ -441,8 +442,9 @@ impl Home {
         self.calls.by_tid.remove(&tid)
     }
 
-    /// Handles deputy `tid`, which an interrupt or a signal has stopped while it was executing a
-    /// call. Returns whether the call has ended, so that the deputy is free.
+    /// Handles deputy `tid`, which an interrupt or a signal has stopped during a call. Returns
+    /// `true` if the call's result has been handled, so that the deputy is free. Otherwise, the
+    /// call is postponed, or the deputy is resumed to report the result.
     ///
     /// The instruction pointer shows the progress: `CALL` is the system call instruction in the
     /// injected stub, and `RETURN` is directly after it.
@@ -558,8 +560,8 @@ impl Home {
     /// executing for its distributed thread, because the threads are being paused.
     ///
     /// If the kernel has interrupted the call, returns its `-ERESTART*` code, which the caller
-    /// stores in the thread's registers. Otherwise, returns `None`: either the call has not begun
-    /// and is simply repeated, or it has got a result here.
+    /// stores in the thread's registers. Returns `None` for a call that has not begun and is simply
+    /// repeated, and for a partial `write`, whose byte count becomes the thread's result.
     pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
         let Some(delegation) = self.remove_call(tid) else {
             return Ok(None);
@@ -584,8 +586,8 @@ impl Home {
 }
 
 /// Returns the registers with which a deputy makes the call that a thread's `registers` describe.
-fn at_stub(mut registers: Registers) -> Registers {
-    // This code marks an interrupted call whose remaining timeout the kernel has saved.
+fn deputy_registers(mut registers: Registers) -> Registers {
+    // After this result, `restart_syscall` continues the call with its remaining timeout.
     let number = if registers.result() == -ERESTART_RESTARTBLOCK {
         libc::SYS_restart_syscall
     } else {

@@ -240,7 +240,7 @@ impl Node {
         let tid = self.threads.find(id).ok_or(Error::Gone)?;
         let stopped_at = self.threads.get(tid)?.stopped_at;
         let waited = self.current_time.saturating_sub(stopped_at);
-        self.count_futex_wait(outcome, waited)?;
+        self.record_futex_outcome(outcome, waited)?;
 
         let thread = self.threads.get(tid)?;
         if !thread.has_signal {
@@ -248,7 +248,7 @@ impl Node {
         }
 
         // The thread must enter its signal handler before it continues. It stays stopped, with the
-        // result in its registers, until the original process fetches it for the delivery.
+        // result in its registers, until it is moved to the original process for the delivery.
         thread.registers.finish_syscall(result_of(outcome));
         thread.state = State::Stopped;
         thread.deadline = None;
@@ -258,7 +258,7 @@ impl Node {
     /// Adds a futex call that has ended with `outcome`, after its thread has `waited` this long, to
     /// the node's statistics. If the thread has passed a barrier, also informs the cache's
     /// heuristics and any recording of page accesses, which both start a new interval there.
-    fn count_futex_wait(&mut self, outcome: Outcome, waited: Micros) -> Result<()> {
+    fn record_futex_outcome(&mut self, outcome: Outcome, waited: Micros) -> Result<()> {
         // Only the start of a wait for another node counts as communication, because a thread that
         // waits longer would be idle on one host too.
         let latency = waited.min(LATENCY_MAX);

@@ -115,8 +115,9 @@ impl Capacity {
         self.eviction_deadline = now + EVICTION_TIMEOUT;
     }
 
-    /// Chooses the node to which node `id` evicts `bytes` of pages: the other one with the most
-    /// available memory. Returns `None` if even that one has little more than its own reserve.
+    /// Chooses the node to which node `id` evicts `bytes` of pages: the other node with the most
+    /// available memory, from which `bytes` are then deducted. Returns `None` if no other node has
+    /// more than `STEP_BYTES` beyond its reserve.
     fn reserve_elsewhere(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
         let others = (0..)
             .zip(&mut self.available_by_node)

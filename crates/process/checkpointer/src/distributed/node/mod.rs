@@ -140,7 +140,8 @@ impl Node {
             || self.threads.spare.contains(&tid)
     }
 
-    /// Returns how the companion waits. It spins only if that takes no CPU from a thread.
+    /// Returns how this node's event loop should wait for events. Spinning reacts faster, but is
+    /// chosen only if the node has threads, and they leave one of its CPUs idle.
     pub(super) fn waiting(&self) -> Waiting {
         let has_threads = !self.threads.by_tid.is_empty();
         if has_threads

@@ -195,8 +195,8 @@ impl Node {
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
         // The primary thread belongs to the home node, but may have moved here to run serial code
         // near its data. This node is then still computing, even if its own threads have arrived.
-        let hosts_primary_thread = self.id != HOME_NODE && self.runs_serial_code();
-        if hosts_primary_thread {
+        let is_primary_thread_visiting = self.id != HOME_NODE && self.runs_serial_code();
+        if is_primary_thread_visiting {
             return Ok(());
         }
         let Some(member) = &mut self.member else {

@@ -113,7 +113,8 @@ impl Node {
         self.run_futex_commands()
     }
 
-    /// Sets the node up for a new process.
+    /// Sets the node up to run the threads of a new process: adopts the node id and the CPUs in
+    /// `setup`, and starts with an empty cache and none of the previous process's mappings.
     fn prepare(&mut self, events: &mut Events, setup: &Setup) -> Result<()> {
         self.id = setup.id;
         self.nodes = setup.nodes;

@@ -44,7 +44,8 @@ impl Rounds {
             self.early_messages.push(envelope);
             return None;
         }
-        // Cached pages outlive a round, whereas the barrier and the futex queues do not.
+        // Cached pages outlive a round, whereas the barrier and the futex queues do not. A page
+        // message is outdated only if the cache has been cleared since the message's round.
         let is_valid = match envelope.body {
             Body::Pages(_) => envelope.round > self.cleared,
             Body::Barrier { .. } | Body::Futex(_) => envelope.round == self.current,

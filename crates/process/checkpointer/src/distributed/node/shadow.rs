@@ -362,7 +362,7 @@ impl Shadow {
 }
 
 /// Applies a userfaultfd request to `range`. The kernel rejects a request that spans several
-/// mappings with `ENOENT`, and it is then repeated for each page.
+/// mappings with `ENOENT`, so this function then repeats the request for each page.
 fn apply_across_mappings(
     range: Range<u64>,
     request: impl Fn(Range<u64>) -> Result<(), Errno>,

@@ -4,7 +4,7 @@
 //! - The node's page `cache` sometimes *delays* other nodes' requests or invalidations, so that the
 //!   local threads can use a page for longer. That is useless if they only spin, which a *search*,
 //!   a series of frequent samples, finds out.
-//! - *Regular* samples measure how much the threads compute, for the node's statistics (`usage`).
+//! - *Periodic* samples measure how much the threads compute, for the node's statistics (`usage`).
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ pub(super) struct Sampler {
     pub(super) possible_spin_faults: Vec<Fault>,
 }
 
-/// How often the regular samples are taken.
+/// How often the periodic samples are taken.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SampleRate {
     /// Each thread is sampled once per [`PROFILE_PERIOD`].
@@ -67,7 +67,7 @@ impl Sampler {
         (cpu_time as f64 * (1.0 - self.spinning_share)) as Micros
     }
 
-    /// If thread `tid` was interrupted for one of the regular samples, adds that sample to the
+    /// If thread `tid` was interrupted for one of the periodic samples, adds that sample to the
     /// node's statistics (`usage`), and returns `true`. Returns `false` for any other
     /// interruption.
     ///
@@ -134,7 +134,7 @@ impl Sampler {
     /// Interrupts the running threads if a sample of their registers is due, and returns when the
     /// next one is. The resulting `ptrace` stops reveal whether they are in spin loops.
     ///
-    /// There are two schedules: frequent samples while the cache delays other nodes, and regular
+    /// There are two schedules: frequent samples while the cache delays other nodes, and periodic
     /// samples for the node's statistics.
     pub(super) fn sample_if_due(
         &mut self,
@@ -177,7 +177,8 @@ impl Sampler {
 }
 
 /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
-/// loop has typical instructions, or uses the CPU without changing a register.
+/// loop has typical instructions, or uses the CPU without changing a register. To detect the
+/// latter, this also records in `threads` since when the registers of `tid` have been unchanged.
 pub(super) fn is_spin_loop(
     threads: &mut Threads,
     shadow: &Shadow,

@@ -45,8 +45,8 @@ pub(super) fn find_backing(
     code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
-    // A System V segment can be restored only in the job's own IPC namespace. Without one, the
-    // next check refuses it, because `REFUSED_NAMES` includes "/SYSV".
+    // A System V segment can be restored only in the job's own IPC namespace. Otherwise, the
+    // next check refuses the segment, because `REFUSED_NAMES` includes "/SYSV".
     if vma.is_named("/SYSV") && system_v::is_isolated() {
         return Ok(segment_backing(process.pid, vma));
     }
@@ -88,7 +88,7 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
     let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
     Backing::Segment {
         // The kernel shows the segment's id as the inode number, which other shared memory may have
-        // too. The name, `/SYSV` and the key, distinguishes them.
+        // too. The name (`/SYSV` followed by the key) distinguishes the segment.
         object: ObjectId::with_name(vma),
         id: vma.inode as i32,
         flags: if is_read_only { libc::SHM_RDONLY } else { 0 },

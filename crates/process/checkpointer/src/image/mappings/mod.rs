@@ -411,12 +411,13 @@ impl Mapping {
             Some(descriptor) => (0, descriptor, self.offset),
             None => (MAP_ANONYMOUS, no_descriptor, 0),
         };
-        let kind = match self.backing {
+        let type_flags = match self.backing {
             _ if self.is_shared => MAP_SHARED,
             Backing::Stack => MAP_PRIVATE | MAP_GROWSDOWN,
             _ => MAP_PRIVATE,
         };
-        let flags = (kind | anonymous_flag | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
+        let flags =
+            (type_flags | anonymous_flag | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
         let arguments = [
             start,
             length,

@@ -72,7 +72,7 @@ impl Deleted {
     pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
         // Prefer the inode's last name, if that was a backup name, because nothing else uses it.
         if let Some(backup) = &self.backup
-            && let Ok(file) = self.open_at(&root.resolve(backup))
+            && let Ok(file) = self.create_and_delete(&root.resolve(backup))
             // On NFS, the descriptor of a deleted directory is stale, and `metadata` fails.
             && file.metadata().is_ok()
         {
@@ -81,13 +81,13 @@ impl Deleted {
 
         // Otherwise, use a random name in a temporary directory.
         let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
-        let open_in = |parent: PathBuf| self.open_at(&parent.join(&name));
-        open_in("/dev/shm".into()).or_else(|_| open_in(std::env::temp_dir()))
+        let create_in = |parent: PathBuf| self.create_and_delete(&parent.join(&name));
+        create_in("/dev/shm".into()).or_else(|_| create_in(std::env::temp_dir()))
     }
 
     /// Creates an inode of the saved type at `path`, and deletes the entry again. Returns an
     /// `O_PATH` descriptor of the deleted inode, which has the saved permissions.
-    fn open_at(&self, path: &Path) -> io::Result<File> {
+    fn create_and_delete(&self, path: &Path) -> io::Result<File> {
         let kind = FileType::from_raw_mode(self.mode);
         match kind {
             FileType::Directory => rustix::fs::mkdir(path, 0.into())?,

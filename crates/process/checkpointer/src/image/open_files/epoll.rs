@@ -33,7 +33,7 @@ impl Kind for Epoll {
             process,
             instance: file.process_fd(),
             descriptors: OnceCell::new(),
-            instances: OnceCell::new(),
+            instance_numbers: OnceCell::new(),
         };
         let mut interests = Vec::new();
         // Several files can have been added with the same number. The kernel distinguishes them by
@@ -91,7 +91,7 @@ struct Search<'a, 'b> {
     instance: ProcessFd,
     /// The results of the methods with these names, which are slow and rarely needed.
     descriptors: OnceCell<Vec<ProcessFd>>,
-    instances: OnceCell<BTreeMap<Pid, i32>>,
+    instance_numbers: OnceCell<BTreeMap<Pid, i32>>,
 }
 
 impl Search<'_, '_> {
@@ -110,7 +110,7 @@ impl Search<'_, '_> {
 
         for &candidate in self.descriptors() {
             if self.is_watched(candidate, entry)
-                && let Some(&instance_number) = self.instances().get(&candidate.pid)
+                && let Some(&instance_number) = self.instance_numbers().get(&candidate.pid)
             {
                 return Some((candidate, instance_number));
             }
@@ -142,7 +142,7 @@ impl Search<'_, '_> {
     }
 
     /// Returns whether `candidate` refers to the file of the epoll instance's `entry`, on a host
-    /// without `kcmp`. The candidate's process probes for an entry with its file and number.
+    /// without `kcmp`. The candidate's process tests whether the instance watches that descriptor.
     fn probe_for_entry(&self, candidate: ProcessFd, entry: Entry) -> bool {
         let ProcessFd { pid, number } = candidate;
         // A probe finds only a file that still has its original number, and cannot distinguish
@@ -155,7 +155,7 @@ impl Search<'_, '_> {
         let epoll = if pid == self.instance.pid {
             Some(self.instance.number)
         } else {
-            self.instances().get(&pid).copied()
+            self.instance_numbers().get(&pid).copied()
         };
         epoll.is_some_and(|epoll| is_in_epoll(pid, epoll as u64, number as u64))
     }
@@ -170,8 +170,8 @@ impl Search<'_, '_> {
     }
 
     /// Returns a descriptor of the instance in each process that has it open.
-    fn instances(&self) -> &BTreeMap<Pid, i32> {
-        self.instances.get_or_init(|| {
+    fn instance_numbers(&self) -> &BTreeMap<Pid, i32> {
+        self.instance_numbers.get_or_init(|| {
             self.descriptors()
                 .iter()
                 .filter(|descriptor| descriptor.shares_description(self.instance))

@@ -66,16 +66,16 @@ fn probe_semaphore_mode(mut event: &File, count: u64) -> io::Result<bool> {
     let mut bytes = [0; 8];
     event.write_all(&(raised - count).to_ne_bytes())?;
     event.read_exact(&mut bytes)?;
-    let rest = raised.saturating_sub(u64::from_ne_bytes(bytes));
+    let count_after_read = raised.saturating_sub(u64::from_ne_bytes(bytes));
 
     // Restore the original count.
-    if rest <= count {
-        event.write_all(&(count - rest).to_ne_bytes())?;
+    if count_after_read <= count {
+        event.write_all(&(count - count_after_read).to_ne_bytes())?;
     } else {
         // The semaphore was at 0, and is at 1 now, so take one more.
         event.read_exact(&mut bytes)?;
     }
-    Ok(rest > 0)
+    Ok(count_after_read > 0)
 }
 
 #[cfg(test)]

@@ -174,7 +174,8 @@ impl Watched {
         }
     }
 
-    /// Opens the watched file during a restore. Returns `None` if the file is gone.
+    /// Opens the watched file during a restore. Returns `None` if the file is gone or cannot be
+    /// opened.
     fn reopen(&self, process: &Target<'_>) -> Option<File> {
         match self {
             Self::Named(named) => named.open(process.files.root(), libc::O_PATH).ok(),

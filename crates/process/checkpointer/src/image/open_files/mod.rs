@@ -350,9 +350,9 @@ pub(super) struct Opener<'a> {
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     /// The first descriptor of each description that has been restored, by its index.
-    descriptions: BTreeMap<usize, ProcessFd>,
+    first_descriptors: BTreeMap<usize, ProcessFd>,
     /// The latest descriptor of each object that has been created, by its index.
-    objects: BTreeMap<usize, ProcessFd>,
+    object_descriptors: BTreeMap<usize, ProcessFd>,
     sockets: socket::Restorer<'a>,
 }
 
@@ -373,8 +373,8 @@ impl<'a> Opener<'a> {
             files,
             streams,
             unnamed,
-            descriptions: BTreeMap::new(),
-            objects: BTreeMap::new(),
+            first_descriptors: BTreeMap::new(),
+            object_descriptors: BTreeMap::new(),
             sockets: socket::Restorer::new(&files.sockets),
         }
     }
@@ -391,11 +391,11 @@ impl<'a> Opener<'a> {
         process: &Target<'_>,
         destination: ProcessFd,
     ) -> Result<File> {
-        if let Some(already_restored) = self.descriptions.get(&index) {
+        if let Some(already_restored) = self.first_descriptors.get(&index) {
             return already_restored.duplicate().context(RESTORE);
         }
 
-        self.descriptions.insert(index, destination);
+        self.first_descriptors.insert(index, destination);
         let description = &self.files.descriptions[index];
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
@@ -431,7 +431,10 @@ impl<'a> Opener<'a> {
         process: &Target<'_>,
         destination: ProcessFd,
     ) -> Result<File> {
-        match self.objects.insert(description.object, destination) {
+        match self
+            .object_descriptors
+            .insert(description.object, destination)
+        {
             Some(previous) => previous.duplicate().context(RESTORE),
             None => self.create_object(description, process),
         }
@@ -461,9 +464,11 @@ impl<'a> Opener<'a> {
         // description. So the first read-write descriptor reuses the one that was mapped.
         if flags == OFlags::RDWR
             && let Some((id, mapped)) = process.events.mapped.find(&object_file)
-            && self.reused_from_mappings.insert(id)
         {
-            return Ok(mapped);
+            let is_first_reuse = self.reused_from_mappings.insert(id);
+            if is_first_reuse {
+                return Ok(mapped);
+            }
         }
         Ok(object_file)
     }
@@ -503,7 +508,7 @@ impl<'a> Opener<'a> {
     /// Closes the companion's descriptors, and returns the last step of the restore.
     pub(super) fn finish(self) -> Notifications {
         Notifications {
-            descriptors: self.descriptions,
+            descriptors: self.first_descriptors,
         }
     }
 
@@ -515,7 +520,7 @@ impl<'a> Opener<'a> {
                 epoll.watch(pid, table, batch);
             }
         }
-        for (index, first_descriptor) in &self.descriptions {
+        for (index, first_descriptor) in &self.first_descriptors {
             let flags = self.files.descriptions[*index].flags;
             // The I/O signal reports the number of the descriptor through which `O_ASYNC` was set,
             // so the process must set the flag itself.

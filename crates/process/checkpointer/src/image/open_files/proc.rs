@@ -96,7 +96,8 @@ impl Proc {
         }
     }
 
-    /// Opens the entry of the restored process, or one of a temporary process that is then reaped.
+    /// Opens the saved path in `/proc`, with its ids translated to those of the restored processes.
+    /// If the path's process had been reaped, opens an entry of a temporary child and reaps it.
     pub(crate) fn open(&self, flags: i32) -> io::Result<OwnedFd> {
         match self {
             Self::Existing(path) => open(&map_proc_path("".as_ref(), path, restored_id), flags),

@@ -48,11 +48,11 @@ fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
 
     // `info` is empty during a preliminary check of a running process, whose descriptor cannot
     // always be duplicated. The same inode suffices there, because the capture checks again.
-    let is_running = file.info.is_empty();
+    let is_preliminary_check = file.info.is_empty();
     // `share_signal` tests for a common open file description: it briefly changes the `F_SETSIG`
     // value through one descriptor, and checks whether the other one sees the change.
     let shares_description = || share_signal([output.as_fd(), file.duplicate()?.as_fd()]);
-    is_running || shares_description().unwrap_or(false)
+    is_preliminary_check || shares_description().unwrap_or(false)
 }
 
 impl Stream {
@@ -81,11 +81,11 @@ impl Kind for Stream {
             return file.refuse();
         };
         let offset = procfs::field(&file.info, "pos", 10);
-        let is_inside =
+        let needs_saving =
             |offset: &u64| *offset < file.metadata.len() && file.flags() & libc::O_APPEND == 0;
         Ok(Self {
             index,
-            offset: offset.filter(is_inside),
+            offset: offset.filter(needs_saving),
         })
     }
 

@@ -39,7 +39,8 @@ impl Kind for Terminal {
     }
 
     /// Determines whether `file` is the master or the slave of a pseudo-terminal, and the
-    /// terminal's index in `/dev/pts`. Its modes and data are captured later.
+    /// terminal's index in `/dev/pts`. A slave whose master is closed is saved as `HungUp`. The
+    /// terminal's modes and data are captured later.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
         let side = file.duplicate().context(CAPTURE)?;
         // For both sides, `TIOCGDEV` returns the slave's device, whose minor number is the index.

@@ -101,8 +101,8 @@ impl Kind for Unnamed {
         // The file was allocated earlier, because mappings need it.
         let file = find_allocated(context.unnamed, self.index);
         if let Origin::Memfd { .. } = self.origin {
-            // Let the program have this very open file description. A memfd that is reopened for
-            // writing through `/proc` cannot be executed.
+            // Through `originals`, the program gets this very open file description. A memfd that
+            // is reopened for writing through `/proc` cannot be executed.
             let original = file.try_clone().context(RESTORE)?;
             context.originals.set(vec![(libc::O_RDWR, original)]);
         }

@@ -76,7 +76,7 @@ impl SavedProcess {
         }
     }
 
-    /// Suspends the new process `pid`, which replaces this one, if this one was suspended.
+    /// If this saved process was in a job control stop, stops its replacement `pid` too.
     fn restore_stop(&self, tree: &mut ProcessTree, pid: Pid) -> Result<()> {
         // `unreported` is the stop signal, or `None` if the parent had already waited for the stop.
         let State::Stopped { unreported } = self.state else {

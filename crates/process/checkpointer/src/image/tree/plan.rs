@@ -75,7 +75,7 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
     };
 
     // Choose which process forks each member.
-    planner.set_creator(root, INIT);
+    planner.set_creator_if_absent(root, INIT);
     for (&pid, member) in members {
         if pid != root {
             planner.choose_creator(pid, member.parent)?;
@@ -85,7 +85,7 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
     // leader's id, which founds the group. For a leader that has a creator, this does nothing.
     for (&pid, member) in members {
         let group_leader = member.group;
-        planner.set_creator(group_leader, pid);
+        planner.set_creator_if_absent(group_leader, pid);
     }
 
     // Emit the actions: first all forks and sessions, then the groups, and last the helpers' exits.
@@ -102,7 +102,7 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
 
 impl Planner<'_> {
     /// Lets `creator` fork `pid`, unless `pid` already has a creator.
-    fn set_creator(&mut self, pid: Pid, creator: Pid) -> &mut Origin {
+    fn set_creator_if_absent(&mut self, pid: Pid, creator: Pid) -> &mut Origin {
         self.origins.entry(pid).or_insert(Origin {
             creator,
             is_before_setsid: false,
@@ -158,12 +158,12 @@ impl Planner<'_> {
         if let Some(saved_parent) = self.members.get(&parent) {
             // If the parent's final session suits `pid`, the parent forks it after any `setsid`.
             if session.is_none_or(|session| session == saved_parent.session) {
-                self.set_creator(pid, parent).is_before_setsid = false;
+                self.set_creator_if_absent(pid, parent).is_before_setsid = false;
                 return Some(());
             }
             // If `pid` needs the session that the parent starts in, the fork precedes `setsid`.
             if session == self.session_at_fork(parent) {
-                self.set_creator(pid, parent).is_before_setsid = true;
+                self.set_creator_if_absent(pid, parent).is_before_setsid = true;
                 return Some(());
             }
         }
@@ -182,12 +182,12 @@ impl Planner<'_> {
         // If the leader has exited, another helper with its id starts the session. The adopter
         // forks that one, because a subreaper adopts only its own descendants.
         if !self.members.contains_key(&leader) {
-            self.set_creator(leader, adopter.unwrap_or(self.root));
+            self.set_creator_if_absent(leader, adopter.unwrap_or(self.root));
         }
         let helper = self.unused_id()?;
         // `leader` forks `helper`, and `helper` forks `pid`.
-        self.set_creator(helper, leader).adopter = adopter;
-        self.set_creator(pid, helper);
+        self.set_creator_if_absent(helper, leader).adopter = adopter;
+        self.set_creator_if_absent(pid, helper);
         Some(())
     }
 

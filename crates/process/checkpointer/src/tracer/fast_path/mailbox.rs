@@ -239,7 +239,7 @@ impl Shared {
         let mut cache = None;
         loop {
             // Spin for some tens of microseconds, or until a call is posted.
-            let is_posted = self.poll(state::POSTED);
+            let is_posted = self.spin_for_state(state::POSTED);
             if self.is_abandoned() {
                 // The calling thread has stopped or died in mid-call, so unlock in its place.
                 state.store(state::IDLE, SeqCst);
@@ -248,6 +248,7 @@ impl Shared {
                 state.store(state::SERVING, SeqCst);
                 let reply = self.serve(&mut cache);
                 self.reply(reply);
+                // Use the idle time to record the writes to the previously created file.
                 self.run_recorder(|| Ok(self.recorder.collect_finished_file()?));
                 last_call_at = Instant::now();
             }
@@ -297,7 +298,7 @@ impl Shared {
     }
 
     /// Returns whether the state is `expected`, or becomes so within some tens of microseconds.
-    fn poll(&self, expected: u64) -> bool {
+    fn spin_for_state(&self, expected: u64) -> bool {
         (0..POLLS).any(|_| {
             std::hint::spin_loop();
             self.word(word::STATE).load(SeqCst) == expected
@@ -449,8 +450,8 @@ impl Shared {
         let read_path = |start: usize| {
             let load = |index: usize| self.word(start + index).load(SeqCst);
             let address = Some(load(0)).filter(|address| *address != 0)?;
-            let words = (1..word::PATH_WORDS).flat_map(|index| load(index).to_ne_bytes());
-            let bytes = Vec::from_iter(words.take_while(|byte| *byte != 0));
+            let padded = (1..word::PATH_WORDS).flat_map(|index| load(index).to_ne_bytes());
+            let bytes = Vec::from_iter(padded.take_while(|byte| *byte != 0));
             let is_complete = bytes.len() < 8 * (word::PATH_WORDS - 1);
             let path = OsString::from_vec(bytes).into();
             is_complete.then_some(CopiedPath { address, path })
@@ -465,7 +466,7 @@ impl Shared {
     fn execute(&self) -> Option<i64> {
         self.reply(state::EXECUTE);
         let start = Instant::now();
-        while !self.poll(state::EXECUTED) {
+        while !self.spin_for_state(state::EXECUTED) {
             if self.is_abandoned() {
                 // The thread has stopped or died, and the tracer has stored the result.
                 return *self.abandoned_result();

@@ -187,8 +187,13 @@ fn final_result(
             };
             // The tracer can remedy some failures, such as a full disk, if the call is repeated
             // with a stop. In that case, this also reverts a partial write.
-            let must_repeat =
-                withdraw_failure(tracee, entry_registers, frame, result, requested_bytes);
+            let must_repeat = prepare_retry_if_remediable(
+                tracee,
+                entry_registers,
+                frame,
+                result,
+                requested_bytes,
+            );
             Ok((!must_repeat).then_some(result))
         }
     }
@@ -234,14 +239,14 @@ impl Position {
 /// On a full disk, the tracer can delete backups. It can also emulate an `fchown` that fails only
 /// because of the job's user namespace. If the failure is a write of less than `requested_bytes`,
 /// this first reverts that write, and returns `false` if it cannot.
-fn withdraw_failure(
+fn prepare_retry_if_remediable(
     tracee: Tracee,
     registers: &Registers,
     frame: &handler::Frame,
     result: i64,
     requested_bytes: i64,
 ) -> bool {
-    // `frame.lock` is the address of the thread's lock. That of a grant is the grant's address.
+    // `frame.lock` is the address of the thread's lock. A grant begins with its lock.
     let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
     if !is_granted {
         return false;
@@ -253,15 +258,15 @@ fn withdraw_failure(
 
     // A short write suggests a full disk, except for `copy_file_range`, where it is normal.
     let is_short = (1..requested_bytes).contains(&result) && frame.number != SYS_copy_file_range;
-    is_short && withdraw_short_write(tracee, registers, frame.lock, result).is_some()
+    is_short && revert_short_write(tracee, registers, frame.lock, result).is_some()
 }
 
 /// Reverts the effects of a short write of `count` bytes on the file's size and offset, so that the
 /// thread can repeat the whole call. Returns `None` if that is impossible.
 ///
 /// `entry_registers` have the number and the arguments of the call. `grant` is the address, in the
-/// program, of the grant that has permitted the write. It has the file's size before the write.
-fn withdraw_short_write(
+/// program, of the grant that has permitted the write. The grant stores the file's previous size.
+fn revert_short_write(
     mut tracee: Tracee,
     entry_registers: &Registers,
     grant: u64,

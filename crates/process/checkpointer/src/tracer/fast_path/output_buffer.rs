@@ -96,12 +96,13 @@ impl OutputBuffer {
     }
 
     /// Passes the buffered output to `host`, decides whether the buffer stays open, and rewinds the
-    /// buffer to its start.
+    /// buffer to its start unless a writer holds the lock.
     ///
     /// An open buffer needs periodic drains, so it stays open past its deadline only while much
     /// output arrives. It is also closed if the host is congested, so that the writers must wait.
     pub(in crate::tracer) fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
-        let is_past_deadline = self.delay() == Some(Duration::ZERO);
+        let time_to_deadline = self.delay();
+        let is_past_deadline = time_to_deadline == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
         if !is_past_deadline && is_empty() {
             return Ok(());

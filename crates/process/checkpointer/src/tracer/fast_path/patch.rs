@@ -178,7 +178,7 @@ fn has_fast_path(call: &Syscall) -> bool {
 
 impl ProcessTree {
     /// Counts the ptrace stop of `tracee` for `call`. If the call site stops often, patches it to
-    /// enter the handler, and caches the id of the process there.
+    /// enter the handler, and stores the process id in the handler's cache.
     ///
     /// Returns `true` if the thread has been set up to repeat its call, so that the caller must
     /// only resume it. After `false`, the caller handles the call as usual.

@@ -37,7 +37,9 @@ pub(in crate::tracer) struct Translated {
 }
 
 impl Translated {
-    /// Makes argument `index` point to `value`.
+    /// Copies `value` to this call's `buffer` in the program's address space, and points the real
+    /// argument `index` to that copy. Fails with `ENAMETOOLONG` if the value, such as a long path,
+    /// does not fit.
     pub(super) fn point_argument_to<T>(&mut self, index: usize, value: &T) -> io::Result<()>
     where
         T: IntoBytes + Immutable + ?Sized,
@@ -136,7 +138,8 @@ fn convert_arguments(
     let script = &tasks.get(call.tracee.tid).script;
     // If the tracer has redirected this call to its copy of a script, the `/proc` path has a real
     // id already, which must not be converted.
-    if !script.as_ref().is_some_and(|it| it.is_opening()) {
+    let is_opening_script_copy = script.as_ref().is_some_and(|it| it.is_opening());
+    if !is_opening_script_copy {
         paths::convert_path(call, &processes.get(call.tracee.pid).executable)?;
     }
     clock_offsets::convert_deadline(call)?;

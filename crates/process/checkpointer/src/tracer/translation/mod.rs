@@ -45,8 +45,8 @@ impl Permutation {
     }
 
     /// Builds a bijection between the kernel's (*real*) ids and those that a restored job knows
-    /// (*visible*), from the `(real, visible)` pair of each restored thread. Ids that are not
-    /// listed map to themselves.
+    /// (*visible*), from the `(real, visible)` pair of each restored thread. Ids that occur in no
+    /// pair map to themselves.
     fn new(pairs: impl IntoIterator<Item = (Pid, Pid)>) -> Self {
         let differing = pairs.into_iter().filter(|(real, visible)| real != visible);
         let mut to_visible = BTreeMap::from_iter(differing);

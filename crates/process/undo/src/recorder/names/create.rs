@@ -71,6 +71,7 @@ impl Recorder {
     ) -> Result<Outcome> {
         self.record_state_before_change(entry)?;
         self.announce_new_occupant(entry)?;
+        // Wait until those records are durable enough for the change to start.
         self.wait_before_entry_changes(&[entry])?;
 
         // `result` is `None` if the thread has died. `was_changed` then inspects the entry.
@@ -79,7 +80,7 @@ impl Recorder {
             && entry.was_changed(result)
         {
             self.on_created(entry, &created, creation)?;
-            // The thread continues with the result of the call that it has just made.
+            // After `execute`, `Proceed` delivers the call's result without repeating the call.
             Ok(Outcome::Proceed)
         } else {
             // Nothing was created, so record that the entry is still unused.

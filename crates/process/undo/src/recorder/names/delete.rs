@@ -200,7 +200,7 @@ impl Recorder {
         }
     }
 
-    /// Tries to delete `entry` from this process, which saves the thread `caller` a second ptrace
+    /// Has this process try to delete `entry`, which saves the thread `caller` a second ptrace
     /// stop. Returns `false` if the entry still exists. The thread must then make its own call,
     /// which also gives it the kernel's error, if any.
     fn try_delete_directly(
@@ -413,13 +413,15 @@ impl Recorder {
         }
     }
 
-    /// Updates what outlasts the epoch after `victim` has lost `entry`.
+    /// Notes that `victim` has lost the name `entry`, for the next checkpoint's list of files. Also
+    /// forgets what an earlier rollback or restore has noted about that object and that name.
     pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
         self.shared_logs.forget(victim.id);
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &entry.location, victim);
+        // The program now expects this name to be absent, even if a restore had lost its file.
         state.lost_staged_files.remove(&entry.location);
     }
 }

@@ -8,7 +8,8 @@
 //! The undo log is *lazy* (has a lazy lease) while changes may precede the sync of their records.
 //! To *announce* a change is to record it before it happens. The *change set* has a *node* for each
 //! object that the job has touched in this *epoch*, the time since the last checkpoint. To
-//! *reserve* a directory excludes other requests that change it.
+//! *reserve* a directory excludes other requests that change it, and to *claim* it records its
+//! original state. A directory is *listed* if the log has the hashes of all its names.
 
 mod create;
 mod delete;

@@ -34,7 +34,7 @@ enum Effect {
 impl Effect {
     /// Predicts what renaming `moved` with the `renameat2(2)` `flags` does to `occupant`, the
     /// object that has the new name at present. Returns `None` if the call fails or changes
-    /// nothing.
+    /// nothing, except that an exchange without an occupant yields `Exchange(None)`.
     fn of(moved: &Stat, occupant: Option<Stat>, flags: c_uint) -> Option<Self> {
         match occupant {
             // The kernel ignores a rename between two hard links to one file.
@@ -123,6 +123,7 @@ impl Recorder {
             _ => None,
         };
         let victim_backup = self.announce_rename(from, to, moved, effect)?;
+        // Wait until those records are durable enough for the rename to start.
         self.wait_before_entry_changes(&[from, to])?;
 
         // Keep other requests from recording paths that this call is about to change.
@@ -150,6 +151,7 @@ impl Recorder {
         if may_move_working_directory && let Some(working_directory) = self.root.path() {
             self.host.set_directory(&working_directory)?;
         }
+        // The call has already run, so `Proceed` only delivers its result.
         Ok(Outcome::Proceed)
     }
 
@@ -183,14 +185,14 @@ impl Recorder {
 
         // A rollback must put back each object that predates the epoch, so the record of where it
         // was must be durable first.
-        let from_needs_record = from_occupant == Occupant::PredatesEpoch;
+        let from_needs_sync = from_occupant == Occupant::PredatesEpoch;
         // The same holds at `to`, unless the name of the victim's backup encodes its former entry.
         let is_recorded_by_backup = victim_backup
             .as_ref()
             .is_some_and(BackupName::records_deletion);
-        let to_needs_record = to_occupant == Occupant::PredatesEpoch && !is_recorded_by_backup;
+        let to_needs_sync = to_occupant == Occupant::PredatesEpoch && !is_recorded_by_backup;
         // A directory move or an exchange can change other objects' paths, so it is always synced.
-        if from_needs_record || to_needs_record || effect.changes_other_paths(moved) {
+        if from_needs_sync || to_needs_sync || effect.changes_other_paths(moved) {
             self.journal.require_sync();
         }
         Ok(victim_backup)

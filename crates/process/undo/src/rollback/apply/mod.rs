@@ -190,8 +190,8 @@ impl Rollback<'_> {
     }
 
     /// Returns the name under which the object `id` is preserved for the user: its path at the
-    /// checkpoint, or else its present `location`. If that is in a backup directory (`is_hidden`),
-    /// the name under which the job has found the object is more recognizable.
+    /// checkpoint, or else its present `location`. If `location` is in a backup directory
+    /// (`is_hidden`), prefers the more recognizable name under which the job has found the object.
     fn name_for_copy(&self, id: NodeId, location: Location) -> Location {
         let changes = &self.scan.changes;
         match (changes.old_location(id), &changes[id].old_name) {
@@ -225,14 +225,14 @@ impl Rollback<'_> {
     /// Preserves each old file that has not got a name back, and would be deleted with the backups.
     /// That happens if another process has replaced it under its name from the checkpoint.
     fn salvage_remaining_backups(&mut self) -> Result<()> {
-        let mut remaining = Vec::from_iter(self.scan.found.keys().copied());
-        // `salvage_discarded_data` has preserved those that the plan keeps from returning.
-        remaining.retain(|id| {
+        let mut only_in_backups = Vec::from_iter(self.scan.found.keys().copied());
+        // `salvage_discarded_data` has already preserved the files in `keeping_name`.
+        only_in_backups.retain(|id| {
             self.scan.is_file_without_visible_name(*id)
                 && !self.scan.found[id].backups.is_empty()
                 && !self.plan.keeping_name.contains(id)
         });
-        for id in remaining {
+        for id in only_in_backups {
             let (file, location) = self.open(id)?;
             let name = self.name_for_copy(id, location);
             let result = self.copies.salvage_before_deletion(&file, &name);
@@ -364,8 +364,8 @@ impl Rollback<'_> {
     }
 
     /// Gives the regular file `id` the size and modification time of `old`, and its `old_bytes`
-    /// from the checkpoint, and logs the result. If the file is the job's standard output or error
-    /// and had messages of Plurix after that size, appends them again instead of setting the time.
+    /// from the checkpoint, and logs the result. If the truncation removes Plurix's messages from
+    /// the job's standard output or error, appends them again instead of setting the time.
     /// Fails with [`Error::Busy`] if another process has just written the file.
     fn rewrite_file(&self, id: NodeId, old: Version, old_bytes: &BeforeImage) -> Result<()> {
         let Context { root, journal, .. } = *self.context;
@@ -413,7 +413,7 @@ impl Rollback<'_> {
         Ok(file)
     }
 
-    /// Writes `old`, the saved contents from the checkpoint, back to `file`. If it is readable,
+    /// Writes `old`, the saved contents from the checkpoint, back to `file`. If `file` is readable,
     /// pages that already have their old contents are skipped. Otherwise, all saved bytes are
     /// written without a comparison. `location` names the file in errors.
     fn write_old_bytes(&self, file: &File, location: &Location, old: &BeforeImage) -> Result<()> {

@@ -105,7 +105,7 @@ impl Sockets {
 
         // `IP_FREEBIND` permits an address that this host lacks, and `IP_BIND_ADDRESS_NO_PORT`
         // keeps a saved port 0 unassigned. Dropping `overrides` resets both.
-        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|name| ((SOL_IP, name), 1));
+        let enabled = [IP_FREEBIND, IP_BIND_ADDRESS_NO_PORT].map(|option| ((SOL_IP, option), 1));
         let overrides = Override::new(&socket, &enabled);
         bind_with_retries(&socket, endpoint.class, name)?;
         drop(overrides);
@@ -117,8 +117,8 @@ impl Sockets {
 fn bind_with_retries(socket: &OwnedFd, class: Class, name: SocketAddr) -> io::Result<()> {
     let start = Instant::now();
     while let Err(error) = net::bind(socket, &class.address(name)) {
-        // `end_time_wait` tries to free the port from closed connections, and reports whether
-        // it had any. They can block it for minutes, and an exiting process only briefly.
+        // `end_time_wait` tries to free the port from closed connections, and reports whether there
+        // were any. Those can block the port for minutes; an exiting process blocks it briefly.
         let has_closed_connections = end_time_wait(class, name.port());
         let timeout = if has_closed_connections {
             LINGER_TIMEOUT

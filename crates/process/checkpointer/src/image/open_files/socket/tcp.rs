@@ -332,7 +332,7 @@ impl Restorer<'_> {
 
     /// Creates a connection on this host to replace that of `endpoint`, between the former
     /// addresses if possible. Returns the socket for `endpoint`, and the other end.
-    fn connect_like(&self, endpoint: &Endpoint) -> io::Result<(OwnedFd, OwnedFd)> {
+    fn create_replacement_connection(&self, endpoint: &Endpoint) -> io::Result<(OwnedFd, OwnedFd)> {
         let name = endpoint.name.inet();
         let former_peer_name = endpoint.peer_name.inet();
         let any_port = SocketAddr::new(name.ip(), 0);
@@ -354,7 +354,7 @@ impl Restorer<'_> {
     /// unread data. If the peer belongs to the job, it is restored too. Otherwise, a temporary
     /// stand-in sends the data and is closed on return, which ends or resets the connection.
     fn restore_connection(&mut self, inode: Inode, endpoint: &Endpoint) -> io::Result<()> {
-        let (socket, peer_socket) = self.connect_like(endpoint)?;
+        let (socket, peer_socket) = self.create_replacement_connection(endpoint)?;
 
         // Each end sends the data that the other end had not yet read.
         let resend_queue = |sender, receiver, saved: &Endpoint| {

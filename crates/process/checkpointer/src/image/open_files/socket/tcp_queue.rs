@@ -75,7 +75,8 @@ pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) 
 }
 
 /// Returns the data that `sender` has written to a TCP connection and `receiver` has not read, by
-/// reading all of it and writing it again. Refuses the checkpoint unless it is certain to fit.
+/// reading all of it and writing it again. If the data might not fit the second time, refuses the
+/// checkpoint instead, and permanently limits the buffers so that a later attempt can succeed.
 fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
     let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
     let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;

@@ -404,7 +404,7 @@ impl<'a> UnixRestorer<'a> {
         stand_in: Option<&OwnedFd>,
         files: &BTreeMap<usize, OwnedFd>,
     ) -> io::Result<()> {
-        // The sender needs an address, unless it is the other end of a pair.
+        // The messages need a destination address, unless the sender is the other end of a pair.
         let destination = match self.routes.get(&inode) {
             Some(route) if !self.saved.is_created_as_pair(inode) => Some(&route.address),
             _ => None,

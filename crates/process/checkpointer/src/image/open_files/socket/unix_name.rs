@@ -246,20 +246,20 @@ fn bind_at_real_path(
     directory: &TemporaryDirectory,
 ) -> io::Result<()> {
     // `bind_and_move` creates the missing directories below this one.
-    let existing = nearest_existing(path);
+    let existing_ancestor = nearest_existing(path);
     let occupant = directory.0.join("occupant");
-    let was_taken = fs::rename(path, &occupant).is_ok();
+    let has_moved_occupant = fs::rename(path, &occupant).is_ok();
     let result = bind_and_move(socket, path, target);
 
     // Even after a failure, remove the parent directories that were created, and put the file back.
     for created in path
         .ancestors()
         .skip(1)
-        .take_while(|it| Some(*it) != existing)
+        .take_while(|it| Some(*it) != existing_ancestor)
     {
         let _ = fs::remove_dir(created);
     }
-    if was_taken {
+    if has_moved_occupant {
         fs::rename(&occupant, path)?;
     }
     result
