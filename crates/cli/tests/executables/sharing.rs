@@ -164,6 +164,17 @@ fn new_rows_in_a_shared_log_are_not_taken_for_repetitions() {
 }
 
 #[test]
+fn a_job_may_read_a_shared_log_once_it_has_repeated_its_work() {
+    let sandbox = Sandbox::new();
+    let run = start(&sandbox, ":", "", "date +%N >>log; tail -n 1 log >last");
+    sandbox.run("echo other >>log");
+    run.kill_and_finish().assert_fails(0, RESTORED);
+    sandbox
+        .run("tail -n 1 log | cmp - last")
+        .assert_fails(0, "");
+}
+
+#[test]
 fn a_shared_list_of_finished_tasks_does_not_make_the_job_skip_work() {
     for (first, input) in [(":", "list"), (":", "<>list"), ("date +t%N >>list", "list")] {
         let sandbox = Sandbox::new();

@@ -109,7 +109,8 @@ impl Replay {
     /// the filter is used with [`LineOrder::Unknown`].
     pub(crate) fn unrepeated(&self) -> Vec<u8> {
         let Some(lines) = &self.lines else {
-            return self.expected[self.matched..].to_vec();
+            let last_line_end = self.expected[..self.matched].iter().rposition(is_line_end);
+            return self.expected[last_line_end.map_or(0, |index| index + 1)..].to_vec();
         };
         lines
             .remaining

@@ -76,7 +76,7 @@ impl Catalog {
     /// Returns whether the job has written files below its working directory, so that it cannot
     /// continue on a host that does not see that directory. Checks both the checkpoint's list of
     /// files and the `changes` since the checkpoint. Temporary files do not count.
-    fn has_results_in_job_directory(&self, changes: &ChangeSet) -> bool {
+    fn has_results_in_working_directory(&self, changes: &ChangeSet) -> bool {
         // Locations below the working directory are the relative ones.
         let is_result =
             |file: &Location| file.path().is_relative() && !self.scratch_space.is_temporary(file);
@@ -157,7 +157,7 @@ impl Recovery {
 
         // An unrelated working directory only shares the path of the job's original one, as on
         // another host's own disk.
-        if root.is_unrelated && recovery.catalog.has_results_in_job_directory(changes) {
+        if root.is_unrelated && recovery.catalog.has_results_in_working_directory(changes) {
             let text = "this host does not see the directory in which the job has written files; \
                         if it was moved, resume the job from its new location, and otherwise put \
                         it on a file system that all hosts share";

@@ -35,7 +35,7 @@ const INLINE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of other extents in one record.
 const EXTENTS_MAX: usize = 64;
 /// Maximum size of old contents that the log takes if there is no place for a backup.
-const LOGGED_BYTES_MAX: u64 = 256 << 20;
+const LOG_FALLBACK_BYTES_MAX: u64 = 256 << 20;
 /// Copying this many bytes takes about as long as a request.
 const REQUEST_COST_BYTES: u64 = 32 << 10;
 
@@ -207,7 +207,7 @@ impl Recorder {
                     return Err(error).context(action);
                 }
                 // The data is too large for the log, so give up rolling back this epoch.
-                Err(_) if data.len() > LOGGED_BYTES_MAX => {
+                Err(_) if data.len() > LOG_FALLBACK_BYTES_MAX => {
                     self.forfeit_until_checkpoint()?;
                     return Ok(None);
                 }

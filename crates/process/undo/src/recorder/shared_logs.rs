@@ -34,6 +34,14 @@ struct SharedLog {
     filter: Replay,
     /// The lines that the program had not repeated yet at the latest checkpoint.
     lines_after_checkpoint: Vec<u8>,
+    /// Number of lines, equal or not, that the program must append to be as far as before.
+    lines_behind: usize,
+}
+
+/// Iterates over the lines of `text` that end with a newline.
+fn complete_lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"))
 }
 
 impl SharedLogs {
@@ -60,11 +68,10 @@ impl SharedLogs {
     pub(crate) fn restore(&self, id: FileId, location: Location, filter: Replay) {
         let lines_after_checkpoint = filter.unrepeated();
         if self.root.output(id).is_none()
-            && let Some(line) = lines_after_checkpoint
-                .split_inclusive(|byte| *byte == b'\n')
-                .next()
+            && Replay::is_text(&lines_after_checkpoint)
+            && let Some(last_line) = complete_lines(&lines_after_checkpoint).last()
             && let Ok(contents) = fs::read(self.root.resolve(&location))
-            && memchr::memmem::find(&contents, line).is_none()
+            && !complete_lines(&contents).any(|line| line == last_line)
         {
             return;
         }
@@ -73,6 +80,7 @@ impl SharedLogs {
             SharedLog {
                 location,
                 filter,
+                lines_behind: complete_lines(&lines_after_checkpoint).count(),
                 lines_after_checkpoint,
             },
         );
@@ -95,14 +103,21 @@ impl SharedLogs {
             location,
             filter: Replay::default(),
             lines_after_checkpoint: Vec::new(),
+            lines_behind: 0,
         });
         log.filter.expect(bytes);
         log.lines_after_checkpoint.extend(bytes);
+        log.lines_behind += complete_lines(bytes).count();
     }
 
     /// Notes that file `id` no longer has the earlier appends.
     pub(super) fn forget(&self, id: FileId) {
         lock(&self.logs).remove(&id);
+    }
+
+    /// Forgets the log `id` if `name`, which it has lost, is the one under which it is known.
+    pub(super) fn on_deleted(&self, id: FileId, name: &Location) {
+        lock(&self.logs).retain(|known, log| *known != id || log.location != *name);
     }
 
     pub(super) fn on_renamed(&self, from: &Location, to: &Location) {
@@ -125,7 +140,7 @@ impl SharedLogs {
     /// deleted their results. Lists those lines in a file next to the log, for the user.
     pub(crate) fn check_read(&self, id: FileId) -> Result<()> {
         let (location, lines) = match lock(&self.logs).get(&id) {
-            Some(log) if self.refuses_reads_of(id) && !log.filter.unrepeated().is_empty() => {
+            Some(log) if self.refuses_reads_of(id) && log.lines_behind > 0 => {
                 (log.location.clone(), log.lines_after_checkpoint.clone())
             }
             _ => return Ok(()),
@@ -165,6 +180,9 @@ impl SharedLogs {
 
         let mut logs = lock(&self.logs);
         let log = logs.get_mut(&id)?;
+        log.lines_behind = log
+            .lines_behind
+            .saturating_sub(complete_lines(bytes).count());
         let mut new_bytes = Vec::new();
         // Text that differs is compared line by line, but binary data that differs ends the filter.
         let has_diverged = log.filter.filter(bytes, order, &mut new_bytes).is_err();
@@ -216,7 +234,7 @@ impl SharedLogs {
         self.host.warn(format!(
             "after the rollback, the program did not append the same data to {} in the same order; \
              the earlier lines remain, because Plurix or other processes also write to the file, \
-             and their repetitions are dropped; check the file if its lines depend on each other",
+             and only identical writes are dropped; check it for duplicate or split records",
             self.root.describe(file)
         ));
     }

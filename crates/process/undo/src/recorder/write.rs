@@ -405,22 +405,7 @@ impl Recorder {
         )?;
         let result = write_once(write, new_bytes);
         if let Ok(count) = result {
-            let mut appended = appended_range(write, size, count as u64);
-            // Reading the size flushes the bytes to a file server, which may reject them. The file
-            // then shrinks again, and that must not count as a truncation by another process.
-            if target.file_system == FileSystem::Caching
-                && let Ok(flushed) = Stat::of(target.file)
-                && appended.contains(&flushed.version.size)
-            {
-                appended.end = flushed.version.size;
-            }
-            if appended.start != size {
-                // Another process has changed the size since it was read. Record that first, so
-                // that only `appended` is attributed to the job.
-                let version = target.stat.version.with_size(appended.start);
-                self.record_event(id, Event::Foreign(version));
-            }
-            self.record_own_append(id, appended);
+            self.record_completed_append(target, appended_range(write, size, count as u64));
         }
         self.end_change(target);
 
@@ -429,6 +414,26 @@ impl Recorder {
             let left_out = new_bytes.len() - written;
             bytes.len().saturating_sub(left_out)
         }))
+    }
+
+    /// Records where an append to `target` has landed. `target` still has its earlier size.
+    fn record_completed_append(&self, target: &Target<'_>, mut appended: Range<u64>) {
+        let (id, size) = (target.stat.id, target.stat.version.size);
+        // Reading the size flushes the bytes to a file server, which may reject them. The file
+        // then shrinks again, and that must not count as a truncation by another process.
+        if target.file_system == FileSystem::Caching
+            && let Ok(flushed) = Stat::of(target.file)
+            && appended.contains(&flushed.version.size)
+        {
+            appended.end = flushed.version.size;
+        }
+        if appended.start != size {
+            // Another process has changed the size since it was read. Record that first, so
+            // that only `appended` is attributed to the job.
+            let version = target.stat.version.with_size(appended.start);
+            self.record_event(id, Event::Foreign(version));
+        }
+        self.record_own_append(id, appended);
     }
 
     /// Records that the job has appended `range` to file `id`.

@@ -226,7 +226,7 @@ impl Planner<'_> {
                 if let Occupant::Node(id) = *occupant {
                     self.keep_entry_if_object_stays(entry, id);
                 }
-                self.keep_parent_if_entry_stays(entry);
+                self.keep_new_parent_if_entry_will_exist(entry);
             }
             self.keep_parents_of_returning_objects();
             self.keep_objects_that_cannot_return();
@@ -253,7 +253,7 @@ impl Planner<'_> {
 
     /// Keeps the rollback from deleting the parent directory of `entry`, if the job has created
     /// that directory after the checkpoint but the entry will still exist after the rollback.
-    fn keep_parent_if_entry_stays(&mut self, entry: &Place) {
+    fn keep_new_parent_if_entry_will_exist(&mut self, entry: &Place) {
         let parent = entry.directory;
         let has_old_occupant = self.scan.changes.entry_state_at(entry).old.is_some();
         let exists_afterwards = has_old_occupant || self.plan.keeps_or_sets_aside(entry);
@@ -273,7 +273,7 @@ impl Planner<'_> {
             if let Some(old_entry) = &scan.changes[*id].old_name
                 && scan.found.contains_key(&old_entry.directory)
             {
-                self.keep_parent_if_entry_stays(old_entry);
+                self.keep_new_parent_if_entry_will_exist(old_entry);
             }
         }
     }

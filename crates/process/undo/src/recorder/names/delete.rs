@@ -417,7 +417,7 @@ impl Recorder {
     /// forgets what an earlier rollback or restore has noted about that object and that name.
     pub(super) fn on_deleted(&self, entry: &ReservedEntry<'_>, victim: &Stat) {
         let state = &mut *self.state();
-        self.shared_logs.forget(victim.id);
+        self.shared_logs.on_deleted(victim.id, &entry.location);
         state
             .inventory_changes
             .on_deleted(&self.scratch_space, &entry.location, victim);

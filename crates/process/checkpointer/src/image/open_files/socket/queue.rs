@@ -95,17 +95,22 @@ fn check_empty_datagrams(parts: &[Part], inode: Inode, process: &mut Target<'_>)
 /// Copies the receive queue of a stream or datagram socket, without consuming it. Refuses the
 /// checkpoint if that is impossible.
 fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
-    let parts = match class.kind {
-        SOCK_STREAM => peek_stream(socket),
-        // Peeking at datagrams would consume a pending error. With an error, therefore, only an
-        // empty queue can be captured.
-        _ if !is_ready(socket, PollFlags::ERR) => peek_datagrams(socket, class),
-        _ if !is_ready(socket, PollFlags::IN) => Ok(Vec::new()),
-        // After a shutdown, even an empty socket is readable.
-        _ if is_ready(socket, PollFlags::RDHUP) && unread(socket) == 0 => Ok(Vec::new()),
-        _ => return unsupported("has a socket with both unread datagrams and an error"),
+    let parts = if class.kind == SOCK_STREAM {
+        peek_stream(socket)
+    } else if !is_ready(socket, PollFlags::ERR) {
+        peek_datagrams(socket, class)
+    } else if has_datagrams(socket) {
+        // Peeking at them would consume the pending error.
+        return unsupported("has a socket with both unread datagrams and an error");
+    } else {
+        Ok(Vec::new())
     };
     parts.or_else(|error| unsupported(format!("has a socket whose queue cannot be read: {error}")))
+}
+
+fn has_datagrams(socket: &OwnedFd) -> bool {
+    // The first datagram may be empty. After a shutdown, even an empty queue is readable.
+    unread(socket) > 0 || (is_ready(socket, PollFlags::IN) && !is_ready(socket, PollFlags::RDHUP))
 }
 
 /// The result of one peek.
