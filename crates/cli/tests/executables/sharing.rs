@@ -185,8 +185,9 @@ fn a_shared_list_of_finished_tasks_does_not_make_the_job_skip_work() {
         sandbox.run("echo 99 >>list");
         run.kill_and_finish().assert_fails(1, "list for reading");
         let repair = "grep -vxFf list.conflict-* list >rest; cp rest list";
+        let resume = "$PLURIX resume ../heap --on-conflict keep";
         let resumed = sandbox.run(&format!(
-            "{repair}; $PLURIX resume ../heap && cat out* | wc -l && grep -vc t list"
+            "{repair}; {resume} && cat out* | wc -l && grep -vc t list"
         ));
         resumed.assert_prints("12\n13\n");
         resumed.assert_logs(RESTORED, true);

@@ -154,8 +154,8 @@ impl SharedLogs {
         Err(Error::Incompatible(format!(
             "the program opens {name} for reading, which other processes write too, and which \
              therefore still has its lines about work that was rolled back; delete the lines that \
-             {list_name} lists and run `{command}`, or let the program see them with `{command} \
-             --on-conflict keep`"
+             {list_name} lists if the program would skip work because of them, and then run \
+             `{command} --on-conflict keep`"
         )))
     }
 
