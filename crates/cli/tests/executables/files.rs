@@ -5,7 +5,6 @@ use std::fs;
 use rustix::process::Signal;
 
 use super::{RESTORED, RUN, Sandbox, kills};
-use crate::common::modify_file;
 use crate::launcher::sshd::Cluster;
 
 #[test]
@@ -55,9 +54,9 @@ fn data_of_other_processes_survives_a_rollback() {
     ));
     run.advance();
     let job = sandbox.0.join("job");
-    for name in ["log", "total", "out.txt"] {
-        modify_file(&job.join(name), |it| it.extend(b"foreign\n"));
-    }
+    // Rewriting the log would briefly truncate it, which the job could take for a rotation.
+    let append = "for file in log total out.txt; do echo foreign >>$file; done";
+    sandbox.run(append).assert_fails(0, "");
     let outcome = run.kill_and_finish();
     assert_eq!(outcome.code, Some(0), "{}", outcome.log);
     let lines = |range: std::ops::Range<u32>| range.map(|it| format!("{it}\n")).collect::<String>();

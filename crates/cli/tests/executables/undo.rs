@@ -8,6 +8,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, RUN, Sandbox};
+use crate::common::signals::{parent, signal_all};
 use crate::common::{KillOnDrop, assert_succeeds, files_in, modify_file, wait_until};
 
 /// A file system on a subdirectory of the sandbox.
@@ -184,12 +185,18 @@ fn log_that_another_process_has_truncated_is_preserved() {
     // A change during the job's lease on the file would count as one of its own torn writes.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let log = sandbox.0.join("job/log0");
+    // A running companion could notice the truncation first, and accept it as a log rotation.
+    let companion = [parent(run.program().unwrap()).unwrap()];
+    signal_all(&companion, Signal::STOP);
     modify_file(&log, |it| {
         it.truncate(602);
         it[403..452].fill(0);
     });
     let modified = fs::read(log).unwrap();
-    let mut outcome = run.kill_and_finish();
+    signal_all(&companion, Signal::KILL);
+    run.wait_for_log(RESTORED);
+    sandbox.release(2);
+    let mut outcome = run.finish();
     let copies = conflict_copies(&mut outcome);
     assert!(copies.iter().map(|it| &it.1).eq([&modified]));
     outcome.assert_equals(&sandbox.native("../undo writes"));
