@@ -5,10 +5,10 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use rustix::process::Signal;
+use rustix::process::{Signal, kill_process};
 
 use super::{Outcome, RESTORED, RUN, Sandbox};
-use crate::common::signals::{parent, signal_all};
+use crate::common::signals::parent;
 use crate::common::{KillOnDrop, assert_succeeds, files_in, modify_file, wait_until};
 
 /// A file system on a subdirectory of the sandbox.
@@ -186,14 +186,14 @@ fn log_that_another_process_has_truncated_is_preserved() {
     std::thread::sleep(std::time::Duration::from_secs(3));
     let log = sandbox.0.join("job/log0");
     // A running companion could notice the truncation first, and accept it as a log rotation.
-    let companion = [parent(run.program().unwrap()).unwrap()];
-    signal_all(&companion, Signal::STOP);
+    let companion = parent(run.program().unwrap()).unwrap();
+    kill_process(companion, Signal::STOP).unwrap();
     modify_file(&log, |it| {
         it.truncate(602);
         it[403..452].fill(0);
     });
     let modified = fs::read(log).unwrap();
-    signal_all(&companion, Signal::KILL);
+    kill_process(companion, Signal::KILL).unwrap();
     run.wait_for_log(RESTORED);
     sandbox.release(2);
     let mut outcome = run.finish();
