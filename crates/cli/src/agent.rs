@@ -27,7 +27,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Set the process name, which would be "exe" if the process was started through /proc.
     rustix::thread::set_name(c"plurix")?;
-    signals::survive_user_signals();
+    signals::survive_warning_signals();
     let lifetime = if options.in_step {
         Lifetime::SlurmStep
     } else {

@@ -92,7 +92,7 @@ fn main() -> ExitCode {
     let first_argument = std::env::args_os().nth(1);
     if first_argument.is_some_and(|it| it == plurix_jobs::unmodified::COMPANION_COMMAND) {
         logging::LogArgs::from_environment().init();
-        signals::survive_user_signals();
+        signals::survive_warning_signals();
         executable::unmodified::run_companion();
     }
     let (command, logging, matches) = match arguments::parse(std::env::args_os()) {

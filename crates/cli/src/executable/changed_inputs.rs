@@ -47,6 +47,9 @@ pub(crate) struct Inputs {
     /// The path of the file on standard input, if that has changed while the job was running.
     #[serde(default)]
     changed_stdin: Option<String>,
+    /// The latest command that has reported the result for these inputs.
+    #[serde(default)]
+    pub(super) reported_to: Option<super::stored_result::Recipient>,
     /// The files of this command that have a checksum.
     #[serde(skip)]
     watched: Vec<WatchedFile>,
@@ -96,6 +99,7 @@ impl Inputs {
             ]),
             files: BTreeMap::new(),
             changed_stdin: None,
+            reported_to: None,
             watched: Vec::new(),
         };
         for (name, value) in &submission.environment {

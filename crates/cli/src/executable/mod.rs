@@ -6,7 +6,10 @@
 mod changed_inputs;
 mod delivery;
 mod options;
+#[cfg(target_arch = "x86_64")]
+mod stale_variables;
 mod stdin;
+mod stored_result;
 #[cfg_attr(not(target_arch = "x86_64"), path = "other_architectures.rs")]
 pub(crate) mod unmodified;
 
@@ -24,6 +27,7 @@ use plurix_jobs::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::executable::stored_result::Recipient;
 use crate::output::eprint_line;
 use changed_inputs::Inputs;
 use delivery::Delivery;
@@ -82,6 +86,8 @@ pub(crate) struct JobApp {
     inputs: Inputs,
     /// The inputs as the heap records them.
     stored: Inputs,
+    /// Whether this command should run a job whose result an earlier command has reported.
+    is_repetition: bool,
     number: u64,
     output: Delivery,
     waits: WaitReporter,
@@ -116,6 +122,7 @@ impl JobApp {
             stored: inputs.clone(),
             inputs,
             submission,
+            is_repetition: false,
             number: 0,
             output: Delivery::new(options)?,
             waits: WaitReporter::default(),
@@ -170,6 +177,11 @@ impl JobApp {
         self.spool(station, number)?;
         if let Some(unmodified) = &mut self.unmodified {
             unmodified.resume(station, number, &self.submission.directory)?;
+        }
+        if self.options.intent == Intent::Run
+            && let Some(earlier) = &original.reported_to
+        {
+            self.is_repetition = !Recipient::of_this_command().continues(earlier);
         }
         self.stored = original;
         Ok(job.state)
@@ -258,6 +270,24 @@ impl JobApp {
             let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
             tx.free(old)
         })
+    }
+
+    /// Records that this command reports the finished job's `exit_code`, and returns the code to
+    /// exit with. That is never zero for a [stored result](stored_result) that may be out of date.
+    fn report_exit_code(&mut self, station: &mut Station, exit_code: i32) -> plurix::Result<i32> {
+        if self.is_repetition {
+            eprint_line(
+                "error: the job had already finished, so the program has not run again, and its \
+                 stored result may be out of date; use 'plurix clean' or a new --dir to run it \
+                 again, or 'plurix resume' to accept that result",
+            );
+            return Ok(exit_code.max(1));
+        }
+        if !self.options.start.is_temporary {
+            self.stored.reported_to = Some(Recipient::of_this_command());
+            self.store_inputs(station)?;
+        }
+        Ok(exit_code)
     }
 
     /// Cancels the job, and deletes the backups of its files.
@@ -420,7 +450,7 @@ impl App for JobApp {
         if job.language != Language::Rust {
             report = report.with("checkpoints", job.progress_count);
         }
-        report.exit_code = Some(job.exit_code);
+        report.exit_code = Some(self.report_exit_code(station, job.exit_code)?);
         if job.language == Language::Unmodified && !self.options.start.is_temporary {
             // A failure costs only disk space.
             report.final_commit = plurix_jobs::collect_now(station, self.number).ok();

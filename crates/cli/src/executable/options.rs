@@ -106,6 +106,9 @@ pub(crate) struct StartOptions {
     /// Whether the job's only host is the Slurm node on which this process runs.
     #[arg(skip)]
     pub(crate) is_own_node: bool,
+    /// Whether the job is the work of a batch job, and ends with its program.
+    #[arg(skip)]
+    pub(crate) is_batch_script: bool,
     /// Whether the heap has several page servers.
     #[arg(skip)]
     pub(crate) is_replicated: bool,

@@ -9,17 +9,16 @@ use std::time::{Duration, Instant};
 use plurix::{Station, Transaction};
 pub(crate) use plurix_companion::run_companion;
 use plurix_companion::{
-    BundleOptions, ClientError, ClientFiles, Input, Invalidation, JobHosts, OnConflict,
-    OutputAccess, Policy, ReadAhead,
+    BundleOptions, ClientError, ClientFiles, InheritedDescriptors, Input, Invalidation, JobHosts,
+    OnConflict, Orphans, OutputAccess, Policy, ReadAhead,
 };
 use plurix_jobs::app::AppError;
 use plurix_jobs::unmodified::{DirectStreams, UnmodifiedState};
 use plurix_jobs::{State, Submission};
-use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::options::{Attachment, ConflictAction, InvalidationPolicy, StartOptions};
 use crate::output;
-use crate::signals::IS_STOPPING;
+use crate::signals::{IS_STOPPING, WARNING_SIGNALS};
 
 /// Time after which `plurix cluster submit` explains that it waits for its input.
 const INPUT_NOTICE_AFTER: Duration = Duration::from_secs(2);
@@ -33,8 +32,9 @@ pub(crate) struct Unmodified {
     input: Input,
     files: ClientFiles,
     end_delay: Duration,
-    /// Set when this process has received SIGUSR1 and SIGUSR2.
-    signals: [Arc<AtomicBool>; 2],
+    descriptors: InheritedDescriptors,
+    /// For each of the [`WARNING_SIGNALS`], whether this process has yet to pass it on.
+    signals: [Arc<AtomicBool>; WARNING_SIGNALS.len()],
 }
 
 impl Unmodified {
@@ -46,7 +46,8 @@ impl Unmodified {
         attachment: Attachment,
         start: &StartOptions,
     ) -> Result<Self, AppError> {
-        reject_descriptor_arguments(&submission.arguments)?;
+        let descriptors = InheritedDescriptors::find();
+        check_descriptors(&descriptors, &submission.arguments)?;
         check_mpi_rank(start)?;
         let hosts = if start.is_local {
             JobHosts::Local
@@ -56,12 +57,18 @@ impl Unmodified {
         let (input, stored) = Input::open(hosts).map_err(AppError::file("standard input"))?;
         if let Some(executable) = executable {
             let options = bundle_options(start, attachment);
-            let bundle = plurix_companion::bundle(&submission.path, executable, &input, options);
+            let bundle = plurix_companion::bundle(
+                &submission.path,
+                executable,
+                &input,
+                &descriptors,
+                options,
+            );
             submission.bundle = Some(bundle.map_err(|it| AppError::Input(it.to_string()))?);
         }
         submission.input = stored;
         submission.workers = start.workers.or(start.stations).unwrap_or(1);
-        let signals = [SIGUSR1, SIGUSR2].map(|signal| {
+        let signals = WARNING_SIGNALS.map(|signal| {
             let flag = Arc::default();
             // Registration fails only for signals that cannot be caught.
             let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
@@ -75,6 +82,7 @@ impl Unmodified {
         Ok(Self {
             input,
             files,
+            descriptors,
             end_delay: if start.is_temporary {
                 Duration::ZERO
             } else {
@@ -104,6 +112,9 @@ impl Unmodified {
     ) -> Result<(), AppError> {
         plurix_companion::adopt_directory(station, number, directory).map_err(to_app_error)?;
         station.transaction(|tx| self.files.on_resume(tx, number))?;
+        if let Some(program) = UnmodifiedState::program(station, number)? {
+            super::stale_variables::warn(&program.environment);
+        }
         let resumed = self.input.resume(station, number);
         if matches!(resumed, Err(ClientError::Mismatch(_))) && self.input.ended_at().is_some() {
             // An input that a stop signal has cut short is verified by the next run.
@@ -156,14 +167,17 @@ impl Unmodified {
                      system",
                 );
             }
+            self.descriptors
+                .skip_written_bytes()
+                .map_err(AppError::file("an inherited descriptor"))?;
             // The program may have ended while the end of its input was held back.
             return Ok(self.input.close_after(station, number, Duration::ZERO)?);
         }
-        for (index, flag) in self.signals.iter().enumerate() {
+        for (signal, flag) in WARNING_SIGNALS.into_iter().zip(&self.signals) {
             if flag.swap(false, Ordering::Relaxed) {
                 station.transaction(|tx| {
                     UnmodifiedState::update(tx, number, |_, state| {
-                        state.signals[index] += 1;
+                        state.signals |= 1 << signal;
                         Ok(())
                     })
                 })?;
@@ -203,20 +217,31 @@ impl Unmodified {
     }
 }
 
-/// Fails if an argument names a descriptor such as `/dev/fd/63`, as process substitution does.
-fn reject_descriptor_arguments(arguments: &[OsString]) -> Result<(), AppError> {
-    let descriptor = |argument: &OsString| {
-        let (_, number) = argument.to_str()?.rsplit_once("/dev/fd/")?;
-        number.parse::<u32>().ok()
-    };
-    match arguments.iter().find(|it| descriptor(it) > Some(2)) {
-        None => Ok(()),
-        Some(argument) => Err(AppError::Input(format!(
-            "{} names a file descriptor, but a job inherits only the standard streams; use a file \
-             or standard input instead of process substitution",
-            argument.display()
-        ))),
+/// Fails if an argument such as `/dev/fd/63` names a descriptor that the job does not get, as with
+/// process substitution. Warns of other pipes that it does not get.
+fn check_descriptors(
+    descriptors: &InheritedDescriptors,
+    arguments: &[OsString],
+) -> Result<(), AppError> {
+    const REMEDY: &str = "use a file or standard input, or move the other command into the job";
+    let descriptor_in =
+        |argument: &OsString| argument.to_str()?.rsplit_once("/dev/fd/")?.1.parse().ok();
+    for argument in arguments {
+        if descriptor_in(argument).is_some_and(|number| !descriptors.contains(number)) {
+            return Err(AppError::Input(format!(
+                "{} names a file descriptor that a job cannot inherit; instead of process \
+                 substitution, {REMEDY}",
+                argument.display()
+            )));
+        }
     }
+    if let Some(number) = descriptors.omitted_pipes().first() {
+        output::eprint_line(format_args!(
+            "warning: the job does not inherit descriptor {number}, which is a pipe; if the \
+             program needs it, {REMEDY}"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the options that are stored with the job's code, for its companion.
@@ -227,6 +252,11 @@ fn bundle_options(start: &StartOptions, attachment: Attachment) -> BundleOptions
         requires_checkpoints: start.require_checkpoints,
         is_temporary: start.is_temporary,
         is_profiling: start.profile,
+        orphans: if start.is_batch_script {
+            Orphans::Kill
+        } else {
+            Orphans::Await
+        },
         always_distributes: start.always_distribute
             || start.profile
             || start.invalidation.is_some(),

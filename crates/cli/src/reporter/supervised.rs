@@ -53,7 +53,7 @@ impl SupervisorArgs {
         mut handler: impl FnMut() + Send + 'static,
     ) -> plurix_launcher::Result<()> {
         let reports = self.report_signals;
-        signals::survive_user_signals();
+        signals::survive_warning_signals();
         let mut others = vec![SHUT_DOWN];
         if reports {
             others.push(plurix::STOP_REPORT);

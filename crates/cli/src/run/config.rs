@@ -163,6 +163,7 @@ fn configure_executable(
     start.stations = (options.forwarded.has_stations).then_some(options.stations as u16);
     start.is_temporary = dir.is_none();
     start.job_directory = dir.map(Into::into);
+    start.is_batch_script = options.requeue;
     start.is_local = hosts.is_none();
     start.is_own_node = hosts.is_some_and(Hosts::is_own_node);
     // The directory may exist only on the other hosts.

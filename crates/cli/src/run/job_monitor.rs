@@ -404,7 +404,7 @@ impl JobMonitor {
     /// Returns the next request of a command, or that to stop before the time limit.
     pub(super) fn poll(&mut self) -> Option<UserRequest> {
         let cost = Duration::from_millis(self.record.checkpoint_cost_ms);
-        let is_expiring = |it: &Allocation| it.is_expiring(cost);
+        let is_expiring = |it: &Allocation| it.is_expiring(cost) || it.is_stopping_after_warning();
         if !self.is_expired && self.allocation.as_ref().is_some_and(is_expiring) {
             self.is_expired = true;
             return Some(UserRequest::Stop("the time limit is near"));

@@ -1,11 +1,13 @@
 //! `--requeue`: continues a Slurm batch job in further allocations until it is done.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use plurix_launcher::EXIT_PREEMPTED;
 use plurix_launcher::hosts::slurm::scontrol;
+use plurix_launcher::signals;
 use signal_hook::consts::SIGTERM;
 
 use super::options::Options;
@@ -18,6 +20,8 @@ const MARGIN: Duration = Duration::from_secs(10);
 const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
 /// Time allowed for the final checkpoint, as a multiple of its expected duration.
 const COST_FACTOR: u32 = 3;
+/// Maximum time from a warning signal to the stop of a job that does not handle it.
+const WARNING_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Time for Slurm to end a job that has been requeued.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -29,6 +33,8 @@ pub(super) struct Allocation {
     /// The time that was left at `queried_at`, unless there is no limit.
     remaining: Option<Duration>,
     queried_at: Instant,
+    /// When this process has last received a warning signal, as from `sbatch --signal`.
+    warned_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Returns the allocation if the run has `--requeue`, and then sets the default directory.
@@ -57,7 +63,15 @@ pub(super) fn prepare(
     }
     let remaining = remaining_time(&job).context("'scontrol show job' reports no time limit")?;
     options.dir.get_or_insert(format!("plurix-{id}").into());
+    let warned_at = Arc::new(Mutex::new(None));
+    let shared = Arc::clone(&warned_at);
+    signals::on_signals(signals::WARNING_SIGNALS, move |_| {
+        if let Ok(mut warned_at) = shared.lock() {
+            *warned_at = Some(Instant::now());
+        }
+    })?;
     Ok(Some(Allocation {
+        warned_at,
         id,
         remaining,
         queried_at,
@@ -69,6 +83,14 @@ impl Allocation {
     pub(super) fn is_expiring(&self, cost: Duration) -> bool {
         let is_over = |it| self.queried_at.elapsed() >= usable_time(it, cost);
         self.remaining.is_some_and(is_over)
+    }
+
+    /// Returns whether the run has begun to stop just after a warning signal. That happens if the
+    /// signal would have ended the program.
+    pub(super) fn is_stopping_after_warning(&self) -> bool {
+        let warned_at = self.warned_at.lock().ok().and_then(|it| *it);
+        signals::IS_STOPPING.load(Ordering::Relaxed)
+            && warned_at.is_some_and(|time| time.elapsed() < WARNING_DELAY_MAX)
     }
 
     /// Returns the error for a job that has reached its time limit without saving new work.

@@ -24,6 +24,7 @@ mod error;
 mod failure;
 mod file_settings;
 mod file_watchdog;
+mod inherited_descriptors;
 mod job_heap;
 mod lifecycle;
 mod node_connections;
@@ -38,9 +39,12 @@ mod waker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
 pub use client::{ClientError, ClientFiles, Input, JobHosts, ReadAhead, adopt_directory, clean_up};
+pub use inherited_descriptors::InheritedDescriptors;
 pub use lifecycle::run_companion;
 pub use plurix_checkpointer::distributed::{Invalidation, RECORDING_VARIABLE, Record};
-pub use plurix_checkpointer::{CpuFeatures, OnConflict, Policy, probe_host, redirect_stop_signals};
+pub use plurix_checkpointer::{
+    CpuFeatures, OnConflict, Orphans, Policy, probe_host, redirect_stop_signals,
+};
 pub use streams::output_file::OutputAccess;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use plurix::team::job::{self, environment};
 use plurix::{Ptr, Result, Station};
@@ -18,6 +19,7 @@ use crate::invocation_encoding::Invocation;
 use crate::record::Record;
 use crate::rust_job::Capture;
 use crate::supervisor::Channel;
+use crate::unmodified::FIRST_EXECUTION_OPTION;
 use crate::unmodified::{COMPANION_COMMAND, UnmodifiedState};
 
 /// A job's executable, invocation and input, as available on this machine.
@@ -31,6 +33,8 @@ pub(crate) struct WorkerCommand {
     input: Option<io::Result<File>>,
     /// `None` unless this is a Rust job.
     rust: Option<job::Settings>,
+    /// Set until the first start of an unmodified job that runs on one station.
+    is_first_execution: AtomicBool,
 }
 
 impl WorkerCommand {
@@ -41,7 +45,11 @@ impl WorkerCommand {
     /// from the heap.
     pub(crate) fn load(station: &mut Station, record: &Record) -> Result<Self> {
         if station.transaction(|tx| UnmodifiedState::exists(tx, record.number))? {
-            return Ok(Self::companion());
+            let state = station.transaction(|tx| UnmodifiedState::get(tx, record.number))?;
+            return Ok(Self {
+                is_first_execution: (state.starts == 0 && record.workers == 1).into(),
+                ..Self::companion()
+            });
         }
         let invocation = Invocation::decode(&download(station, record.invocation)?);
         let input = if record.input.is_null() {
@@ -67,6 +75,7 @@ impl WorkerCommand {
             _file: file,
             input,
             rust: is_rust.then(|| record.rust_settings()),
+            is_first_execution: false.into(),
         })
     }
 
@@ -89,6 +98,7 @@ impl WorkerCommand {
             _file: None,
             input: None,
             rust: None,
+            is_first_execution: false.into(),
         }
     }
 
@@ -116,6 +126,9 @@ impl WorkerCommand {
         let mut command = Command::new(&self.path);
         command.arg0(&self.invocation.name);
         command.args(&self.invocation.arguments);
+        if self.is_first_execution.swap(false, Ordering::Relaxed) {
+            command.arg(FIRST_EXECUTION_OPTION);
+        }
         command.env_clear().stdin(input).process_group(0);
         for variable in &self.invocation.environment {
             let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use rustix::process::Signal;
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU};
 use signal_hook::iterator::Signals;
 
 use crate::error::{Context, Result};
@@ -20,6 +20,9 @@ use crate::threads::spawn;
 
 /// The signal with which a launcher or an agent shuts down a member.
 pub const SHUT_DOWN: Signal = Signal::POWER;
+
+/// The signals with which schedulers announce a time limit. `plurix run` passes them on.
+pub const WARNING_SIGNALS: [i32; 3] = [SIGUSR1, SIGUSR2, SIGXCPU];
 
 /// Set once `plurix run` knows of a stop signal that ends the run.
 pub static IS_STOPPING: AtomicBool = AtomicBool::new(false);
@@ -45,9 +48,9 @@ pub fn on_signals(
     spawn("plurix-signals", forward).context("cannot start a thread")
 }
 
-/// Keeps this process alive when a scheduler sends SIGUSR1 or SIGUSR2 to the whole job.
-pub fn survive_user_signals() {
-    for signal in [SIGUSR1, SIGUSR2] {
+/// Keeps this process alive when a scheduler sends one of the [`WARNING_SIGNALS`] to the whole job.
+pub fn survive_warning_signals() {
+    for signal in WARNING_SIGNALS {
         // Registration fails only for signals that cannot be caught.
         let _ = signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)));
     }

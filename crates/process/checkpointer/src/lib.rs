@@ -1,9 +1,9 @@
 //! Checkpoint and restore of a tree of unmodified Linux processes, and of the files they change.
 //!
 //! A *companion* process runs the program as its child and controls it with `ptrace`. No library is
-//! loaded into the program, and no privileges are needed. The companion is the first process of a
-//! [private PID namespace](enter_namespaces), so a restored program keeps its process and thread
-//! ids. Where that is forbidden, the companion translates them.
+//! loaded into the program, and no privileges are needed. The companion of a restored program is
+//! the first process of a [private PID namespace](enter_namespaces), so the program keeps its
+//! process and thread ids. Where that is forbidden, the companion translates them.
 //!
 //! ```text
 //!   program ── writes, renames, … (selected by seccomp) ──► ProcessTree ──► Host: undo log, output
@@ -48,7 +48,7 @@ pub use plurix_undo::{
 pub use probe::{Probe, probe_host};
 pub use procfs::{path_of, processes};
 pub use sys::descriptors::duplicate as duplicate_descriptor;
-pub use sys::namespaces::{Namespaces, enter_namespaces};
+pub use sys::namespaces::{Isolation, Namespaces, enter_namespaces};
 pub use sys::termination_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
-pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, ProcessTree, Writers};
+pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, Orphans, ProcessTree, Writers};

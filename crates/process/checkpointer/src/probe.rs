@@ -3,7 +3,6 @@
 use rustix::process::{getppid, setpriority_process};
 
 use crate::distributed::check_host;
-use crate::enter_namespaces;
 use crate::error::{Error, Result};
 use crate::memory::{has_soft_dirty_bits, tracking_userfault};
 use crate::sys::Pid;
@@ -12,6 +11,7 @@ use crate::sys::namespaces::is_isolated;
 use crate::tracer::{
     Events, FIRST_PID, HAS_KCMP, HAS_PIDFD_GETFD, Tracee, install_filter, start_idle,
 };
+use crate::{Isolation, enter_namespaces};
 
 const PID: Pid = FIRST_PID as Pid;
 const NO_NAMESPACES: &str = "a restored program's ids are translated, which slows some system calls, and \
@@ -62,10 +62,11 @@ pub fn probe_host() -> Vec<Probe> {
     const NAMESPACES: &str = "user and PID namespaces";
     // This forks, and returns only in the child, which dies if this process's parent exits. It also
     // succeeds if the system forbids namespaces, which `is_isolated` then shows.
-    let namespaces = match enter_namespaces(rustix::process::Pid::as_raw(getppid())) {
-        Ok(namespaces) => namespaces,
-        Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
-    };
+    let namespaces =
+        match enter_namespaces(rustix::process::Pid::as_raw(getppid()), Isolation::Private) {
+            Ok(namespaces) => namespaces,
+            Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
+        };
     let isolation = require(is_isolated(), NO_NAMESPACES);
     let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
 

@@ -85,7 +85,7 @@ pub fn processes() -> Vec<i32> {
     let mut found = vec![own_pid];
     let mut visited = 0;
     while let Some(&pid) = found.get(visited) {
-        for tid in ids_in(&format!("/proc/{pid}/task")) {
+        for tid in ids_in(format!("/proc/{pid}/task")) {
             let children = read_text(pid, &format!("task/{tid}/children")).unwrap_or_default();
             found.extend(children.split_whitespace().flat_map(str::parse::<Pid>));
         }
@@ -96,7 +96,7 @@ pub fn processes() -> Vec<i32> {
 }
 
 /// Iterates over the entries of `directory` whose names are numbers.
-fn ids_in(directory: &str) -> impl Iterator<Item = Pid> {
+pub(crate) fn ids_in(directory: impl AsRef<std::path::Path>) -> impl Iterator<Item = Pid> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }

@@ -19,6 +19,7 @@ use super::{
     BundleError, BundleOptions, DynamicLoader, FORMAT, LOADER_CACHE, Manifest, Script,
     StoredLibrary, TerminalSize, script,
 };
+use crate::InheritedDescriptors;
 
 /// Packs the program at `path` into a *bundle*, from which a host can run it without having its
 /// files. `contents` are those of the ELF file or the script at `path`.
@@ -34,6 +35,7 @@ pub fn bundle(
     path: &Path,
     contents: &[u8],
     input: &crate::Input,
+    descriptors: &InheritedDescriptors,
     options: BundleOptions,
 ) -> Result<Vec<u8>, BundleError> {
     // Find the ELF file to execute: the program itself, or the interpreter of a script.
@@ -58,6 +60,7 @@ pub fn bundle(
         libraries: Vec::new(),
         options,
         input: input.kind.clone(),
+        descriptors: descriptors.clone(),
         // The program sees terminals only if this process stays to print its output.
         terminals: if options.is_attached {
             [stdout(), stderr()].map(terminal_size)

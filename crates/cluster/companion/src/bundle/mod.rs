@@ -12,6 +12,7 @@ mod collect;
 mod fetch;
 mod script;
 
+use crate::InheritedDescriptors;
 use std::ffi::OsString;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -20,14 +21,14 @@ use std::{fs, io};
 
 use plurix::envelope::Format;
 use plurix_checkpointer::distributed::Invalidation;
-use plurix_checkpointer::{CpuFeatures, Limit};
+use plurix_checkpointer::{CpuFeatures, Limit, Orphans};
 use serde::{Deserialize, Serialize};
 
 pub use collect::bundle;
 pub(crate) use fetch::{Bundle, memory_file};
 
 /// Raise the version when any type in a [`Manifest`] changes.
-const FORMAT: Format = Format::new("bundle manifest", 3);
+const FORMAT: Format = Format::new("bundle manifest", 4);
 /// The index that the dynamic loader uses to find libraries.
 const LOADER_CACHE: &str = "/etc/ld.so.cache";
 
@@ -61,6 +62,8 @@ pub struct BundleOptions {
     pub always_distributes: bool,
     /// The protocol for the pages of distributed threads.
     pub invalidation: Invalidation,
+    /// What becomes of the processes that outlive the program.
+    pub orphans: Orphans,
 }
 
 /// Where a program's standard input comes from.
@@ -118,6 +121,7 @@ pub(crate) struct Manifest {
     libraries: Vec<StoredLibrary>,
     pub(crate) options: BundleOptions,
     pub(crate) input: InputKind,
+    pub(crate) descriptors: InheritedDescriptors,
     /// The sizes of standard output and of standard error, if they are terminals.
     pub(crate) terminals: [Option<TerminalSize>; 2],
     pub(crate) limits: Vec<Limit>,

@@ -72,6 +72,8 @@ pub(super) fn prepare(
         limits: manifest.limits.clone(),
         umask: manifest.umask,
         streams: [stdin, stdout.program_end, stderr.program_end],
+        descriptors: Vec::new(),
+        orphans: manifest.options.orphans,
         is_distributed: home.is_some(),
         // The bytes that a restore may load on this host. Only a distributed program has a limit.
         room: home.map_or(u64::MAX, Home::room),

@@ -20,8 +20,8 @@ use plurix::platform::IDLE_PERIOD;
 use plurix::team::job::WorkerEnvironment;
 use plurix::{Options, Station, Transaction};
 use plurix_checkpointer::distributed::{Link, preload_library};
-use plurix_checkpointer::{Error, Namespaces, Result};
-use plurix_jobs::unmodified::{Program, UnmodifiedState};
+use plurix_checkpointer::{Error, Isolation, Namespaces, Result};
+use plurix_jobs::unmodified::{FIRST_EXECUTION_OPTION, Program, UnmodifiedState};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tracing::debug;
 
@@ -57,7 +57,12 @@ fn run(stage: &mut Stage) -> Result<()> {
     // replace.
     let environment = WorkerEnvironment::read()
         .map_err(|error| host_error(CompanionError::Environment(error.to_string())))?;
-    let namespaces = plurix_checkpointer::enter_namespaces(environment.parent)?;
+    let isolation = if std::env::args_os().any(|argument| argument == FIRST_EXECUTION_OPTION) {
+        Isolation::Host
+    } else {
+        Isolation::Private
+    };
+    let namespaces = plurix_checkpointer::enter_namespaces(environment.parent, isolation)?;
     let start = Instant::now();
     raise_descriptor_limit()?;
 

@@ -24,7 +24,7 @@ use crate::streams::output_queue;
 use crate::tracer_host::JobHost;
 use crate::{host_error, lock, profile};
 
-/// Time after a restore during which an error exit is not final.
+/// Time after a restore or a signal from outside during which an error exit is not final.
 const SUSPECT_PERIOD: Duration = Duration::from_secs(600);
 /// On a disk with less free space, `--dir` may occupy the space that the program needs.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -100,6 +100,7 @@ fn record_result_and_exit(tree: &mut ProcessTree, host: &JobHost, status: u64) -
     }
     // Delete the backups.
     tree.files().clean_up_own();
+    tree.keep_ipc_objects()?;
 
     // Hold this lock until the exit. The other threads then block, instead of finding the job ended
     // and reporting that as a failure.
@@ -177,7 +178,8 @@ impl Ending {
 
 /// Checks whether Plurix may have caused the program's failure, in which case the job should keep
 /// its checkpoint. Plurix's backups may have filled the disk, or the restore at `restored_at` may
-/// have damaged the program. Returns a phrase that names the circumstance for the user.
+/// have damaged the program. A failure after a scheduler's signal is not final either. Returns a
+/// phrase that names the circumstance for the user.
 fn find_suspected_cause(
     tree: &mut ProcessTree,
     heap: &JobHeap,
@@ -187,6 +189,13 @@ fn find_suspected_cause(
     let has_failed = !matches!(exit, Exit::Code(0) | Exit::Killed(_));
     if has_failed && (tree.files().recorder.was_short_of_space() || may_have_filled_disk(heap)?) {
         return Ok(Some("while its disk was short of space"));
+    }
+    if has_failed
+        && tree
+            .last_outside_signal()
+            .is_some_and(|time| time.elapsed() < SUSPECT_PERIOD)
+    {
+        return Ok(Some("after it received a signal from outside the job"));
     }
     if restored_at.is_some_and(|time| is_restore_suspect(exit, time)) {
         return Ok(Some("after it was restored from a checkpoint"));

@@ -167,7 +167,16 @@ impl Startup {
         } else {
             // A restore reopens standard input itself, but a new program needs it in `launch`.
             self.open_input(launch, files.root())?;
-            (ProcessTree::start(namespaces, launch, files)?, None)
+            launch.descriptors = self
+                .host
+                .bundle
+                .manifest
+                .descriptors
+                .open(&launch.streams)?;
+            let tree = ProcessTree::start(namespaces, launch, files)?;
+            // The program's locks on these files must end when it closes them.
+            launch.descriptors.clear();
+            (tree, None)
         };
         for warning in tree.warnings() {
             self.host.warn(warning);

@@ -17,7 +17,6 @@ use plurix_checkpointer::Result;
 use plurix_jobs::RETAINED_BYTES;
 use plurix_jobs::unmodified::UnmodifiedState;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::Signal;
 
 use self::stdin_feeder::PIPE_DELAY;
 use crate::job_heap::JobHeap;
@@ -53,9 +52,7 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
         let job = heap.state()?;
         // Pause the program's writes if the client is far behind with printing.
         let is_backlogged = limit_unprinted_output(shared, &job, options)?;
-        // `signals` counts the undelivered `SIGUSR1` and `SIGUSR2`.
-        let has_pending_signals = job.signals != [0, 0];
-        if has_pending_signals {
+        if job.signals != 0 {
             deliver_signals(heap, tracer)?;
         }
 
@@ -104,15 +101,12 @@ fn backlog_limit(job: &UnmodifiedState) -> u64 {
     }
 }
 
-/// Sends the program the `SIGUSR1` and `SIGUSR2` that `plurix run` has received and counted in the
-/// heap, and resets the counts. Repetitions of a signal are merged, as the kernel does.
+/// Takes the signals that `plurix run` has received from the heap, and passes them to the program.
 fn deliver_signals(heap: &JobHeap, tracer: &TracerThread) -> Result<()> {
-    let counts = heap.update(|_, job| Ok(std::mem::take(&mut job.signals)))?;
+    let pending = heap.update(|_, job| Ok(std::mem::take(&mut job.signals)))?;
     tracer.call(move |tree, _| {
-        for (signal, count) in [Signal::USR1, Signal::USR2].into_iter().zip(counts) {
-            if count > 0 {
-                tree.signal(signal.as_raw());
-            }
+        for signal in (1..64).filter(|signal| pending & (1 << signal) != 0) {
+            tree.forward_signal(signal);
         }
         Ok(())
     })

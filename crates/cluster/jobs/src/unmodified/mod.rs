@@ -27,6 +27,9 @@ use crate::{Entry, JobError, Stream};
 
 /// The subcommand of the station's own executable that runs a companion.
 pub const COMPANION_COMMAND: &str = "companion";
+/// The argument of a companion that neither restores its program nor distributes it. The companion
+/// must choose its namespaces before it can read that from the heap.
+pub const FIRST_EXECUTION_OPTION: &str = "--first-execution";
 
 /// The first byte of an entry of the output journal.
 pub mod tag {
@@ -67,8 +70,8 @@ pub struct UnmodifiedState {
     pub is_concurrent: [u64; 2],
     /// The position up to which `plurix run` has printed the output.
     pub output_printed: u64,
-    /// Number of times that SIGUSR1 and SIGUSR2 were sent to the job and are not yet delivered.
-    pub signals: [u64; 2],
+    /// The signals that were sent to the job and are not yet delivered. Bit `n` is signal `n`.
+    pub signals: u64,
     /// Zero while the program runs. Afterwards, 256 plus its exit code, or the fatal signal.
     pub exit: u64,
     /// Nonzero if the user can resume the job by repeating the command that started it.

@@ -144,9 +144,8 @@ impl Credentials {
                 .iter()
                 .any(|it| line.starts_with(it))
         };
-        // The tracer keeps `CAP_SYS_PTRACE`, which the program lacks. It grants no access to files,
-        // so mask it out, or the two would never compare equal.
-        let ignored = rustix::thread::CapabilitySet::SYS_PTRACE.bits();
+        // The program lacks these, so the two would otherwise never compare equal.
+        let ignored = crate::sys::namespaces::TRACER_CAPABILITIES.bits();
         Some(Self {
             ids: status.lines().filter(has_ids).collect(),
             effective_capabilities: procfs::field(&status, "CapEff", 16)? & !ignored,

@@ -60,8 +60,6 @@ impl Image {
         // Read the kernel's state. `collector` gathers the open files of all processes.
         let mut collector = Collector::default();
         let state = KernelState::capture(tree, &mut collector)?;
-        // The kernel assigns the next process id after this one.
-        let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
         let mut image = Self {
             hierarchy: state.hierarchy,
             processes: state.processes,
@@ -71,7 +69,7 @@ impl Image {
             system_v: state.system_v,
             open_files: collector.files,
             listings: tree.file_calls.listings.capture(&tree.processes.ids())?,
-            last_pid: last_pid.trim().parse().unwrap_or(tree.id()),
+            identity: tree.identity.clone(),
             // This converts real process ids to those that the job knows.
             ids: Permutation::current(),
             // This placeholder is replaced below, once the new epoch has started.

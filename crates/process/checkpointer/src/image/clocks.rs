@@ -1,9 +1,12 @@
 //! The clocks of a process, which must not run backwards when it is restored.
 //!
 //! The monotonic clocks start at each host's boot. A time namespace or the companion shifts them,
-//! so that they show the failure as a period in which the process did not run. The CPU-time clocks
-//! restart at zero, so the companion adds the saved times to the results of the system calls that
-//! read them. The *companion* is the Plurix process that traces the program.
+//! so that the downtime looks like a suspension of the host: `CLOCK_MONOTONIC` excludes it, and no
+//! timeout expires while a job is queued. `CLOCK_BOOTTIME` includes it, so the boot time, from
+//! which programs derive the start times of processes, does not change.
+//!
+//! The CPU-time clocks restart at zero, so the companion adds the saved times to the results of the
+//! system calls that read them. The *companion* is the Plurix process that traces the program.
 
 use std::io;
 use std::ops::Add;
@@ -89,20 +92,19 @@ pub(crate) fn monotonic_clocks() -> [i64; 2] {
 
 impl Clocks {
     /// Returns the nanoseconds that a restore must add to this host's monotonic clock and boot
-    /// clock, so that the program sees them continue from their saved values plus the downtime.
+    /// clock, so that the program sees them continue from their saved values.
     pub(super) fn shifts(&self) -> [i64; 2] {
         // The downtime is the wall-clock time since the checkpoint.
         let downtime = (now(ClockId::Realtime) - self.realtime).max(0);
         let [host_monotonic, host_boot] = monotonic_clocks();
-        let monotonic_shift = self.monotonic + downtime - host_monotonic;
+        let monotonic_shift = self.monotonic - host_monotonic;
         let boot_shift = self.boot + downtime - host_boot;
 
         // Without a time namespace, a shift turns each read of a clock into a system call. So omit
-        // shifts of up to a second, as after a restore on the same host. A positive shift must also
-        // be at most the downtime, or else the clock would resume below its saved value.
-        let is_negligible = |shift: i64| (-SECOND..=downtime.min(SECOND)).contains(&shift);
-        let has_namespaces = namespaces::is_isolated();
-        if !has_namespaces && is_negligible(monotonic_shift) && is_negligible(boot_shift) {
+        // shifts of up to a second, unless a clock would then resume below its saved value.
+        let are_negligible = (-SECOND..=0).contains(&monotonic_shift)
+            && (-SECOND..=downtime.min(SECOND)).contains(&boot_shift);
+        if are_negligible && !namespaces::is_isolated() {
             return [0; 2];
         }
 

@@ -103,8 +103,7 @@ pub struct Image {
     terminals: Terminals,
     system_v: SystemV,
     listings: Vec<files::SavedListing>,
-    /// The most recently assigned process or thread id.
-    last_pid: Pid,
+    identity: crate::tracer::Identity,
     /// The ids in the image are real ones. This converts them to those that the job knows.
     ids: Permutation,
     files: files::Snapshot,

@@ -154,7 +154,10 @@ impl Image {
         };
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
         // If the first process had exited before the checkpoint, this is how it ended.
-        tree.ending.exit = self.exit;
+        if let Some(exit) = self.exit {
+            tree.ending.on_exit(exit);
+        }
+        tree.identity = self.identity.clone();
 
         // The tracer numbers address spaces with the counter `last_space`. A saved `family` is such
         // a number, so advance the counter, or a later `execve` could get the same one.
@@ -236,8 +239,8 @@ impl Image {
     ) -> Result<()> {
         // From now on, the program sees its former process ids, even if the real ones differ.
         translation::activate(&self.ids);
-        // This installs the seccomp filter, and makes new ids continue after `last_pid`.
-        tree.confine(launch, Start::Restored, self.last_pid)?;
+        // This installs the seccomp filter.
+        tree.confine(launch, Start::Restored)?;
         for image in &self.processes {
             // This repeats the program's `mlockall(MCL_FUTURE)`, if any.
             mapping_attributes::restore_future_locks(&mut image.target(tree))?;

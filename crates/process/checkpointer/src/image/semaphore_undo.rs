@@ -118,7 +118,7 @@ impl Resource for SemaphoreUndo {
     /// `i16` finds each one, with `semop` calls that have no effect.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut searches = Vec::new();
-        for object in system_v::list(Class::Semaphores)? {
+        for object in system_v::ownership::list(Class::Semaphores)? {
             let set = object.id;
             for (index, value) in (0..).zip(object.values().unwrap_or_default()) {
                 searches.push(Search {

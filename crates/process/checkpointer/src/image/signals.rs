@@ -10,7 +10,8 @@ use super::Resource;
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::abi::{SignalAction, SignalInfo};
 use crate::sys::ptrace::Queue;
-use crate::sys::termination_signals::{add_sender, is_external};
+use crate::sys::signal_origin::remember_member;
+use crate::sys::termination_signals::is_external;
 use crate::sys::{Pid, ptrace};
 use crate::tracer::translation::{has_sender, restored as restored_id};
 use crate::tracer::{Batch, Target};
@@ -36,7 +37,7 @@ fn catchable() -> impl Iterator<Item = u64> {
 /// Returns the signals in a `queue` of thread `tid`, except stop signals from outside the job.
 pub(super) fn pending_signals(tid: Pid, queue: Queue) -> Result<Vec<SignalInfo>> {
     let mut signals = ptrace::pending_signals(tid, queue).context("read pending signals")?;
-    signals.retain(|info| !is_external(info));
+    signals.retain(|info| !is_external(tid, info));
     if signals.len() > PENDING_MAX {
         return unsupported(format!("has {} pending signals", signals.len()));
     }
@@ -52,7 +53,7 @@ pub(super) fn restored_signal(info: &SignalInfo) -> SignalInfo {
         info.sender
     };
     // Without this record, a termination signal could seem to come from outside the job.
-    add_sender(sender);
+    remember_member(sender);
     SignalInfo { sender, ..*info }
 }
 

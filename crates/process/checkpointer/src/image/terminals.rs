@@ -98,7 +98,7 @@ impl Terminals {
         for side in sides {
             if let Terminal::Master(index, descriptor) = *side {
                 // A restore needs its own instance of `/dev/pts`, to get the same index again.
-                if !namespaces::is_isolated() {
+                if !namespaces::are_permitted() {
                     return unsupported(format!("has a pseudo-terminal open{NAMESPACE_REMEDY}"));
                 }
                 let master = descriptor.duplicate().context(CAPTURE)?;

@@ -86,7 +86,8 @@ pub(super) struct Thread {
     /// The address and size of the head of the list of robust mutexes.
     robust_list: [u64; 2],
     rseq: Rseq,
-    /// The CPU mask, if it differs from that of the tracer.
+    /// The thread's CPUs as indexes into those of the tracer, unless it may use them all. The next
+    /// allocation may have other CPUs.
     affinity: Option<Vec<usize>>,
     /// The result of `getpriority(2)`, which is 20 minus the nice value.
     priority: u64,
@@ -98,6 +99,15 @@ pub(super) struct Thread {
 fn affinity(tid: Pid) -> Option<Vec<usize>> {
     let set = sched_getaffinity(thread::Pid::from_raw(tid)).ok()?;
     Some((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it)).collect())
+}
+
+/// Returns the CPUs of thread `tid` as indexes into those of the calling thread, or `None` if it
+/// may use them all.
+fn relative_affinity(tid: Pid) -> Option<Vec<usize>> {
+    let allocated = affinity(0)?;
+    let cpus = affinity(tid)?.into_iter();
+    let indexes = Vec::from_iter(cpus.filter_map(|cpu| allocated.binary_search(&cpu).ok()));
+    (indexes.len() < allocated.len()).then_some(indexes)
 }
 
 impl Thread {
@@ -143,9 +153,7 @@ impl Thread {
             rseq,
             // Of settings such as the `prctl` options, only those that the job changed are saved.
             settings: Value::capture(process.events, tracee, &process.state.observed.settings)?,
-            // A mask that equals that of the calling thread (id 0) was only inherited from this
-            // host, and is not saved.
-            affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
+            affinity: relative_affinity(tid),
             // The kernel counts only since the last restore. The tracer has the time before that.
             cpu_time: read_cpu_time(&batch) + process.tasks.get(tid).cpu_time,
         })
@@ -204,14 +212,17 @@ impl Thread {
         task.is_paused = true;
     }
 
-    /// Gives the new thread `tid` the saved CPU mask, if there is one.
+    /// If the saved thread was pinned, pins the new thread `tid` to the corresponding CPUs of the
+    /// present allocation.
     fn restore_affinity(&self, tid: Pid) {
-        if let Some(cpus) = &self.affinity {
+        if let Some(indexes) = &self.affinity
+            && let Some(allocated) = affinity(0)
+        {
             let mut set = CpuSet::new();
-            for cpu in cpus {
-                set.set(*cpu);
+            for index in indexes {
+                set.set(allocated[index % allocated.len()]);
             }
-            // This host may not have those CPUs, in which case the thread may run on any.
+            // After a failure, the thread may use the whole allocation.
             let _ = sched_setaffinity(thread::Pid::from_raw(tid), &set);
         }
     }
@@ -272,7 +283,7 @@ fn check_robust_mutexes(tracee: Tracee, list_head: u64) -> Result<()> {
             .read::<u64>(list_head)
             .is_ok_and(|first| first != list_head)
     };
-    if !namespaces::is_isolated() && holds_mutex() {
+    if !namespaces::are_permitted() && holds_mutex() {
         return unsupported(format!("holds a robust mutex{NAMESPACE_REMEDY}"));
     }
     Ok(())

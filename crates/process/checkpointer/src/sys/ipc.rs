@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::check;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Class {
     Semaphores,
     Queue,
@@ -15,6 +15,9 @@ pub(crate) enum Class {
 }
 
 impl Class {
+    /// All classes, in the order of their discriminants.
+    pub(crate) const ALL: [Self; 3] = [Self::Semaphores, Self::Queue, Self::Segment];
+
     /// Creates a System V IPC object of this class under `key`, with the permissions `mode`, and
     /// returns its id. `size` is the number of semaphores or the bytes of a segment; a queue has
     /// none.

@@ -4,9 +4,13 @@
 pub(crate) mod abi;
 pub(crate) mod descriptors;
 pub(crate) mod ipc;
+pub(crate) mod ipc_cleanup;
 pub(crate) mod namespaces;
+pub(crate) mod outside_signals;
 pub(crate) mod pagemap;
+pub(crate) mod pid_blocks;
 pub(crate) mod ptrace;
+pub(crate) mod signal_origin;
 pub(crate) mod socket;
 pub(crate) mod spawn;
 pub(crate) mod termination_signals;
@@ -17,7 +21,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt};
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use libc::{c_int, c_long};
 use plurix_sys::userfault::Userfault;
@@ -26,6 +30,11 @@ use serde::{Deserialize, Serialize};
 
 /// A process or thread id, as the companion sees it.
 pub(crate) type Pid = i32;
+
+/// Locks `mutex`. Poisoning is irrelevant, because a panic ends the companion.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Number of resource limits that Linux defines.
 const LIMITS: u32 = 16;

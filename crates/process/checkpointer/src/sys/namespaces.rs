@@ -7,8 +7,10 @@
 //!   with its status        namespaces, own /proc           when it is restored
 //! ```
 //!
-//! If the host forbids any of them, the companion is an ordinary process that adopts the job's
-//! orphans, and [translates](crate::tracer::translation) ids and clocks after a restore.
+//! A job's first execution needs none of them, and they would hide the host's other users, groups
+//! and processes from it. Its companion is therefore an ordinary process that adopts the job's
+//! orphans. So is every companion on a host that forbids namespaces. There, it
+//! [translates](crate::tracer::translation) ids and clocks after a restore.
 
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
@@ -24,14 +26,30 @@ use rustix::process::{self, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
-use super::{Pid, check, termination_signals};
+use super::pid_blocks::PidBlocks;
+use super::{Pid, check, signal_origin, termination_signals};
 use crate::error::{Context as _, Error, Result};
 
+static ARE_PERMITTED: AtomicBool = AtomicBool::new(false);
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether this process is a companion that has namespaces of its own.
 pub(crate) fn is_isolated() -> bool {
     IS_ISOLATED.load(Ordering::Relaxed)
+}
+
+/// Returns whether this host permits the namespaces that a restore uses.
+pub(crate) fn are_permitted() -> bool {
+    ARE_PERMITTED.load(Ordering::Relaxed)
+}
+
+/// The namespaces in which a companion runs its job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    /// Those of the host, for a program that starts from its beginning and stays on this host.
+    Host,
+    /// New ones if the host permits that, for a restored or distributed program.
+    Private,
 }
 
 /// Proof that this process is a companion. See [`enter_namespaces`].
@@ -43,12 +61,30 @@ pub struct Namespaces {
     pub(crate) is_unprivileged: bool,
     /// Becomes readable when a child or a traced thread has changed its state.
     child_events: File,
+    /// Set if the job has its own PID namespace.
+    pub(crate) pid_blocks: Option<PidBlocks>,
 }
 
 impl Namespaces {
     /// The exit code with which the companion makes the original process die of SIGKILL. The first
     /// process of a namespace cannot send that signal to itself.
     pub const EXIT_KILLED: i32 = 137;
+
+    /// Makes the kernel assign ids that other jobs do not use, and returns the first. The job's
+    /// threads have the `live_ids`. Returns `None` in the host's PID namespace, whose ids are
+    /// unique.
+    pub(crate) fn choose_new_ids(
+        &mut self,
+        live_ids: impl Iterator<Item = Pid>,
+    ) -> Result<Option<Pid>> {
+        let Some(blocks) = &mut self.pid_blocks else {
+            return Ok(None);
+        };
+        blocks
+            .advance(live_ids)
+            .map(Some)
+            .context("write /proc/sys/kernel/ns_last_pid")
+    }
 
     /// Returns the descriptor that is readable when a traced thread has an event.
     pub(crate) fn poll_children(&self) -> PollFd<'_> {
@@ -68,7 +104,9 @@ impl Namespaces {
         let _ = (&self.child_events).read(signals.as_mut_bytes());
         for [signal, _errno, _code, sender_pid, ..] in signals {
             let is_termination_signal = ![0, libc::SIGCHLD].contains(&signal);
-            if is_termination_signal && termination_signals::is_outside(sender_pid) {
+            if is_termination_signal
+                && signal_origin::is_outside(std::process::id() as Pid, sender_pid)
+            {
                 termination_signals::pass_on(signal);
             }
         }
@@ -77,7 +115,7 @@ impl Namespaces {
 
 /// Forks the companion as the first process of new PID and mount namespaces, in which a restored
 /// program can get its old ids back. Without privileges, this needs a new user namespace too. If
-/// the host forbids that, the companion stays in the present namespaces.
+/// the host forbids that, or with [`Isolation::Host`], the companion stays in the present ones.
 ///
 /// Returns only in the companion. The original process waits for it, and exits with the same
 /// status. Both die when `parent`, the process that started the original, exits.
@@ -91,7 +129,7 @@ impl Namespaces {
 ///
 /// # Panics
 /// If the process has several threads.
-pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
+pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces> {
     let threads = fs::read_dir("/proc/self/task").context("read /proc")?;
     assert_eq!(threads.count(), 1, "the process must be single-threaded");
     // Cache the CPU features now. A container may provide its own `/proc/cpuinfo`, which mounting a
@@ -100,10 +138,13 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     let outer_pid = std::process::id();
 
     // A new PID namespace applies only to later children, so create it before the fork.
-    let is_isolated = can_isolate();
+    ARE_PERMITTED.store(can_isolate(), Ordering::Relaxed);
+    let is_isolated = isolation == Isolation::Private && are_permitted();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
     let mut is_unprivileged = false;
+    let mut pid_blocks = None;
     if is_isolated {
+        pid_blocks = Some(PidBlocks::new().context("read kernel.pid_max")?);
         let privilege = create_namespaces().context("create namespaces")?;
         is_unprivileged = privilege == Privilege::FromUserNamespace;
     }
@@ -125,6 +166,7 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     Ok(Namespaces {
         outer_pid,
         is_unprivileged,
+        pid_blocks,
         child_events: watch_children().context("create a signalfd")?.into(),
     })
 }
@@ -351,10 +393,14 @@ fn start_unprivileged_thread() -> io::Result<Pid> {
     started.recv().map_err(io::Error::other)?
 }
 
-/// Drops the capabilities of the calling thread, except for the one that a tracer needs if
-/// `kernel.yama.ptrace_scope` is 2. That capability applies only inside the user namespace.
+/// The capabilities that the tracer keeps in its user namespace: to trace if
+/// `kernel.yama.ptrace_scope` is 2, and to choose ids. Neither grants access to files.
+pub(crate) const TRACER_CAPABILITIES: CapabilitySet =
+    CapabilitySet::SYS_PTRACE.union(CapabilitySet::CHECKPOINT_RESTORE);
+
+/// Drops the capabilities of the calling thread, except for the [`TRACER_CAPABILITIES`].
 pub(crate) fn drop_capabilities() -> io::Result<()> {
-    retain_capabilities(CapabilitySet::SYS_PTRACE)
+    retain_capabilities(TRACER_CAPABILITIES)
 }
 
 fn retain_capabilities(retained: CapabilitySet) -> io::Result<()> {

@@ -1,57 +1,28 @@
 //! Recognizes SIGTERM, SIGINT and SIGHUP from outside the job. *Stop signals* means these three
 //! here, which ask the job to end, and not the signals of job control.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsRawFd as _;
-use std::sync::Mutex;
 use std::{fs, io};
 
 use libc::{SI_QUEUE, SI_TKILL, SI_USER, SIGHUP, SIGINT, SIGTERM};
 
 use super::abi::SignalInfo;
 use super::ptrace::{self, Stop};
-use super::{Pid, namespaces};
+use super::{Pid, signal_origin};
+use crate::procfs;
 
 /// The stop signals as a kernel signal set.
 pub(crate) const STOP_SIGNALS: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
 
-/// The job's processes that have sent a signal which stops or ends a process. They may have exited.
-static SENDERS: Mutex<BTreeSet<Pid>> = Mutex::new(BTreeSet::new());
-
-/// Notes that process `pid` of the job sends such a signal.
-pub(crate) fn add_sender(pid: Pid) {
-    if let Ok(mut senders) = SENDERS.lock() {
-        senders.insert(pid);
-    }
-}
-
-/// Returns whether the `sender` of such a signal is outside the job.
-pub(crate) fn is_outside(sender: Pid) -> bool {
-    let is_inside = || {
-        sender as u32 == std::process::id() || SENDERS.lock().is_ok_and(|it| it.contains(&sender))
-    };
-    // With a private PID namespace, exactly the outside senders have the id zero.
-    sender == 0 || !namespaces::is_isolated() && !is_inside()
-}
-
-/// Returns whether `info` describes a stop signal from outside the job.
-pub(crate) fn is_external(info: &SignalInfo) -> bool {
+/// Returns whether `info`, for thread `recipient`, describes a stop signal from outside the job.
+pub(crate) fn is_external(recipient: Pid, info: &SignalInfo) -> bool {
     matches!(info.signal, SIGHUP | SIGINT | SIGTERM)
         && matches!(info.code, SI_USER | SI_QUEUE | SI_TKILL)
-        && is_outside(info.sender)
-}
-
-/// Passes an external stop signal to the companion's parent. Returns `false` for any other signal.
-pub(crate) fn intercept(info: &SignalInfo) -> bool {
-    let is_external = is_external(info);
-    if is_external {
-        pass_on(info.signal);
-    }
-    is_external
+        && signal_origin::is_outside(recipient, info.sender)
 }
 
 /// Sends `signal` to the companion's parent, which can only be addressed by its process group.
-pub(super) fn pass_on(signal: i32) {
+pub(crate) fn pass_on(signal: i32) {
     // The call cannot fail, because the companion is a member of the group.
     let _ = super::kill(0, signal);
 }
@@ -103,15 +74,12 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
 
 /// Returns a thread of process `pid` that is in `sigwait`.
 fn find_signal_waiter(pid: u32) -> io::Result<Pid> {
-    // A thread's `syscall` file starts with the number of the call in which it is blocked.
-    let prefix = format!("{} ", libc::SYS_rt_sigtimedwait);
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
-        let call = fs::read_to_string(thread.path().join("syscall")).unwrap_or_default();
-        if call.starts_with(&prefix)
-            && let Ok(tid) = thread.file_name().to_string_lossy().parse()
-        {
-            return Ok(tid);
-        }
-    }
-    Err(io::ErrorKind::NotFound.into())
+    let waiter = procfs::ids_in(format!("/proc/{pid}/task")).find(|tid| is_in_sigwait(*tid));
+    waiter.ok_or(io::ErrorKind::NotFound.into())
+}
+
+pub(super) fn is_in_sigwait(tid: Pid) -> bool {
+    // The file starts with the number of the call in which the thread is blocked.
+    let call = procfs::read_text(tid, "syscall").unwrap_or_default();
+    call.starts_with(&format!("{} ", libc::SYS_rt_sigtimedwait))
 }

@@ -31,7 +31,7 @@ use crate::arch::{self, syscall_table};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{self, Outcome, inode_numbers};
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::termination_signals::add_sender;
+use crate::sys::signal_origin;
 use crate::{image, procfs};
 
 /// Pause before a call is retried while the output is congested or a disk is full.
@@ -175,7 +175,20 @@ impl ProcessTree {
         // Flags such as `MAP_LOCKED` matter to checkpoints whatever the class of the `mmap` is.
         let process = self.processes.get(tracee.pid);
         process.observed.note_map_flags(&call);
-        match classify(&call, Caller::of(&call, process)) {
+        let caller = Caller::of(&call, process);
+        if caller != Caller::Unprepared
+            && let Some(file) = self.identity.substitute_file(tracee, &call)
+        {
+            let path_index = syscall_table::policy(call.number).paths[0].path;
+            execute_with_path(
+                &mut self.events,
+                tracee,
+                path_index,
+                &procfs::path_of(&file),
+            )?;
+            return Ok(Outcome::Proceed);
+        }
+        match classify(&call, caller) {
             // Refusing a call is the task of the seccomp filter, so nothing is left to do here.
             Treatment::Passes | Treatment::Refused => Ok(Outcome::Proceed),
             Treatment::Observed(reason) => {
@@ -263,10 +276,9 @@ impl ProcessTree {
     /// mistaken for one from outside the job. From outside, a termination signal would be hidden
     /// from the program, and a SIGKILL would count as a failure that needs a rollback.
     fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
-        // Register both of the sender's ids as inside the job. A signal from `kill` names the
-        // kernel's id, and one from `sigqueue` the id that a restored process knows (`visible`).
-        add_sender(sender.pid);
-        add_sender(translation::visible(sender.pid));
+        signal_origin::on_sending();
+        // A signal from `sigqueue` names the id that a restored process knows, not the kernel's.
+        signal_origin::remember_member(translation::visible(sender.pid));
 
         // The report of a death names no sender, so mark the recipients as expecting this one.
         if signal == SIGKILL {
@@ -299,8 +311,7 @@ impl ProcessTree {
             self.note_sandbox(tracee);
         }
 
-        // Warn if the call asks for a host's System V object that the job's IPC namespace hides.
-        image::system_v::warn_if_hidden(host, &call);
+        image::system_v::ownership::before_call(host, &call);
 
         // Record the kind of state that the call creates. For some calls, only the result shows it.
         let needs_result = self.processes.get(tracee.pid).observed.on_entry(&call);
@@ -374,7 +385,14 @@ impl ProcessTree {
             // `numbers` has the former inode numbers of the files that a restore has re-created.
             // Without any, the kernel's result is correct.
             Translated::InodeNumber if self.files.numbers.is_empty() => {}
-            Translated::InodeNumber | Translated::CpuTime => self.await_result(tracee, call),
+            Translated::InodeNumber | Translated::CpuTime | Translated::HostName => {
+                self.await_result(tracee, call);
+            }
+            Translated::ParentId => {
+                if let Some(parent) = self.identity.parent_of(tracee.pid, self.first_pid) {
+                    return Ok(Outcome::Return(parent.into()));
+                }
+            }
             // `rt_sigreturn` from a signal handler that may have started on another CPU model. If
             // so, the vector registers in its frame are converted to this CPU's layout.
             Translated::SignalFrame => {
@@ -450,6 +468,9 @@ impl ProcessTree {
                 // `target` borrows the state of the process, which has its earlier CPU time.
                 let process = self.target(tracee.pid);
                 image::add_cpu_time(&process, tracee, &call, result).context(ACTION)?;
+            }
+            Treatment::Translated(Translated::HostName) => {
+                self.identity.correct_uname(tracee, &call).context(ACTION)?;
             }
             treatment => unreachable!("{treatment:?} does not await a result"),
         }

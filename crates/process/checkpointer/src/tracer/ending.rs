@@ -1,25 +1,48 @@
-//! The exit status of a job, and the wait for its *orphans*: descendants that outlive the program.
+//! The exit status of a job, and the end of its *orphans*: descendants that outlive the program.
 
 use std::time::{Duration, Instant};
 
 use super::{Exit, Host, Tasks};
-use crate::procfs;
+use crate::{procfs, sys};
 
-/// Time after the program's exit at which its remaining descendants are reported.
-const ORPHAN_GRACE: Duration = Duration::from_secs(1);
+/// Time after the program's exit in which orphans can finish unnoticed, as `tee` does.
+const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 
+/// What becomes of the processes that are still running two seconds after the program's exit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Orphans {
+    /// The job waits for them.
+    #[default]
+    Await,
+    /// They are killed, as a batch scheduler does at the end of a script.
+    Kill,
+}
+
+/// The progress of a job from the program's exit to the end of its last process.
 #[derive(Debug, Default)]
 pub(crate) struct Ending {
     pub(crate) exit: Option<Exit>,
-    /// When to warn that the job waits for processes which outlive the program.
-    report_orphans_at: Option<Instant>,
+    orphans: Orphans,
+    /// The end of [`ORPHAN_GRACE`], until it has been handled.
+    grace_ends_at: Option<Instant>,
+    is_killing_orphans: bool,
 }
 
 impl Ending {
+    pub(super) fn new(orphans: Orphans) -> Self {
+        Self {
+            orphans,
+            ..Self::default()
+        }
+    }
+
     /// Records the job's status, and starts the grace period of its orphans.
-    pub(super) fn on_exit(&mut self, exit: Exit) {
-        self.exit = Some(exit);
-        self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
+    pub(crate) fn on_exit(&mut self, exit: Exit) {
+        // The death of an orphan that Plurix has killed is no failure.
+        if !self.is_killing_orphans {
+            self.exit = Some(exit);
+            self.grace_ends_at = Some(Instant::now() + ORPHAN_GRACE);
+        }
     }
 
     /// Returns the job's status once the job is over. After a normal exit of the program, the
@@ -31,23 +54,37 @@ impl Ending {
         }
     }
 
-    /// Returns how long the event loop may sleep while a report of orphans is pending.
-    pub(super) fn report_delay(&self) -> Option<Duration> {
-        self.report_orphans_at.map(|_| ORPHAN_GRACE)
+    /// Returns the time until the orphans' grace period ends, if it is running.
+    pub(super) fn remaining_grace(&self) -> Option<Duration> {
+        Some(
+            self.grace_ends_at?
+                .saturating_duration_since(Instant::now()),
+        )
     }
 
-    /// Warns once if descendants are still running [`ORPHAN_GRACE`] after the program's exit, so
-    /// that the user knows why the job has not ended. The warning names one of them.
-    pub(super) fn report_orphans(&mut self, tasks: &Tasks, host: &mut dyn Host) {
-        let due = self.report_orphans_at.take_if(|at| Instant::now() >= *at);
-        if due.is_some()
-            && let Some(tid) = tasks.by_id.keys().next()
-        {
+    /// Once the grace period is over, warns of the remaining `tasks`, and kills them if the job
+    /// does not await them. Call this after every event, because an orphan may have forked.
+    pub(super) fn handle_orphans(&mut self, tasks: &Tasks, host: &mut dyn Host) {
+        let has_grace_ended = self
+            .grace_ends_at
+            .take_if(|at| Instant::now() >= *at)
+            .is_some();
+        if has_grace_ended && let Some(tid) = tasks.by_id.keys().next() {
+            self.is_killing_orphans = self.orphans == Orphans::Kill;
+            let action = match self.orphans {
+                Orphans::Await => "waiting for",
+                Orphans::Kill => "killing",
+            };
             host.warn(format!(
-                "the program has exited; waiting for the processes that it has left running \
-                 ({})",
+                "the program has exited; {action} the processes that it has left running ({})",
                 procfs::name(*tid)
             ));
+        }
+        if self.is_killing_orphans {
+            for task in tasks.iter() {
+                // The process may be exiting already.
+                let _ = sys::kill(task.id.pid, libc::SIGKILL);
+            }
         }
     }
 }

@@ -37,7 +37,7 @@ impl ProcessTree {
             }
 
             // Do the work that no ptrace event announces.
-            self.ending.report_orphans(&self.tasks, host);
+            self.ending.handle_orphans(&self.tasks, host);
             // Some threads stay stopped until a restore has loaded all pages of their memory.
             self.tasks.resume_held_if_loaded()?;
             let has_io_reply = self.handle_replies(host)?;
@@ -101,7 +101,7 @@ impl ProcessTree {
     /// Returns how long the loop may sleep without an event, or `None` if there is no limit.
     fn time_until_due(&self) -> Option<Duration> {
         let distribution = self.home.as_ref().and_then(|home| home.retry_delay());
-        let orphans = self.ending.report_delay();
+        let orphans = self.ending.remaining_grace();
         let delays = [distribution.or(orphans), self.events.output_delay()];
         delays.into_iter().flatten().min()
     }

@@ -221,7 +221,8 @@ impl Observed {
             (SYS_eventfd2, _) => self.has_semaphores = true,
             (SYS_mbind, _) => self.memory.has_policies = true,
             // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
-            (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _) if system_v::is_isolated() => {}
+            (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _)
+                if system_v::ownership::has_own_namespace() => {}
             _ => return false,
         }
         true
@@ -254,7 +255,7 @@ impl Observed {
     pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
         // A priority-inheritance mutex contains its owner's thread id. Only a PID namespace lets a
         // restore give the thread that id again.
-        if self.memory.inherits_priority && !sys::namespaces::is_isolated() {
+        if self.memory.inherits_priority && !sys::namespaces::are_permitted() {
             let text = format!("uses a priority-inheritance mutex{NAMESPACE_REMEDY}");
             return unsupported(text);
         }
@@ -321,6 +322,9 @@ impl Observed {
     /// Tracks the kernel objects that a restore could not re-create, and that therefore prevent
     /// checkpoints while they exist. Adds or removes the one that `call` has created or deleted.
     fn update_unrestorable_objects(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        if system_v::ownership::claim_result(call, result as c_int) {
+            return;
+        }
         let queue_named_at = |address: u64| {
             let name = tracee.read_path(address).unwrap_or_default();
             Object::MessageQueue(name.into())

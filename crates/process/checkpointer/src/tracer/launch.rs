@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 use super::ending::Ending;
 use super::{
-    Batch, Events, Process, ProcessTree, Processes, StartTimes, StopSignals, Target, Tracee,
-    kernel_state, seccomp,
+    Batch, Events, Identity, Orphans, Process, ProcessTree, Processes, StartTimes, StopSignals,
+    Target, Tracee, kernel_state, seccomp,
 };
 use crate::arch::HOST_LAYOUT;
 use crate::error::{Context as _, Error, Result};
@@ -30,10 +30,9 @@ use crate::sys::ptrace::{self, Stop};
 use crate::sys::spawn::Spawn;
 use crate::sys::{self, Limit, Pid};
 
-/// The range of process ids for a new program. The companion's threads use lower ids, and every
-/// host permits these.
+/// The lowest id for a process that Plurix creates in its own PID namespace. The companion's
+/// threads use lower ids.
 pub(crate) const FIRST_PID: u32 = 1000;
-const PID_COUNT: u32 = 30_000;
 
 /// The command with which a program is started.
 #[derive(Debug)]
@@ -56,6 +55,10 @@ pub struct Launch {
     /// [`Host::write_output`](crate::Host::write_output), unless they are the job's
     /// [output files](crate::Root::with_outputs).
     pub streams: [OwnedFd; 3],
+    /// Further descriptors of a program that starts from its beginning, each with its number.
+    pub descriptors: Vec<(i32, OwnedFd)>,
+    /// What becomes of the processes that outlive the program.
+    pub orphans: Orphans,
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
     /// Maximum number of bytes that a restore [loads on this host](crate::distributed::Home::room).
@@ -105,13 +108,17 @@ impl ProcessTree {
     ///
     /// # Errors
     /// [`Error::Incompatible`] if this host forbids a required system call.
-    pub fn start(namespaces: Namespaces, launch: &Launch, files: Files) -> Result<Self> {
+    pub fn start(mut namespaces: Namespaces, launch: &Launch, files: Files) -> Result<Self> {
         let directory = files.root().duplicate()?;
+        let first_id = namespaces.choose_new_ids(std::iter::empty())?;
+        let streams = (0..).zip(launch.streams.iter().map(AsFd::as_fd));
+        let others = launch
+            .descriptors
+            .iter()
+            .map(|(number, file)| (*number, file.as_fd()));
         let skeleton = Skeleton {
-            // Programs put their id in the names of temporary files. Derive it from the companion's
-            // id outside the namespace, so that it differs between jobs.
-            pid: (FIRST_PID + namespaces.outer_pid % PID_COUNT) as Pid,
-            descriptors: (0..).zip(launch.streams.iter().map(AsFd::as_fd)).collect(),
+            pid: first_id.unwrap_or(FIRST_PID as Pid),
+            descriptors: streams.chain(others).collect(),
             directory: directory.as_fd(),
             umask: launch.umask,
             limits: &launch.limits,
@@ -127,8 +134,8 @@ impl ProcessTree {
         // The process was executed through a descriptor, but must see its usual path and name.
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
-        // Install the seccomp filter. Later threads and processes get ids above `pid`.
-        tree.confine(launch, Start::Fresh, pid)?;
+        // Install the seccomp filter.
+        tree.confine(launch, Start::Fresh)?;
         tree.tasks.get(pid).detect_script_or_mpi_launch();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
@@ -152,8 +159,7 @@ impl ProcessTree {
         files: Files,
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
-        // Give the job its own IPC namespace if possible, unless its environment opts out.
-        crate::image::system_v::isolate(&launch.environment);
+        crate::image::system_v::ownership::choose_namespace(&launch.environment);
         // The child waits until the pipe is closed, so that its limits are set before `execve`.
         let (pid, start_pipe) = create_child(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
@@ -212,7 +218,8 @@ impl ProcessTree {
             home: None,
             unloaded: None,
             stop_signals: StopSignals::new(pid),
-            ending: Ending::default(),
+            ending: Ending::new(launch.orphans),
+            identity: Identity::of_new_job(),
         })
     }
 
@@ -239,10 +246,10 @@ impl ProcessTree {
     ///
     /// 1. Settles which inode numbers and `/proc` files the tracer must correct for the job.
     /// 2. Installs the seccomp filter that selects the calls at which the threads stop.
-    /// 3. Makes the kernel give ids above `last_pid` to new threads and processes.
+    /// 3. Makes the kernel give new threads and processes ids that other jobs do not use.
     /// 4. Drops the capabilities that the companion has in its own user namespace, if it has one.
     /// 5. Starts the thread that flushes the undo log, which records the job's changes to files.
-    pub(crate) fn confine(&mut self, launch: &Launch, start: Start, last_pid: Pid) -> Result<()> {
+    pub(crate) fn confine(&mut self, launch: &Launch, start: Start) -> Result<()> {
         // A job normally sees the former inode numbers of files that a restore has re-created. A
         // job whose threads may run on other hosts sees the real ones, so discard that mapping.
         if launch.is_distributed {
@@ -254,9 +261,10 @@ impl ProcessTree {
                 self.tasks.update_stat_watch(pid);
             }
         }
-        self.for_each(|process| confine_process(process, launch, start))?;
-
-        namespaces::set_last_pid(last_pid).context("write /proc/sys/kernel/ns_last_pid")?;
+        let identity = self.identity.clone();
+        self.for_each(|process| confine_process(process, launch, start, &identity))?;
+        self.namespaces
+            .choose_new_ids(self.tasks.by_id.keys().copied())?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
@@ -268,14 +276,19 @@ impl ProcessTree {
 /// Compiles and installs the seccomp filter of one stopped `process`, and records the credentials
 /// with which it starts, so that checkpoints can detect a change. Also adds this CPU's layout of
 /// saved vector registers to those that the process has run with.
-fn confine_process(process: &mut Target<'_>, launch: &Launch, start: Start) -> Result<()> {
+fn confine_process(
+    process: &mut Target<'_>,
+    launch: &Launch,
+    start: Start,
+    identity: &Identity,
+) -> Result<()> {
     // The filter depends on this list. With several layouts, the process must stop at `sigreturn`,
     // because a signal frame from before the restore may need converting.
     let layouts = &mut process.state.executable.register_layouts;
     if !layouts.contains(&HOST_LAYOUT) {
         layouts.push(HOST_LAYOUT.clone());
     }
-    let filter = seccomp::Filter::new(process, launch, start).compile();
+    let filter = seccomp::Filter::new(process, launch, start, identity).compile();
     process.state.observed.credentials = kernel_state::credentials(process.pid)?;
     install_filter(process.events, process.pid, &filter)
 }

@@ -15,6 +15,7 @@ pub(crate) mod fast_path;
 mod file_calls;
 mod fork_with_id;
 mod host;
+mod identity;
 mod inject;
 mod interrupted_calls;
 mod io_threads;
@@ -54,10 +55,12 @@ use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
 use ending::Ending;
+pub use ending::Orphans;
 pub(crate) use events::Events;
 use fast_path::HotSites;
 pub(crate) use fork_with_id::fork_with_id;
 pub use host::{Host, Library, Writers};
+pub(crate) use identity::Identity;
 pub(crate) use inject::Batch;
 pub(crate) use interrupted_calls::TimedWait;
 pub(crate) use kernel_state::Observed;
@@ -119,6 +122,7 @@ pub struct ProcessTree {
     pub(crate) unloaded: Option<Unloaded>,
     pub(crate) stop_signals: StopSignals,
     pub(crate) ending: Ending,
+    pub(crate) identity: Identity,
 }
 
 impl ProcessTree {
@@ -134,10 +138,24 @@ impl ProcessTree {
         self.ending.final_exit(&self.tasks).is_some()
     }
 
-    /// Sends `signal` to the program.
-    pub fn signal(&self, signal: i32) {
-        // The program may have exited.
-        let _ = sys::kill(self.first_pid, signal);
+    /// Passes a `signal` from outside the job to the program. It is dropped if the program has just
+    /// received it directly. If it would end the program, this process's group gets SIGTERM instead.
+    pub fn forward_signal(&self, signal: i32) {
+        // After the program's exit, its id may belong to an unrelated process.
+        if self.ending.exit.is_none() {
+            sys::outside_signals::forward(self.first_pid, signal);
+        }
+    }
+
+    /// Returns when a process of the job has last handled a signal from outside.
+    #[must_use]
+    pub fn last_outside_signal(&self) -> Option<std::time::Instant> {
+        sys::outside_signals::latest_delivery()
+    }
+
+    /// Leaves the System V objects of a finished job on the host, as after a native run.
+    pub fn keep_ipc_objects(&self) -> Result<()> {
+        crate::image::system_v::ownership::release_all()
     }
 
     /// Returns the program's changes to files.

@@ -18,6 +18,7 @@ use std::ops::Range;
 use libc::*;
 use rustix::process::{getegid, geteuid};
 
+use super::Identity;
 use super::syscall_policy::{Action, Exemption, Mode, Policy, Rule, Test};
 use super::{HANDLER, Launch, RESERVED, Start, Target, translation};
 use crate::arch::{AUDIT_ARCH, handler, stub, syscall_table};
@@ -51,14 +52,20 @@ impl Filter {
     /// Collects the properties of `process` on which its seccomp filter depends. Each active *mode*
     /// enables further rules in the table of system calls, so that the program stops only at the
     /// calls that this job needs the tracer to see.
-    pub(super) fn new(process: &Target<'_>, launch: &Launch, start: Start) -> Self {
+    pub(super) fn new(
+        process: &Target<'_>,
+        launch: &Launch,
+        start: Start,
+        identity: &Identity,
+    ) -> Self {
         let executable = &process.state.executable;
         let candidates = [
             (Mode::Always, true),
             (Mode::Restored, start == Start::Restored),
             (Mode::Distributed, launch.is_distributed),
             (Mode::Profiled, launch.is_profiling),
-            (Mode::WithoutNamespaces, !namespaces::is_isolated()),
+            (Mode::WithoutNamespaces, !namespaces::are_permitted()),
+            (Mode::Moved, identity.has_moved()),
             // The process has run on CPUs that save their vector registers differently.
             (Mode::MixedCpus, executable.register_layouts.len() > 1),
             // The rest are effects of a restore that the tracer hides: new inode numbers, paths
@@ -413,7 +420,7 @@ mod tests {
                 TranslatedIds,
                 SYS_kill,
                 IN_PROGRAM,
-                &[5, SIGUSR1 as u64],
+                &[5, SIGURG as u64],
                 Translate,
             ),
             (

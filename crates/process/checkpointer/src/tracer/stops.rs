@@ -190,16 +190,14 @@ impl ProcessTree {
 
     /// Handles a `signal` that `tracee` is about to receive, and normally delivers it.
     ///
-    /// A SIGTERM, SIGINT or SIGHUP from outside the job goes to the companion's parent instead, so
-    /// that the program survives until its final checkpoint. While a restore is loading pages, any
-    /// other signal is delayed.
+    /// A signal from outside the job may be [withheld](sys::outside_signals). While a restore is
+    /// loading pages, any other signal is delayed.
     fn on_signal_stop(&mut self, tracee: Tracee, signal: i32) -> Result<()> {
         let tid = tracee.tid;
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        let was_sent_to_parent = sys::termination_signals::intercept(&info);
-        if was_sent_to_parent {
+        if sys::outside_signals::intercept(tid, &info) {
             return self.tasks.resume_interrupted(tid, 0);
         }
 
@@ -207,7 +205,7 @@ impl ProcessTree {
         // stopped only if the job's own job control has stopped it.
         if let libc::SIGSTOP | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU = signal {
             let is_external =
-                info.code == libc::SI_USER && sys::termination_signals::is_outside(info.sender);
+                info.code == libc::SI_USER && sys::signal_origin::is_outside(tid, info.sender);
             self.processes.get(tracee.pid).is_stopped_externally = is_external;
         }
         // A restored job may know the sender by another id than the kernel.
@@ -257,6 +255,11 @@ impl ProcessTree {
                 self.processes.on_forked(parent.pid, child);
             }
         }
+        let blocks = self.namespaces.pid_blocks.as_mut();
+        if blocks.is_some_and(|blocks| blocks.must_advance_after(child)) {
+            self.namespaces
+                .choose_new_ids(self.tasks.by_id.keys().copied())?;
+        }
         self.tasks.resume(parent.tid, 0)
     }
 
@@ -270,6 +273,7 @@ impl ProcessTree {
         let Some(process) = self.processes.on_exit(tid) else {
             return;
         };
+        sys::signal_origin::remember_member(tid);
         // Stop watching for its reads of `/proc/PID/stat`.
         self.tasks.stat_files.remove(&tid);
 

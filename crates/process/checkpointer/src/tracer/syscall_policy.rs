@@ -84,6 +84,10 @@ pub(crate) enum Translated {
     InodeNumber,
     /// The CPU time, which must include the time before a restore.
     CpuTime,
+    /// The name of the host on which the job has started.
+    HostName,
+    /// The id of the parent process, if that is the companion.
+    ParentId,
     /// A signal frame that another CPU model has written.
     SignalFrame,
 }
@@ -108,7 +112,9 @@ pub(crate) enum Mode {
     Distributed,
     /// The program's allocations are recorded.
     Profiled,
-    /// The companion has no PID namespace of its own.
+    /// The job has started on a host with another name.
+    Moved,
+    /// The host forbids the namespaces that a restore would use.
     WithoutNamespaces,
     /// The process has run on a CPU with another layout of its vector registers.
     MixedCpus,

@@ -17,8 +17,9 @@ use crate::arch::RED_ZONE_BYTES;
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::abi::SignalInfo;
+use crate::sys::outside_signals::intercept;
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::termination_signals::{STOP_SIGNALS, intercept, is_external, set_signalfd_mask};
+use crate::sys::termination_signals::{STOP_SIGNALS, is_external, pass_on, set_signalfd_mask};
 use crate::sys::{Pid, signal_bit};
 
 const ACTION: &str = "examine a signal";
@@ -166,8 +167,9 @@ impl StopSignals {
             let pending =
                 ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
             for info in pending {
-                // This checks the signal and its sender, and passes on only those from outside.
-                intercept(&info);
+                if is_external(tracee.tid, &info) {
+                    pass_on(info.signal);
+                }
             }
         }
         Ok(())
@@ -207,11 +209,10 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
     registers.set_argument(1, call.arguments[1]);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
 
-    // `intercept` passes on a stop signal from outside the job, and returns whether it was one.
     let has_received_signal = result > 0;
-    let was_from_outside =
-        has_received_signal && intercept(&tracee.read(info_address).context(ACTION)?);
-    if was_from_outside {
+    let is_withheld =
+        has_received_signal && intercept(tracee.tid, &tracee.read(info_address).context(ACTION)?);
+    if is_withheld {
         tracee.repeat_syscall(call.number)?;
     }
     Ok(())
@@ -222,7 +223,10 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
 /// checkpoint.
 pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
     let pending = ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
-    for info in pending.into_iter().filter(is_external) {
+    for info in pending
+        .into_iter()
+        .filter(|info| is_external(tracee.tid, info))
+    {
         let set: u64 = tracee.read(call.arguments[0]).context(ACTION)?;
         let remaining = set & !signal_bit(info.signal);
         tracee

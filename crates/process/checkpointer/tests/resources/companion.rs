@@ -26,7 +26,11 @@ const SAVED: &str = "checkpoint";
 const SEED: &str = "PLURIX_TEST_SEED";
 
 pub(crate) fn run(generation: u32) -> Result<(), Failed> {
-    let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32)?;
+    let isolation = match generation {
+        0 => Isolation::Host,
+        _ => Isolation::Private,
+    };
+    let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32, isolation)?;
     thread::spawn(|| {
         thread::sleep(DEADLINE);
         exit(1, "the test has timed out")
@@ -120,6 +124,8 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
         limits: limits()?,
         umask: 0o22,
         streams: [input, io::pipe()?.1.into(), io::pipe()?.1.into()],
+        descriptors: Vec::new(),
+        orphans: Orphans::Await,
         is_distributed: false,
         room: u64::MAX,
         is_profiling: false,

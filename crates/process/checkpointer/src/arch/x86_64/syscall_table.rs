@@ -184,10 +184,11 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], Policy::PASSES),
 
     // Processes and threads.
-    (&[SYS_fork, SYS_vfork, SYS_clone, SYS_set_tid_address, SYS_getppid, SYS_getpgrp, SYS_setsid],
+    (&[SYS_fork, SYS_vfork, SYS_clone, SYS_set_tid_address, SYS_getpgrp, SYS_setsid],
         Policy::IDENTITY.ids(&[Id::Result])),
     // The ids are in memory, where they are not translated. Libraries use `clone` instead.
     (&[SYS_clone3], Policy::PASSES.when(&[refuse_in(TranslatedIds)])),
+    (&[SYS_getppid], translated(ParentId)),
     (&[SYS_getpid], Policy::IDENTITY.ids(&[Id::Result]).exempt(Handler)),
     (&[SYS_gettid], Policy::IDENTITY.ids(&[Id::Result]).exempt(Stub)),
     (&[SYS_getpgid, SYS_getsid], Policy::IDENTITY.ids(&[Id::Argument(0), Id::Result])),
@@ -223,6 +224,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], Policy::IDENTITY.ids(FIRST_IS_ID)),
     (&[SYS_getpriority, SYS_setpriority, SYS_ioprio_get], Policy::IDENTITY.ids(&[Id::Varies])),
     (&[SYS_ioprio_set], observed(KernelState).ids(&[Id::Varies])),
+    (&[SYS_uname], translated(HostName).when(&[stop_in(Moved, &[])])),
     (&[SYS_setrlimit], observed(KernelState).when(&[stop_if(&[IsOneOf(0, CPU_LIMIT)])])),
     (&[SYS_prlimit64], observed(KernelState).ids(FIRST_IS_ID).when(&[
         stop_if(&[IsOneOf(1, CPU_LIMIT)]),
@@ -239,7 +241,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], observed(KernelState)),
     (&[
         SYS_sched_yield, SYS_sched_get_priority_max, SYS_sched_get_priority_min, SYS_getcpu,
-        SYS_getrlimit, SYS_uname, SYS_sysinfo, SYS_getrandom,
+        SYS_getrlimit, SYS_sysinfo, SYS_getrandom,
     ], Policy::PASSES),
 
     // Credentials and containers. `posix_spawn` resets the effective ids of each child.
@@ -270,7 +272,6 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_pidfd_send_signal], SENDS_SIGNAL),
     (&[SYS_tgkill], observed(SendSignal { argument: 2 }).ids(FIRST_TWO_ARE_IDS).when(&[
         stop_if(&[IsOneOf(2, ENDING_SIGNALS)]),
-        stop_in(WithoutNamespaces, &[IsOneOf(2, STOPPING_SIGNALS)]),
     ])),
     (&[SYS_rt_tgsigqueueinfo], Policy::IDENTITY.ids(FIRST_TWO_ARE_IDS)),
     (&[SYS_rt_sigtimedwait, SYS_rt_sigpending, SYS_signalfd, SYS_signalfd4],
@@ -391,13 +392,12 @@ const IS_OWN_CPU_CLOCK: &[Test] = &[IsOneOf(
 const IS_CPU_CLOCK_WITH_ID: &[Test] = &[HasAnyBit(0, c_int::MIN)];
 
 const STAT: Policy = translated(InodeNumber).when(&[IF_RENUMBERED]);
-const SENDS_SIGNAL: Policy = observed(SendSignal { argument: 1 }).when(&[
-    stop_if(&[IsOneOf(1, ENDING_SIGNALS)]),
-    stop_in(WithoutNamespaces, &[IsOneOf(1, STOPPING_SIGNALS)]),
-]);
+const SENDS_SIGNAL: Policy =
+    observed(SendSignal { argument: 1 }).when(&[stop_if(&[IsNoneOf(1, HARMLESS_SIGNALS)])]);
 
 const ENDING_SIGNALS: &[c_int] = &[SIGKILL, SIGTERM, SIGINT, SIGHUP];
-const STOPPING_SIGNALS: &[c_int] = &[SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU];
+/// The signals whose sender does not matter, because they neither end nor stop a process.
+const HARMLESS_SIGNALS: &[c_int] = &[0, SIGCHLD, SIGCONT, SIGURG, SIGWINCH];
 const CPU_LIMIT: &[c_int] = &[RLIMIT_CPU as c_int];
 /// The commands of `fcntl(2)` and the requests of `ioctl(2)` that involve an id.
 #[rustfmt::skip]

@@ -144,9 +144,7 @@ impl Home {
             }
         }
 
-        // `intercept` passes a SIGHUP, SIGINT or SIGTERM from outside the job on to the tracer's
-        // parent, and returns whether it has done so.
-        let is_intercepted = crate::sys::termination_signals::intercept(&info);
+        let is_intercepted = crate::sys::outside_signals::intercept(tid, &info);
         if is_intercepted || Disposition::of(tid, info.signal)? == Disposition::Ignored {
             return Ok(());
         }

@@ -341,7 +341,7 @@ impl Home {
         }
 
         // Kill every process of the job.
-        tree.signal(libc::SIGKILL);
+        let _ = crate::sys::kill(tree.id(), libc::SIGKILL);
         self.enter(Phase::Ended);
 
         // Dropping this host's node kills the process in which it runs threads.

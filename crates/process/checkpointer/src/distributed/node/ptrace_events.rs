@@ -35,7 +35,9 @@ fn ignore_sent_signal(tid: Pid, stop: Stop) -> Stop {
         return stop;
     };
     // A SIGHUP, SIGINT or SIGTERM from outside the job is forwarded to this process's parent.
-    sys::termination_signals::intercept(&info);
+    if sys::termination_signals::is_external(tid, &info) {
+        sys::termination_signals::pass_on(info.signal);
+    }
     Stop::Interrupted
 }
 

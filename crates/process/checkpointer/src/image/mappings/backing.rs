@@ -25,6 +25,7 @@ use crate::image::system_v;
 use crate::memory::ObjectId;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
+use crate::sys::ipc::Class;
 use crate::tracer::Target;
 
 /// The prefixes of mappings that cannot be restored.
@@ -45,9 +46,9 @@ pub(super) fn find_backing(
     code: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
-    // A System V segment can be restored only in the job's own IPC namespace. Otherwise, the
-    // next check refuses the segment, because `REFUSED_NAMES` includes "/SYSV".
-    if vma.is_named("/SYSV") && system_v::is_isolated() {
+    // The inode number of a System V segment is its id. The next check refuses the segments of
+    // other processes, because `REFUSED_NAMES` includes "/SYSV".
+    if vma.is_named("/SYSV") && system_v::ownership::is_owned(Class::Segment, vma.inode as i32) {
         return Ok(segment_backing(process.pid, vma));
     }
     if REFUSED_NAMES.iter().any(|name| vma.is_named(name)) {

@@ -201,11 +201,9 @@ impl Hierarchy {
         ids: &Permutation,
     ) -> Result<()> {
         // `on_restored` records which new process replaces a saved id, and `restored_id` looks that
-        // up. In a PID namespace, the companion's id is always the same, and needs no record.
+        // up.
         on_restored(self.root, tree.id());
-        if !sys::namespaces::is_isolated() {
-            on_restored(self.companion, std::process::id() as Pid);
-        }
+        on_restored(self.companion, std::process::id() as Pid);
 
         // A session leader must get its terminal before it forks, so that its children inherit it.
         // The root leads a session from the start. `acquire` finds the terminal by the saved id.
@@ -428,7 +426,7 @@ fn may_be_in_orphaned_group(pid: Pid) -> Result<bool> {
 fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
     let mut batch = Batch::default();
     for info in ptrace::pending_signals(pid, ptrace::Queue::Process).context(ACTION)? {
-        if !sys::termination_signals::is_external(&info) {
+        if !sys::termination_signals::is_external(pid, &info) {
             // Waiting for the signal with a zero timeout removes it from the queue.
             let set = batch.put(&signal_bit(info.signal));
             let timeout = batch.put(&Time::default());

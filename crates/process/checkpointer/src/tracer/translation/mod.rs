@@ -117,7 +117,11 @@ pub(crate) fn restored(saved: Pid) -> Pid {
 
 /// Starts to translate ids once all threads exist. `former` was in effect when they were saved.
 pub(crate) fn activate(former: &Permutation) {
-    let all = restored_ids().clone().into_iter();
+    // The companion of a PID namespace must have the id 1, which alone is no reason to translate.
+    let all = restored_ids()
+        .clone()
+        .into_iter()
+        .filter(|(_, real)| *real != 1);
     IDS.get_or_init(|| Permutation::new(all.map(|(saved, real)| (real, former.visible(saved)))));
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::options::{self, Override, PEEK_OFFSET};
 use super::{Address, Class, Collector, Inode, is_ready, unread};
 use crate::error::{NAMESPACE_REMEDY, Result, unsupported};
-use crate::sys::namespaces::is_isolated;
+use crate::sys::namespaces::are_permitted;
 use crate::sys::socket::{Peeked, last_message_start, peek};
 use crate::tracer::Target;
 
@@ -41,7 +41,7 @@ pub(super) fn capture(
 ) -> Result<Vec<Message>> {
     // A restore sends each message again. It can do so in the name of the original sender only in
     // the job's own PID namespace, which matters if the program asks for credentials.
-    let loses_credentials = !is_isolated()
+    let loses_credentials = !are_permitted()
         && options::get(socket, (SOL_SOCKET, SO_PASSCRED)).is_ok_and(|it: c_int| it != 0);
     // While peeking, turn off the program's peek offset, and ask for the sender of each message,
     // but not for a pidfd that each peek would create. The guard restores the options.

@@ -1,39 +1,31 @@
 //! System V semaphore sets, message queues and shared memory segments.
 //!
-//! A job has its own IPC namespace. Its ids and keys are therefore free on every host, and the
-//! kernel removes its objects however the job ends. A job that needs objects of other processes
-//! sets [`SHARE_VARIABLE`], and has no checkpoints while it uses any object.
+//! A checkpoint has the objects that the job [owns](ownership). A restore creates them in a new IPC
+//! namespace, in which their ids and keys are free.
 //!
 //! The *job* is the tree of processes that is checkpointed. The *image* is its saved state, except
 //! for the memory pages, which are stored separately.
 
+pub(crate) mod ownership;
+
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
-use std::sync::Mutex;
 
 use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::Mapping;
+use crate::PAGE_BYTES;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::ipc::{self, Attachment, Class};
-use crate::sys::namespaces;
-use crate::sys::ptrace::Syscall;
-use crate::{Host, PAGE_BYTES};
 
-const SHARE_VARIABLE: &str = "PLURIX_HOST_IPC=1";
-const CLASSES: [Class; 3] = [Class::Semaphores, Class::Queue, Class::Segment];
 /// An id is `sequence * SLOTS + slot`.
 const SLOTS: c_int = 1 << 15;
 /// The mode bit of a segment that is removed when its last process detaches.
 const SHM_DEST: c_int = 0o1000;
 /// Maximum size of all segments that no process has attached, which are part of the image.
 const DETACHED_BYTES_MAX: u64 = 64 << 20;
-
-/// The tables of the host's namespace, in the order of [`CLASSES`], once the job has left it.
-static OUTSIDE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 /// Opens the list of the objects of `class` in this thread's namespace.
 fn open_table(class: Class) -> io::Result<File> {
@@ -45,55 +37,8 @@ fn open_table(class: Class) -> io::Result<File> {
     File::open(format!("/proc/sysvipc/{name}"))
 }
 
-/// Moves this thread and its future children to a new IPC namespace, if the host permits that.
-pub(crate) fn isolate(environment: &[OsString]) {
-    if !environment.iter().any(|it| it == SHARE_VARIABLE)
-        && let Ok(tables) = CLASSES.into_iter().map(open_table).collect()
-        && let Ok(mut outside) = OUTSIDE.lock()
-        && namespaces::unshare(CLONE_NEWIPC).is_ok()
-    {
-        *outside = tables;
-    }
-}
-
-/// Returns whether the job has its own IPC namespace.
-pub(crate) fn is_isolated() -> bool {
-    OUTSIDE.lock().is_ok_and(|it| !it.is_empty())
-}
-
-/// Warns the user if the system `call` asks for a System V object that exists on the host, but that
-/// the job cannot see because it has its own IPC namespace.
-pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
-    let class = match call.number {
-        SYS_semget => Class::Semaphores,
-        SYS_msgget => Class::Queue,
-        SYS_shmget | SYS_shmat => Class::Segment,
-        _ => return,
-    };
-    // `shmat` names an object by its id, and the other calls by its key.
-    let key_or_id = call.arguments[0] as c_int;
-    let is_key = call.number != SYS_shmat;
-    if is_key && key_or_id == IPC_PRIVATE {
-        // This key always creates a new object.
-        return;
-    }
-
-    let is_requested = |object: &Object| key_or_id == if is_key { object.key } else { object.id };
-    let has_object = |objects: Vec<Object>| objects.iter().any(is_requested);
-    // `list_outside` lists the host's objects, or returns `None` if the job shares its namespace.
-    let exists_on_host = list_outside(class).is_some_and(has_object);
-    let exists_in_job = || list(class).is_ok_and(has_object);
-    if exists_on_host && !exists_in_job() {
-        host.warn(format!(
-            "the program cannot see the System V object {key_or_id:#x} of a process outside the \
-             job; set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while \
-             they exist"
-        ));
-    }
-}
-
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Object {
+pub(crate) struct Object {
     class: Class,
     key: c_int,
     pub(super) id: c_int,
@@ -126,18 +71,9 @@ fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
     Ok(text.lines().filter_map(parse).collect())
 }
 
-/// Lists the objects in the host's namespace, if the job has left it.
-fn list_outside(class: Class) -> Option<Vec<Object>> {
-    let tables = OUTSIDE.lock().ok()?;
-    read_table(class, tables.get(class as usize)?).ok()
-}
-
-/// Lists the objects in the job's own namespace.
-pub(super) fn list(class: Class) -> Result<Vec<Object>> {
-    if !is_isolated() {
-        return Ok(Vec::new());
-    }
-    let objects = open_table(class).and_then(|it| read_table(class, &it));
+/// Lists all objects of `class` in this thread's namespace.
+fn list_visible(class: Class) -> Result<Vec<Object>> {
+    let objects = open_table(class).and_then(|table| read_table(class, &table));
     objects.context("read /proc/sysvipc")
 }
 
@@ -166,8 +102,8 @@ impl SystemV {
     pub(super) fn capture<'a>(mappings: impl Iterator<Item = &'a Mapping>) -> Result<Self> {
         let mappings = Vec::from_iter(mappings.filter(|it| it.segment().is_some()));
         let mut objects = Vec::new();
-        for class in CLASSES {
-            objects.extend(list(class)?);
+        for class in Class::ALL {
+            objects.extend(ownership::list(class)?);
         }
 
         let mut saved = Vec::new();
@@ -223,11 +159,11 @@ impl SystemV {
     /// are filled later with the job's other memory.
     pub(super) fn restore(&self) -> Result<()> {
         const ACTION: &str = "restore a System V object with its id";
-        if !self.0.is_empty() && !is_isolated() {
+        if !self.0.is_empty() && !ownership::has_own_namespace() {
             let text = "cannot create an IPC namespace; check the sysctl user.max_ipc_namespaces";
             return Err(Error::Incompatible(text.to_owned()));
         }
-        for class in CLASSES {
+        for class in Class::ALL {
             create_all(class, self.objects().filter(|it| it.class == class)).context(ACTION)?;
         }
         for (object, contents) in &self.0 {

@@ -1,0 +1,184 @@
+//! Decides which System V objects belong to the job. The use of any other prevents checkpoints.
+//!
+//! A restored job has its own IPC namespace, and owns everything in it. A job's first execution
+//! shares the host's namespace, and owns the objects that it creates. With [`SHARE_VARIABLE`], or
+//! on a host that could not restore them, a job owns none.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::sync::Mutex;
+
+use libc::{CLONE_NEWIPC, IPC_PRIVATE, SYS_msgget, SYS_semget, SYS_shmat, SYS_shmget, c_int};
+
+use super::{Object, list_visible, open_table, read_table};
+use crate::Host;
+use crate::error::{Context as _, Result};
+use crate::sys::ipc::Class;
+use crate::sys::ipc_cleanup::IpcCleanup;
+use crate::sys::ptrace::Syscall;
+use crate::sys::{lock, namespaces};
+
+const SHARE_VARIABLE: &str = "PLURIX_HOST_IPC=1";
+const ACTION: &str = "record the program's System V objects";
+
+static OWNED: Mutex<Owned> = Mutex::new(Owned::Nothing);
+
+/// The objects that the job owns.
+enum Owned {
+    Nothing,
+    Created(Created),
+    WholeNamespace {
+        /// The files in `/proc/sysvipc` of the host's namespace, in the order of [`Class::ALL`].
+        host_tables: Vec<File>,
+    },
+}
+
+/// The objects that the job has created in the host's namespace.
+#[derive(Default)]
+struct Created {
+    ids: BTreeSet<(Class, c_int)>,
+    /// The keys that had no object when the job last asked for them.
+    unused_keys: BTreeSet<(Class, c_int)>,
+    cleanup: Option<IpcCleanup>,
+}
+
+impl Created {
+    /// Arranges for exactly the objects in `ids` to be removed if the companion fails.
+    fn update_cleanup(&mut self) -> io::Result<()> {
+        let cleanup = match &self.cleanup {
+            Some(cleanup) => cleanup,
+            None if self.ids.is_empty() => return Ok(()),
+            None => self.cleanup.insert(IpcCleanup::start()?),
+        };
+        cleanup.set(self.ids.iter().copied())
+    }
+}
+
+/// Selects the IPC namespace of this thread and its future children, for a job with `environment`.
+pub(crate) fn choose_namespace(environment: &[OsString]) {
+    if environment.iter().any(|it| it == SHARE_VARIABLE) || !namespaces::are_permitted() {
+        return;
+    }
+    if !namespaces::is_isolated() {
+        *lock(&OWNED) = Owned::Created(Created::default());
+    } else if let Ok(host_tables) = Class::ALL.into_iter().map(open_table).collect()
+        && namespaces::unshare(CLONE_NEWIPC).is_ok()
+    {
+        *lock(&OWNED) = Owned::WholeNamespace { host_tables };
+    }
+}
+
+pub(crate) fn has_own_namespace() -> bool {
+    matches!(*lock(&OWNED), Owned::WholeNamespace { .. })
+}
+
+pub(crate) fn is_owned(class: Class, id: c_int) -> bool {
+    match &*lock(&OWNED) {
+        Owned::Nothing => false,
+        Owned::Created(created) => created.ids.contains(&(class, id)),
+        Owned::WholeNamespace { .. } => true,
+    }
+}
+
+/// Lists the job's objects of `class`, and forgets those that have been removed.
+pub(crate) fn list(class: Class) -> Result<Vec<Object>> {
+    match &mut *lock(&OWNED) {
+        Owned::WholeNamespace { .. } => list_visible(class),
+        Owned::Created(created) if !created.ids.is_empty() => {
+            let mut objects = list_visible(class)?;
+            objects.retain(|object| created.ids.contains(&(class, object.id)));
+            created.ids.retain(|(other_class, _)| *other_class != class);
+            created
+                .ids
+                .extend(objects.iter().map(|object| (class, object.id)));
+            created.update_cleanup().context(ACTION)?;
+            Ok(objects)
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Gives up the objects in the host's namespace, so that they outlive the companion.
+pub(crate) fn release_all() -> Result<()> {
+    if let Owned::Created(created) = &mut *lock(&OWNED) {
+        created.ids.clear();
+        created.update_cleanup().context(ACTION)?;
+    }
+    Ok(())
+}
+
+/// How a system call names an object.
+#[derive(Clone, Copy)]
+enum Name {
+    Key(c_int),
+    Id(c_int),
+}
+
+impl Name {
+    /// Returns the object that `call` creates, looks up or attaches, if any.
+    fn in_call(call: &Syscall) -> Option<(Class, Self)> {
+        let argument = call.arguments[0] as c_int;
+        match call.number {
+            SYS_semget => Some((Class::Semaphores, Self::Key(argument))),
+            SYS_msgget => Some((Class::Queue, Self::Key(argument))),
+            SYS_shmget => Some((Class::Segment, Self::Key(argument))),
+            SYS_shmat => Some((Class::Segment, Self::Id(argument))),
+            _ => None,
+        }
+    }
+
+    fn is_among(self, objects: &[Object]) -> bool {
+        objects.iter().any(|object| match self {
+            Self::Key(key) => key != IPC_PRIVATE && object.key == key,
+            Self::Id(id) => object.id == id,
+        })
+    }
+}
+
+/// Notes whether a `call` that is about to start would create its object. Warns if it asks for an
+/// object of the host that the job's namespace hides.
+pub(crate) fn before_call(host: &mut dyn Host, call: &Syscall) {
+    let Some((class, name)) = Name::in_call(call) else {
+        return;
+    };
+    let is_absent = || list_visible(class).is_ok_and(|objects| !name.is_among(&objects));
+    match (&mut *lock(&OWNED), name) {
+        (_, Name::Key(IPC_PRIVATE)) => {}
+        (Owned::Created(created), Name::Key(key)) => {
+            if is_absent() {
+                created.unused_keys.insert((class, key));
+            } else {
+                created.unused_keys.remove(&(class, key));
+            }
+        }
+        (Owned::WholeNamespace { host_tables }, Name::Key(number) | Name::Id(number)) => {
+            let on_host = read_table(class, &host_tables[class as usize]).unwrap_or_default();
+            if name.is_among(&on_host) && is_absent() {
+                host.warn(format!(
+                    "the program cannot see the System V object {number:#x} of a process outside \
+                     the job; set {SHARE_VARIABLE} to share such objects, which prevents \
+                     checkpoints while they exist"
+                ));
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Takes ownership of the object `id` if the `call` that has returned it has created it. Returns
+/// whether the job owns that object, which is `false` for an unrelated call.
+pub(crate) fn claim_result(call: &Syscall, id: c_int) -> bool {
+    let Some((class, Name::Key(key))) = Name::in_call(call) else {
+        return false;
+    };
+    if let Owned::Created(created) = &mut *lock(&OWNED)
+        && (key == IPC_PRIVATE || created.unused_keys.remove(&(class, key)))
+    {
+        created.ids.insert((class, id));
+        // The next checkpoint repeats this, and reports a failure.
+        let _ = created.update_cleanup();
+    }
+    is_owned(class, id)
+}

@@ -1,0 +1,161 @@
+//! Decides what becomes of a signal from outside the job.
+//!
+//! # Invariants
+//!
+//! 1. No such signal ends a process by its default action. The job stops with a final checkpoint
+//!    instead. SIGKILL cannot be intercepted, and causes a rollback.
+//! 2. A scheduler may signal every process. The program then gets the signal directly, and a copy
+//!    that `plurix run` forwards. Only the first of the two is delivered.
+
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use libc::{
+    SI_QUEUE, SI_USER, SIGCHLD, SIGCONT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG,
+    SIGWINCH,
+};
+
+use super::abi::SignalInfo;
+use super::{Pid, lock, signal_bit, signal_origin, termination_signals};
+use crate::procfs;
+
+/// Maximum time between a signal and its forwarded copy.
+const COPY_DELAY_MAX: Duration = Duration::from_secs(3);
+/// The signals whose default action does not end a process.
+const NON_FATAL_SIGNALS: [i32; 8] = [
+    SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH,
+];
+
+static DELIVERIES: Mutex<Deliveries> = Mutex::new(Deliveries::new());
+
+/// How a signal from outside reaches a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Route {
+    Direct,
+    /// Through `plurix run` and the companion.
+    Forwarded,
+}
+
+/// One signal on its way to a process.
+#[derive(Debug, Clone, Copy)]
+struct Arrival {
+    process: Pid,
+    signal: i32,
+    route: Route,
+    time: Instant,
+}
+
+/// The signals from outside that the job has received.
+struct Deliveries {
+    /// Those whose copy may still arrive on the other route.
+    unpaired: Vec<Arrival>,
+    latest: Option<Instant>,
+}
+
+impl Deliveries {
+    const fn new() -> Self {
+        Self {
+            unpaired: Vec::new(),
+            latest: None,
+        }
+    }
+
+    /// Records `arrival` and returns `true`, unless it is the copy of a delivered signal.
+    fn admit(&mut self, arrival: Arrival) -> bool {
+        self.unpaired
+            .retain(|earlier| arrival.time - earlier.time < COPY_DELAY_MAX);
+        let original = self.unpaired.iter().position(|earlier| {
+            (earlier.process, earlier.signal) == (arrival.process, arrival.signal)
+                && earlier.route != arrival.route
+        });
+        if let Some(index) = original {
+            self.unpaired.remove(index);
+            return false;
+        }
+        self.unpaired.push(arrival);
+        self.latest = Some(arrival.time);
+        true
+    }
+}
+
+/// Returns whether the signal `info`, which thread `recipient` is about to receive, must be
+/// withheld. Asks the companion's parent to stop the job if the signal would end the process, or is
+/// a termination signal.
+pub(crate) fn intercept(recipient: Pid, info: &SignalInfo) -> bool {
+    if termination_signals::is_external(recipient, info) {
+        termination_signals::pass_on(info.signal);
+        return true;
+    }
+    let is_from_outside = matches!(info.code, SI_USER | SI_QUEUE)
+        && !NON_FATAL_SIGNALS.contains(&info.signal)
+        && signal_origin::is_outside(recipient, info.sender);
+    is_from_outside && !admit(recipient, info.signal, Route::Direct)
+}
+
+/// Sends process `pid` a `signal` that `plurix run` has received, unless it must be withheld.
+pub(crate) fn forward(pid: Pid, signal: i32) {
+    if admit(pid, signal, Route::Forwarded) {
+        // The process may have exited.
+        let _ = super::kill(pid, signal);
+    }
+}
+
+/// Returns when a process of the job has last received a signal from outside.
+pub(crate) fn latest_delivery() -> Option<Instant> {
+    lock(&DELIVERIES).latest
+}
+
+/// Returns whether thread `recipient` may get `signal`. If the signal would end its process,
+/// requests a stop of the job instead.
+fn admit(recipient: Pid, signal: i32, route: Route) -> bool {
+    let Ok(status) = procfs::status(recipient) else {
+        return false;
+    };
+    // A thread does not appear to block the signals for which it is waiting in `sigwait`.
+    let is_survivable = (status.sigcgt | status.sigign | status.sigblk) & signal_bit(signal) != 0
+        || (route == Route::Forwarded && termination_signals::is_in_sigwait(recipient));
+    if !is_survivable {
+        termination_signals::pass_on(SIGTERM);
+        return false;
+    }
+    lock(&DELIVERIES).admit(Arrival {
+        process: status.tgid,
+        signal,
+        route,
+        time: Instant::now(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use libc::{SIGUSR1, SIGUSR2};
+
+    use super::Route::{Direct, Forwarded};
+    use super::*;
+
+    #[test]
+    fn each_signal_cancels_one_prompt_copy_on_the_other_route() {
+        let start = Instant::now();
+        let mut deliveries = Deliveries::new();
+        for case @ (seconds, process, signal, route, is_delivered) in [
+            (0, 7, SIGUSR1, Direct, true),
+            (0, 7, SIGUSR1, Direct, true),
+            (0, 7, SIGUSR2, Forwarded, true),
+            (0, 8, SIGUSR1, Forwarded, true),
+            (1, 7, SIGUSR1, Forwarded, false),
+            (1, 7, SIGUSR1, Forwarded, false),
+            (1, 7, SIGUSR1, Forwarded, true),
+            (1, 7, SIGUSR2, Direct, false),
+            (9, 7, SIGUSR1, Direct, true),
+        ] {
+            let time = start + Duration::from_secs(seconds);
+            let arrival = Arrival {
+                process,
+                signal,
+                route,
+                time,
+            };
+            assert_eq!(deliveries.admit(arrival), is_delivered, "{case:?}");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The host name and the parent process that a job sees. Neither changes when it is restored.
+//!
+//! Scripts put the host name into the names of their files. Servers resolve it to find an address
+//! to listen on, so a job that has moved reads an `/etc/hosts` in which its name leads to the new
+//! host.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::mem::offset_of;
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
+use std::path::Path;
+use std::sync::LazyLock;
+
+use libc::{O_ACCMODE, O_RDONLY, SYS_openat, utsname};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+
+use super::{Tracee, translation};
+use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
+use crate::{arch, procfs};
+
+/// A field of `struct utsname`, padded with zeros.
+type NameField = [u8; 65];
+
+static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
+    let line = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    line.trim_end().to_owned()
+});
+static ADDRESS: LazyLock<IpAddr> = LazyLock::new(own_address);
+
+/// What a job has seen of its surroundings when it started.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    host_name: String,
+    /// The id of the companion that has started the job's first process.
+    parent: Pid,
+}
+
+impl Identity {
+    /// Returns the identity of a job that this process starts.
+    pub(super) fn of_new_job() -> Self {
+        Self {
+            host_name: HOST_NAME.clone(),
+            parent: std::process::id() as Pid,
+        }
+    }
+
+    /// Returns whether the job has started on a host with another name.
+    pub(super) fn has_moved(&self) -> bool {
+        self.host_name != *HOST_NAME
+    }
+
+    /// Returns the result of `getppid` for process `pid`, or `None` if the kernel's is right.
+    /// `first_pid` is the job's first process.
+    pub(super) fn parent_of(&self, pid: Pid, first_pid: Pid) -> Option<Pid> {
+        if pid == first_pid {
+            return Some(self.parent);
+        }
+        let (_, parent) = procfs::process_and_parent(pid)?;
+        if parent as u32 == std::process::id() {
+            // The companion adopts orphans, which recognize their state by the id of `init`.
+            return Some(1);
+        }
+        Some(translation::visible(parent)).filter(|visible| *visible != parent)
+    }
+
+    /// Puts the job's host name into the result of a successful `call` of `uname`. A container
+    /// that has set its own name keeps that.
+    pub(super) fn correct_uname(&self, tracee: Tracee, call: &Syscall) -> io::Result<()> {
+        let address = call.arguments[0] + offset_of!(utsname, nodename) as u64;
+        if tracee.read::<NameField>(address)? == to_field(&HOST_NAME) {
+            tracee.write(address, &to_field(&self.host_name))?;
+        }
+        Ok(())
+    }
+
+    /// If the job has moved, and `call` opens a file with the host's name for reading, returns the
+    /// file to open instead.
+    pub(super) fn substitute_file(&self, tracee: Tracee, call: &Syscall) -> Option<File> {
+        let call = arch::to_portable(call);
+        let [_, path, flags, ..] = call.arguments;
+        let is_read = call.number == SYS_openat && flags as i32 & O_ACCMODE == O_RDONLY;
+        if !is_read || !self.has_moved() {
+            return None;
+        }
+        let contents = self.substitute_contents(&tracee.read_path(path).ok()?)?;
+        let mut file = File::from(memfd_create("host-name", MemfdFlags::CLOEXEC).ok()?);
+        file.write_all(&contents).ok()?;
+        Some(file)
+    }
+
+    fn substitute_contents(&self, path: &Path) -> Option<Vec<u8>> {
+        let name = &self.host_name;
+        match path.to_str()? {
+            "/etc/hostname" | "/proc/sys/kernel/hostname" => Some(format!("{name}\n").into()),
+            "/etc/hosts" => {
+                let table = fs::read(path).unwrap_or_default();
+                Some(with_address(&String::from_utf8_lossy(&table), name, *ADDRESS).into())
+            }
+            _ => None,
+        }
+    }
+}
+
+fn to_field(name: &str) -> NameField {
+    std::array::from_fn(|index| name.as_bytes().get(index).copied().unwrap_or(0))
+}
+
+/// Returns the IPv4 address to which this host's name resolves, or else the loopback address.
+fn own_address() -> IpAddr {
+    let addresses = (HOST_NAME.as_str(), 0)
+        .to_socket_addrs()
+        .into_iter()
+        .flatten();
+    let address = addresses.map(|address| address.ip()).find(IpAddr::is_ipv4);
+    address.unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Returns the `table` of `/etc/hosts` with `address` as the only one for `name`.
+fn with_address(table: &str, name: &str, address: IpAddr) -> String {
+    let mut changed = format!("{address} {name}\n");
+    for line in table.lines() {
+        changed += &Vec::from_iter(line.split_whitespace().filter(|word| *word != name)).join(" ");
+        changed.push('\n');
+    }
+    changed
+}
