@@ -136,9 +136,9 @@ impl Unmodified {
         state: State,
     ) -> Result<DirectStreams, AppError> {
         let attached = if state == State::Running {
-            self.files.attach(station, number)
+            self.files.find_direct_streams(station, number)
         } else {
-            let is_written_by_job = self.files.attach_finished(station, number);
+            let is_written_by_job = self.files.reprint_output(station, number);
             is_written_by_job.map(|streams| (streams, None))
         };
         let (is_written_by_job, former) = attached.map_err(to_app_error)?;

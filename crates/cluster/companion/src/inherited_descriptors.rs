@@ -41,28 +41,32 @@ impl InheritedDescriptors {
     /// creating any such descriptor.
     #[must_use]
     pub fn find() -> Self {
-        let links = fs::read_dir("/proc/self/fd")
-            .into_iter()
-            .flatten()
-            .flatten();
-        let numbers = links.filter_map(|link| link.file_name().to_str()?.parse().ok());
-        let all = Vec::from_iter(numbers.filter_map(Descriptor::inheritable));
-
+        let all = Descriptor::all_inheritable();
         let mut found = Self::default();
         for descriptor in all.iter().filter(|it| it.number > 2) {
-            // Prefer standard output to standard input, which may be the same terminal.
-            let candidates = all.iter().filter(|it| found.contains(it.number));
-            let original = candidates
-                .filter(|it| it.seems_same_as(descriptor))
-                .min_by_key(|it| it.number == 0);
-            let source = original.map(|it| Source::Duplicate(it.number));
-            if let Some(source) = source.or_else(|| descriptor.as_named_file()) {
+            let source = match found.original_of(descriptor, &all) {
+                Some(original) => Some(Source::Duplicate(original)),
+                None => descriptor.as_named_file(),
+            };
+            if let Some(source) = source {
                 found.passed.push((descriptor.number, source));
             } else if descriptor.metadata.file_type().is_fifo() {
                 found.omitted_pipes.push(descriptor.number);
             }
         }
         found
+    }
+
+    /// Returns the number of a descriptor among `all` that the program already gets, and of which
+    /// `descriptor` seems to be a duplicate.
+    fn original_of(&self, descriptor: &Descriptor, all: &[Descriptor]) -> Option<i32> {
+        let originals = all
+            .iter()
+            .filter(|it| self.contains(it.number) && it.seems_same_as(descriptor))
+            .map(|it| it.number);
+        // Choose standard input last, because it may be the same terminal as standard output.
+        let is_stdin = |number: &i32| *number == 0;
+        originals.min_by_key(is_stdin)
     }
 
     /// Returns whether the program gets descriptor `number`, which may be a standard stream.
@@ -94,18 +98,15 @@ impl InheritedDescriptors {
     pub(crate) fn open(&self, streams: &[OwnedFd; 3]) -> Result<Vec<(i32, OwnedFd)>> {
         let mut opened: Vec<(i32, OwnedFd)> = Vec::new();
         for (number, source) in &self.passed {
-            let file = match source {
-                Source::Duplicate(original) => match opened.iter().find(|(it, _)| it == original) {
-                    Some((_, file)) => file.try_clone(),
-                    None => streams[*original as usize].try_clone(),
-                },
+            let result = match source {
+                Source::Duplicate(original) => duplicate(*original, &opened, streams),
                 Source::File {
                     path,
                     flags,
                     offset,
                 } => reopen(path.as_ref(), *flags, *offset),
             };
-            let file = file.map_err(|error| {
+            let file = result.map_err(|error| {
                 Error::Incompatible(format!(
                     "cannot open the inherited descriptor {number}: {error}; put its file where \
                      all hosts see it, or start a new job with '{number}>&-'"
@@ -114,6 +115,19 @@ impl InheritedDescriptors {
             opened.push((*number, file));
         }
         Ok(opened)
+    }
+}
+
+/// Duplicates the program's descriptor `number`, which is among the `opened` ones, or else is one
+/// of the standard `streams`.
+fn duplicate(
+    number: i32,
+    opened: &[(i32, OwnedFd)],
+    streams: &[OwnedFd; 3],
+) -> io::Result<OwnedFd> {
+    match opened.iter().find(|(it, _)| *it == number) {
+        Some((_, file)) => file.try_clone(),
+        None => streams[number as usize].try_clone(),
     }
 }
 
@@ -137,6 +151,17 @@ struct Descriptor {
 }
 
 impl Descriptor {
+    /// Describes all descriptors that `execve` would leave open, or none if `/proc` is unreadable.
+    fn all_inheritable() -> Vec<Self> {
+        let Ok(links) = fs::read_dir("/proc/self/fd") else {
+            return Vec::new();
+        };
+        let numbers = links
+            .flatten()
+            .filter_map(|link| link.file_name().to_str()?.parse().ok());
+        numbers.filter_map(Self::inheritable).collect()
+    }
+
     /// Describes descriptor `number`, unless `execve` would close it.
     fn inheritable(number: i32) -> Option<Self> {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{number}")).ok()?;

@@ -108,14 +108,7 @@ impl JobHeap {
 
         // The new lease counts from before the round trip, so that it cannot last too long.
         let now = Instant::now();
-
-        // `plurix run` reserves the job's `--dir` with a file, which `LEASE_VARIABLE` names. A
-        // second `plurix run` that takes over the directory removes that file. The heap would not
-        // reveal the takeover, because the first command's own page server may still answer.
-        if let Some(reservation_file) = std::env::var_os(LEASE_VARIABLE)
-            && let Err(error) = std::fs::File::open(reservation_file)
-            && plurix::private::is_gone(&error)
-        {
+        if is_directory_taken_over() {
             return Err(host_error(CompanionError::TakenOver));
         }
 
@@ -131,4 +124,14 @@ impl JobHeap {
         let entry = [&[tag], format!("{MESSAGE_PREFIX}{text}\n").as_bytes()].concat();
         self.update(|tx, state| state.output.push(tx, &entry).map(drop))
     }
+}
+
+/// Returns whether a second `plurix run` has taken over the job's `--dir`, and has therefore
+/// removed the file with which the first has reserved it. The heap would not reveal the takeover,
+/// because the first command's own page server may still answer.
+fn is_directory_taken_over() -> bool {
+    let Some(reservation_file) = std::env::var_os(LEASE_VARIABLE) else {
+        return false;
+    };
+    std::fs::File::open(reservation_file).is_err_and(|error| plurix::private::is_gone(&error))
 }

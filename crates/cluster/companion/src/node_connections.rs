@@ -37,10 +37,14 @@ use crate::tracer_thread::TracerThread;
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time allowed for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two attempts to connect. An attempt can fail immediately.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(20);
 /// Time after which a node that could not be reached is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A new program waits this long for all nodes, so that even a short run uses all stations.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a connection between two nodes.
+const NODE_TO_NODE_TIMEOUT: Duration = START_TIMEOUT;
 
 /// Returns the name that messages use for the companion in worker slot `slot` on this host.
 pub(crate) fn slot_name(slot: usize) -> String {
@@ -144,12 +148,12 @@ pub(crate) fn run_node(
     // `address`, or, without an address, to accept that node's connection.
     let connect_to_node = |address: Option<&str>| {
         let lost = |cause: &dyn Display| Error::NodeLost(cause.to_string());
-        let address = address.map(str::parse).transpose();
-        let address = address.map_err(|error| lost(&error))?;
-        let deadline = Instant::now() + START_TIMEOUT;
+        let parsed = address.map(str::parse).transpose();
+        let peer = parsed.map_err(|error| lost(&error))?;
+        let deadline = Instant::now() + NODE_TO_NODE_TIMEOUT;
         let keep_trying = || true;
         let connection = endpoint
-            .connect(address.as_ref(), deadline, keep_trying)
+            .connect(peer.as_ref(), deadline, keep_trying)
             .map_err(|error| lost(&error))?
             .ok_or_else(|| lost(&"it does not answer"))?;
         connection
@@ -269,7 +273,13 @@ impl Connector {
                 Ok(None) => "it does not answer".to_owned(),
                 Err(error) => error.to_string(),
             };
-            deadline = self.pause_before_retry(node, &reason, deadline)?;
+            let has_timed_out = Instant::now() >= deadline;
+            if has_timed_out && is_alive() {
+                self.report_unreachable(node, &reason)?;
+                std::thread::sleep(RETRY_DELAY);
+                deadline = Instant::now() + CONNECT_TIMEOUT;
+            }
+            std::thread::sleep(ATTEMPT_DELAY);
         };
 
         // The cluster would not notice a break between just these two hosts, so let the connection
@@ -285,26 +295,6 @@ impl Connector {
         self.send_outcome(link.ok());
         shut_down_on_failure(&socket, is_alive);
         Ok(())
-    }
-
-    /// Pauses after an attempt to connect to `node` has failed for `reason`, and returns the
-    /// deadline for the next attempt. If `deadline` has passed although the node lives, warns the
-    /// user, pauses for `RETRY_DELAY`, and starts a new series of attempts with its own deadline.
-    fn pause_before_retry(
-        &self,
-        node: &Contact,
-        reason: &str,
-        mut deadline: Instant,
-    ) -> Result<Instant> {
-        let has_timed_out = Instant::now() >= deadline;
-        if has_timed_out && self.is_alive(node) {
-            self.report_unreachable(node, reason)?;
-            std::thread::sleep(RETRY_DELAY);
-            deadline = Instant::now() + CONNECT_TIMEOUT;
-        }
-        // An attempt can fail immediately, so avoid a busy loop.
-        std::thread::sleep(POLL_PERIOD / 10);
-        Ok(deadline)
     }
 
     /// Returns whether `node` is still a member of the cluster, or `false` if that is unknown.

@@ -1,6 +1,6 @@
 //! The state that the companion's threads share.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(crate) struct Shared {
     /// Set while `plurix run` is far behind with printing.
     pub(crate) is_backlogged: AtomicBool,
     /// Set while the stream thread must be woken for new output.
-    pub(crate) are_streams_idle: AtomicBool,
+    is_stream_thread_idle: AtomicBool,
     pub(crate) stream_waker: Waker,
 }
 
@@ -55,7 +55,7 @@ impl Shared {
             watchdog: FileWatchdog::default(),
             publisher: Mutex::default(),
             is_backlogged: AtomicBool::new(false),
-            are_streams_idle: AtomicBool::new(false),
+            is_stream_thread_idle: AtomicBool::new(false),
             stream_waker: Waker::new()?,
         })
     }
@@ -64,6 +64,18 @@ impl Shared {
     pub(crate) fn has_much_held_output(&self) -> bool {
         let output = lock(&self.output);
         output.is_held() && output.queued() >= BACKLOG_BYTES / 2
+    }
+
+    /// Records whether the stream thread is about to sleep so long that new output must wake it.
+    pub(crate) fn set_stream_thread_idle(&self, is_idle: bool) {
+        self.is_stream_thread_idle.store(is_idle, Ordering::Relaxed);
+    }
+
+    /// Wakes the stream thread if it is in a long sleep, but only once for each such sleep.
+    pub(crate) fn wake_stream_thread_if_idle(&self) {
+        if self.is_stream_thread_idle.swap(false, Ordering::Relaxed) {
+            self.stream_waker.wake();
+        }
     }
 
     /// Moves one batch of output to the heap, and wakes the stream thread if more remains.

@@ -117,11 +117,12 @@ impl Host for JobHost {
         let has_filled_entry = queued_before <= entry_bytes && output.queued() > entry_bytes;
         drop(output);
 
-        // The stream thread publishes the queue when it next polls. Wake it only if this write has
-        // filled a journal entry, or if it is in a long, idle sleep.
-        // The swap clears the flag, so that further writes do not repeat the wake-up.
-        if has_filled_entry || shared.are_streams_idle.swap(false, Ordering::Relaxed) {
+        // The stream thread publishes the queue when it next polls, which is soon unless it is
+        // idle. A full entry does not wait even that long.
+        if has_filled_entry {
             shared.stream_waker.wake();
+        } else {
+            shared.wake_stream_thread_if_idle();
         }
 
         limit_queue(shared, queued_before)
@@ -133,7 +134,8 @@ impl Host for JobHost {
     }
 
     fn library(&mut self, path: &Path) -> Result<Library> {
-        self.bundle.library(&mut self.shared.heap.station(), path)
+        self.bundle
+            .serve_loader(&mut self.shared.heap.station(), path)
     }
 }
 

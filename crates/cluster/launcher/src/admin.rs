@@ -44,17 +44,34 @@ pub struct Report {
 /// membership. Afterwards they can be switched off without losing data.
 pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<Report> {
     let mut admin = Admin::join(cluster, options)?;
-    let matches_host = |address: &Address| address.to_string() == host || address.host() == host;
-
-    // Find the host's stores, and refuse if the cluster cannot do without them.
     let status = admin.status()?;
-    // A standalone page server lists no Raft members.
-    let is_replicated = !status.servers.is_empty();
-    ensure!(
-        is_replicated || !matches_host(&admin.cluster.address()),
-        Refused: "cannot drain {host}, which runs the only page server with the heap; replicate \
-         the heap with --peers first"
-    );
+    let on_host = stores_to_drain(host, &admin.cluster, &status)?;
+
+    for store in &on_host {
+        admin.begin_draining(store)?;
+    }
+    // A checkpoint that began before the stores were draining may still write shards to them.
+    admin.await_checkpoint()?;
+    // Each server leaves Raft, if it is a voter, once its shards are safe elsewhere.
+    for store in &on_host {
+        admin.await_shards(store)?;
+        admin.remove_voter(&store.parse().expect("parsed by `stores_to_drain`"))?;
+    }
+    // The stations of a manually started cluster are not managed, so none are moved.
+    let moved_stations = None;
+    admin.report(host, moved_stations)
+}
+
+/// Returns the addresses of the shard stores on `host`. Fails if there are none, or if the cluster
+/// cannot do without them.
+fn stores_to_drain<'a>(host: &str, cluster: &Cluster, status: &'a Status) -> Result<Vec<&'a str>> {
+    let matches_host = |address: &Address| address.to_string() == host || address.host() == host;
+    if is_standalone(status) && matches_host(&cluster.address()) {
+        bail!(
+            Refused: "cannot drain {host}, which runs the only page server with the heap; \
+             replicate the heap with --peers first"
+        );
+    }
     let stores = status.shards.stores.iter().map(|it| it.address.as_str());
     let (on_host, others): (Vec<_>, Vec<_>) =
         stores.partition(|it| it.parse().is_ok_and(|address| matches_host(&address)));
@@ -68,20 +85,7 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
         Refused: "cannot drain {host}, which is the last host with a page server; add another one \
          first"
     );
-
-    for store in &on_host {
-        admin.begin_draining(store)?;
-    }
-    // A checkpoint that began before the stores were draining may still write shards to them.
-    admin.await_checkpoint()?;
-    // Each server leaves Raft, if it is a voter, once its shards are safe elsewhere.
-    for store in &on_host {
-        admin.await_shards(store)?;
-        admin.remove_voter(&store.parse().expect("parsed above"))?;
-    }
-    // The stations of a manually started cluster are not managed, so none are moved.
-    let moved_stations = None;
-    admin.report(host, moved_stations)
+    Ok(on_host)
 }
 
 /// A connection to a cluster, for changes that take several stages.
@@ -151,22 +155,20 @@ impl Admin {
 
     /// Waits until the leader places no new shards in `store`.
     pub(crate) fn begin_draining(&mut self, store: &str) -> Result<()> {
-        self.wait(|admin, status| Ok(admin.request_drain(store, status)))
+        self.wait(|admin, status| {
+            if is_draining(status, store) {
+                return Ok(None);
+            }
+            Ok(Some(admin.request_drain(store)))
+        })
     }
 
-    /// Asks the shard store at the address `store` to drain, which means to refuse new shards.
-    /// Returns `None` if `status` shows that the store is already draining. Otherwise returns the
-    /// text for a "waiting for ..." message, including any error, and the caller polls again.
-    fn request_drain(&self, store: &str, status: &Status) -> Option<String> {
-        let mut stores = status.shards.stores.iter();
-        if stores.any(|it| it.address == store && it.is_draining) {
-            return None;
-        }
+    /// Asks the shard store at the address `store` to refuse new shards. Returns the text for a
+    /// "waiting for ..." message, which includes any error, because the caller retries anyway.
+    fn request_drain(&self, store: &str) -> String {
         let sent = plurix::drain_store(&self.cluster.address(), &self.cluster.credentials, store);
         let problem = sent.err().map(|it| format!(" ({it})")).unwrap_or_default();
-        Some(format!(
-            "the store at {store} to refuse new shards{problem}"
-        ))
+        format!("the store at {store} to refuse new shards{problem}")
     }
 
     /// Requests a checkpoint, and waits until each running team has committed it. Any checkpoint
@@ -194,8 +196,8 @@ impl Admin {
     pub(crate) fn await_shards(&mut self, store: &str) -> Result<()> {
         self.wait(|admin, status| {
             // A store that has restarted has forgotten that it is draining, so ask it again.
-            if let Some(awaited) = admin.request_drain(store, status) {
-                return Ok(Some(awaited));
+            if !is_draining(status, store) {
+                return Ok(Some(admin.request_drain(store)));
             }
 
             // `needed` counts a store's shards that are not yet safe elsewhere. A store that no
@@ -212,7 +214,7 @@ impl Admin {
     /// Removes the page server at `server` from the Raft membership, if it is a member.
     pub(crate) fn remove_voter(&mut self, server: &Address) -> Result<()> {
         let name = server.to_string();
-        if self.status()?.servers.iter().any(|it| it.address == name) {
+        if is_member(&self.status()?, &name) {
             (self.print)(format!("removing the voting page server {name}"));
             change_membership(&self.cluster, server, MembershipChange::Remove)?;
         }
@@ -276,10 +278,8 @@ pub fn change_membership(
 
     let mut sent_at = started_at;
     let mut status = cluster.change_servers(server, change)?;
-    let should_be_member = change == MembershipChange::Add;
-    while !is_standalone(&status) && is_member(&status, &name) != should_be_member {
-        let mut entries = status.servers.iter().filter(|it| it.address == name);
-        if let Some(reason) = entries.find_map(|it| it.removal_refused.as_ref()) {
+    while !shows_change(&status, &name, change) {
+        if let Some(reason) = removal_refusal(&status, &name) {
             bail!(Refused: "refusing to remove {name}: {reason}");
         }
         ensure!(
@@ -300,6 +300,30 @@ pub fn change_membership(
         status = result.unwrap_or(status);
     }
     Ok(status)
+}
+
+/// Returns whether `change` is complete for the page server at `address`. It always is for a
+/// standalone page server.
+fn shows_change(status: &Status, address: &str, change: MembershipChange) -> bool {
+    if is_standalone(status) {
+        return true;
+    }
+    match change {
+        MembershipChange::Add => is_member(status, address),
+        MembershipChange::Remove => !is_member(status, address),
+    }
+}
+
+/// Returns the reason for which the leader refuses to remove the page server at `address`, if any.
+fn removal_refusal<'a>(status: &'a Status, address: &str) -> Option<&'a str> {
+    let mut entries = status.servers.iter().filter(|it| it.address == address);
+    entries.find_map(|it| it.removal_refused.as_deref())
+}
+
+/// Returns whether `status` shows that the shard store at the address `store` refuses new shards.
+fn is_draining(status: &Status, store: &str) -> bool {
+    let mut stores = status.shards.stores.iter();
+    stores.any(|it| it.address == store && it.is_draining)
 }
 
 /// Returns whether `status` is that of a standalone page server, which lists no Raft members.

@@ -94,14 +94,11 @@ pub(crate) fn take(
 ) -> Result<(), CheckpointError> {
     let start = Instant::now();
     let mut station = join_as_observer(cluster)?;
-    let (incarnations_at_request, _) = computing_stations(&cluster.status().unwrap_or_default());
-    let mut request_period = STABLE_REQUEST_PERIOD;
-    let first_request = station.transaction(send_request)?;
-    let mut requested_at = Instant::now();
+    let mut request = PendingRequest::send(cluster, &mut station, send_request)?;
     let mut timeout = start_timeout;
 
     // To detect a restart, remember the incarnations of the first computing stations that are seen.
-    let (mut first_incarnations, _) = earlier.map(computing_stations).unwrap_or_default();
+    let mut first_seen = earlier.map(computing_incarnations).unwrap_or_default();
     let mut has_warned = false;
     while start.elapsed() < timeout {
         let is_late = start.elapsed() > start_timeout;
@@ -113,16 +110,16 @@ pub(crate) fn take(
         // The status is unavailable during a leader election. An empty one makes the loop continue.
         let status = cluster.status().unwrap_or_default();
         let (incarnations, timings) = computing_stations(&status);
-        if first_incarnations.is_empty() {
-            first_incarnations.clone_from(&incarnations);
+        if first_seen.is_empty() {
+            first_seen.clone_from(&incarnations);
         }
 
         // A job that has just started is not in the status yet, but needs a checkpoint too. Wait
         // for it, unless the checkpoint is already late.
-        let is_complete = have_all_served(&timings, first_request)
+        let is_complete = have_all_served(&timings, request.number)
             && (is_late || timings.len() >= started_jobs(&mut station)?);
         if is_complete {
-            return fail_if_restarted(&first_incarnations, &incarnations);
+            return fail_if_restarted(&first_seen, &incarnations);
         }
         // A job that has ended needs no checkpoint, because its result is in the heap.
         if timings.is_empty() && !has_work(&mut station)? {
@@ -133,19 +130,60 @@ pub(crate) fn take(
         let needed = time_needed(&status, &timings, start.elapsed(), start_timeout);
         timeout = timeout.max(needed);
 
-        // A team that starts or restarts ignores earlier requests, so repeat the request: often if
-        // that may have happened, and otherwise rarely, to avoid a second checkpoint. A repetition
-        // has a higher number, so its checkpoint also serves `first_request`.
-        if incarnations_at_request.is_empty() || incarnations != incarnations_at_request {
-            request_period = REQUEST_PERIOD;
-        }
-        if requested_at.elapsed() >= request_period {
-            station.transaction(send_request)?;
-            requested_at = Instant::now();
-        }
+        request.repeat_if_due(&mut station, &incarnations)?;
         sleep(POLL_PERIOD);
     }
     Err(CheckpointError::Timeout(timeout))
+}
+
+/// A checkpoint request that is repeated, because a team that starts or restarts ignores earlier
+/// requests.
+struct PendingRequest {
+    /// The number of the first request. A repetition has a higher number, so its checkpoint also
+    /// serves this one.
+    number: u64,
+    send_request: fn(&mut Transaction<'_>) -> plurix::Result<u64>,
+    /// The incarnations of the stations that were computing just before the first request.
+    recipients: BTreeSet<u64>,
+    sent_at: Instant,
+    period: Duration,
+}
+
+impl PendingRequest {
+    /// Sends the first request.
+    fn send(
+        cluster: &Cluster,
+        station: &mut Station,
+        send_request: fn(&mut Transaction<'_>) -> plurix::Result<u64>,
+    ) -> plurix::Result<Self> {
+        let recipients = computing_incarnations(&cluster.status().unwrap_or_default());
+        let number = station.transaction(send_request)?;
+        Ok(Self {
+            number,
+            send_request,
+            recipients,
+            sent_at: Instant::now(),
+            period: STABLE_REQUEST_PERIOD,
+        })
+    }
+
+    /// Repeats the request: often once a team may have missed it, and otherwise rarely, to avoid a
+    /// second checkpoint. `computing` has the incarnations of the stations that compute now.
+    fn repeat_if_due(
+        &mut self,
+        station: &mut Station,
+        computing: &BTreeSet<u64>,
+    ) -> plurix::Result<()> {
+        let may_have_been_missed = self.recipients.is_empty() || *computing != self.recipients;
+        if may_have_been_missed {
+            self.period = REQUEST_PERIOD;
+        }
+        if self.sent_at.elapsed() >= self.period {
+            station.transaction(self.send_request)?;
+            self.sent_at = Instant::now();
+        }
+        Ok(())
+    }
 }
 
 /// Joins `cluster` as a member that runs no jobs.
@@ -192,6 +230,11 @@ fn computing_stations(status: &Status) -> (BTreeSet<u64>, Vec<CheckpointTiming>)
     connected
         .filter_map(|it| Some((it.incarnation, it.stats.as_ref()?.team.checkpoints?)))
         .unzip()
+}
+
+fn computing_incarnations(status: &Status) -> BTreeSet<u64> {
+    let (incarnations, _) = computing_stations(status);
+    incarnations
 }
 
 /// Returns the total timeout for a checkpoint that was requested `elapsed` ago: `start_timeout`

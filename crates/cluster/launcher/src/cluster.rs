@@ -56,14 +56,8 @@ impl Cluster {
     pub(crate) fn status(&self) -> plurix::Result<Status> {
         let status = plurix::status(&self.address(), &self.credentials)?;
         if let Address::Any(servers) = &mut *lock(&self.address) {
-            let listed = status.servers.iter().flat_map(|it| it.address.parse());
-            let new = Vec::from_iter(listed.filter(|it| !servers.contains(it)));
-            servers.extend(new);
-            servers.sort_by_cached_key(|server| match role(&status, &server.to_string()) {
-                Some(RaftRole::Leader) => 0,
-                Some(RaftRole::Unreachable) | None => 2,
-                _ => 1,
-            });
+            add_listed_servers(servers, &status);
+            servers.sort_by_cached_key(|server| connection_order(&status, server));
         }
         Ok(status)
     }
@@ -81,6 +75,22 @@ impl Cluster {
     ) -> plurix::Result<Status> {
         let is_add = change == MembershipChange::Add;
         plurix::change_servers(&self.address(), &self.credentials, server, is_add)
+    }
+}
+
+/// Adds the page servers that `status` lists to `known`, unless they are in it already.
+fn add_listed_servers(known: &mut Vec<Address>, status: &Status) {
+    let listed = status.servers.iter().flat_map(|it| it.address.parse());
+    let new: Vec<Address> = listed.filter(|it| !known.contains(it)).collect();
+    known.extend(new);
+}
+
+/// Returns a sort key that is lowest for the page server that a new connection should try first.
+fn connection_order(status: &Status, server: &Address) -> u8 {
+    match role(status, &server.to_string()) {
+        Some(RaftRole::Leader) => 0,
+        Some(RaftRole::Unreachable) | None => 2,
+        _ => 1,
     }
 }
 

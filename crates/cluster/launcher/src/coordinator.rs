@@ -41,6 +41,25 @@ enum SessionKind {
     Ordinary,
 }
 
+/// The workers of a resumed job, and the stations that are available to them.
+struct Placement {
+    workers: u64,
+    stations: u32,
+}
+
+impl Placement {
+    /// Returns a phrase like " with 8 workers on 2 stations", or an empty one for a single worker.
+    fn phrase(self) -> String {
+        let Self { workers, stations } = self;
+        if workers <= 1 {
+            return String::new();
+        }
+        let used_stations = u64::min(workers, stations.into());
+        let plural = if used_stations == 1 { "" } else { "s" };
+        format!(" with {workers} workers on {used_stations} station{plural}")
+    }
+}
+
 pub(crate) enum CoordinatorEvent {
     /// The coordinator has joined the cluster, and this handle interrupts it.
     Joined(Interrupt),
@@ -108,13 +127,15 @@ impl Coordinator {
         self.ensure_sole_launcher(&mut station)?;
 
         let kind = self.classify_session(&mut station)?;
+        self.has_joined = true;
 
         // Create the program's state, or reuse the existing one with this command's options.
         self.app.setup(&mut station)?;
-        let placement_phrase = self.apply_resume_options(&mut station)?.unwrap_or_default();
+        let placement = self.apply_resume_options(&mut station)?;
         if kind == SessionKind::Resuming {
+            let phrase = placement.map(Placement::phrase).unwrap_or_default();
             self.print(&format!(
-                "resuming the job{placement_phrase}; use a new --dir to start over"
+                "resuming the job{phrase}; use a new --dir to start over"
             ));
         }
 
@@ -133,20 +154,18 @@ impl Coordinator {
     }
 
     /// Determines whether the session that has just begun resumes the program of an earlier
-    /// command, and records that this coordinator has joined. Call this before the program's setup.
-    fn classify_session(&mut self, station: &mut Station) -> Result<SessionKind, AppError> {
+    /// command. Call this before the program's setup.
+    fn classify_session(&self, station: &mut Station) -> Result<SessionKind, AppError> {
         // A program that has been set up has a root (a named object) in the heap.
         let root = self.app.root();
         let is_program_in_heap = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
         // merely rejoins after a lost session.
-        let kind = if is_program_in_heap && !self.has_joined {
-            SessionKind::Resuming
+        if is_program_in_heap && !self.has_joined {
+            Ok(SessionKind::Resuming)
         } else {
-            SessionKind::Ordinary
-        };
-        self.has_joined = true;
-        Ok(kind)
+            Ok(SessionKind::Ordinary)
+        }
     }
 
     /// Lets the stations of a resumed job start. They wait until the [`resume_gate`] is open.
@@ -167,19 +186,12 @@ impl Coordinator {
         let mut changed_at = start;
         let mut reported = None;
         loop {
-            // Polling the progress also prints the job's output. A stopping run therefore catches
-            // up with the cluster and polls once more, so that all output so far is printed.
-            let is_stopping = self.should_stop.load(Ordering::Acquire);
-            if is_stopping {
-                station.latest()?;
+            if self.should_stop.load(Ordering::Acquire) {
+                self.poll_last_time(station)?;
+                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
             }
             self.ensure_sole_launcher(station)?;
             let progress = self.app.progress(station)?;
-            if is_stopping {
-                // Notify the program that this was the last poll.
-                self.app.interrupt(station)?;
-                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
-            }
 
             let is_first_poll = reported.is_none();
             // Any new commit counts as a change, even if `progress` is the same.
@@ -198,6 +210,15 @@ impl Coordinator {
 
             self.pause_between_polls(station, start, changed_at)?;
         }
+    }
+
+    /// Catches up with the cluster, and polls the progress only for its side effect of printing the
+    /// job's output so far. Then notifies the program that no further poll follows.
+    fn poll_last_time(&mut self, station: &mut Station) -> Result<(), AppError> {
+        station.latest()?;
+        self.ensure_sole_launcher(station)?;
+        self.app.progress(station)?;
+        self.app.interrupt(station)
     }
 
     /// Waits until the program's progress should be polled again. Polling began at `start`, and
@@ -251,9 +272,12 @@ impl Coordinator {
     }
 
     /// Applies this command's placement and checkpoint options to a resumed job, whose stations
-    /// wait at the [`resume_gate`] until that is done. Returns a phrase like " with 8 workers on 2
-    /// stations" for the resume message, if options were applied to a job with several workers.
-    fn apply_resume_options(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
+    /// wait at the [`resume_gate`] until that is done. Returns the new placement, if options were
+    /// applied to a job with a fixed number of workers.
+    fn apply_resume_options(
+        &mut self,
+        station: &mut Station,
+    ) -> Result<Option<Placement>, AppError> {
         let Some(Resumption { id, stations }) = self.resumption else {
             // The stations were started on a new heap.
             return Ok(None);
@@ -262,17 +286,8 @@ impl Coordinator {
         if resume_gate::is_open(station, id)? {
             return Ok(None);
         }
-        // `resume` applies the options, and returns the number of workers if that is fixed.
         let fixed_workers = self.app.resume(station, stations)?;
-
-        let Some(workers) = fixed_workers.filter(|it| *it > 1) else {
-            return Ok(None);
-        };
-        let used_stations = u64::min(workers, stations.into());
-        let plural = if used_stations == 1 { "" } else { "s" };
-        Ok(Some(format!(
-            " with {workers} workers on {used_stations} station{plural}"
-        )))
+        Ok(fixed_workers.map(|workers| Placement { workers, stations }))
     }
 
     /// Has the run print `text`, and waits until it has done so.

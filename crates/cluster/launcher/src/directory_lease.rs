@@ -128,8 +128,7 @@ impl Lease {
         // What the polls so far have observed of each foreign lease file, by its name.
         let mut holders = BTreeMap::new();
         loop {
-            // `own_files` belong to other holders of this same run, and are no obstacle.
-            let (own_files, foreign_files) = lease_files(dir, run)?;
+            let (files_of_this_run, foreign_files) = lease_files(dir, run)?;
             if foreign_files.is_empty() {
                 if let Some(lease) = Self::try_acquire(dir, run)? {
                     return Ok(Acquisition::Acquired(lease));
@@ -145,25 +144,20 @@ impl Lease {
                 // Report before reading the file, because NFS can block the access to a crashed
                 // host's file.
                 if holder.is_report_due() {
-                    report(format!(
-                        "{} is held by {}; waiting in case it has failed or is stopping",
-                        dir.display(),
-                        holder.description
-                    ));
+                    report(holder.wait_message(dir));
                 }
                 // Page servers briefly outlive their holder, whose file must stay until they exit.
                 // Once this run has a lease file here, a running server may be this run's own, and
                 // so does not count.
-                let has_foreign_server = || own_files.is_empty() && has_page_server(dir);
+                let has_foreign_server = || files_of_this_run.is_empty() && has_page_server(dir);
                 match holder.poll(&path, has_foreign_server) {
                     // The holder has just released its lease.
                     Err(error) if is_gone(&error) => {}
                     result => result?,
                 }
-                if holder.active_renewals >= RENEWALS_MAX || holder.waited > WAIT_MAX {
-                    return Ok(Acquisition::InUse {
-                        holder: holder.description.clone(),
-                    });
+                if holder.keeps_directory() {
+                    let holder = holder.description.clone();
+                    return Ok(Acquisition::InUse { holder });
                 }
             }
             thread::sleep(POLL_PERIOD);
@@ -175,10 +169,12 @@ impl Lease {
     /// the new file, if another run has a file. Also returns `None` if the new file has vanished.
     fn try_acquire(dir: &Path, run: u64) -> io::Result<Option<Self>> {
         let lease = Self::create(dir, run)?;
-        let (own, others) = lease_files(dir, run)?;
+        let (files_of_this_run, foreign_files) = lease_files(dir, run)?;
         // Before the file was locked, another run may have considered it stale and removed it.
-        let exists = own.iter().any(|name| lease.path.ends_with(name));
-        if !exists || !others.is_empty() {
+        let exists = files_of_this_run
+            .iter()
+            .any(|name| lease.path.ends_with(name));
+        if !exists || !foreign_files.is_empty() {
             return Ok(None);
         }
         // The page servers that this process starts receive the path, and renew the lease too.
@@ -269,19 +265,22 @@ pub fn renew_inherited() -> Result<()> {
         let path = Path::new(&path);
         // The parent id changes when the parent exits, and its lease must then be left to expire.
         while getppid() == parent {
-            let file = File::options().write(true).open(path);
-            let text = random().to_string();
-            // Any change counts as a renewal. Skip the header and the state, which only the parent
-            // knows. Both states, "active" and "ending", have the same length.
-            let offset = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
-            let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), offset));
-            if renewed.is_err_and(|it| is_gone(&it)) {
+            if renew_keeping_state(path).is_err_and(|it| is_gone(&it)) {
                 abort_run(path.parent().unwrap_or(path));
             }
             thread::sleep(EXPIRY / 3);
         }
     })?;
     Ok(())
+}
+
+/// Renews the lease file at `path` without overwriting its state, which only the holder knows. Any
+/// change of the contents counts as a renewal.
+fn renew_keeping_state(path: &Path) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    // Both states, "active" and "ending", have the same length.
+    let end_of_state = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
+    file.write_all_at(random().to_string().as_bytes(), end_of_state)
 }
 
 /// Keeps a flag in the lease file at `path` that shows whether Slurm has suspended the job. A
@@ -420,6 +419,7 @@ struct Holder {
     /// Number of consecutive renewals as an active holder.
     active_renewals: u32,
     waited: Duration,
+    /// The value of `waited` at the latest renewal.
     renewed_at: Duration,
 }
 
@@ -443,40 +443,50 @@ impl Holder {
         }
     }
 
+    fn wait_message(&self, dir: &Path) -> String {
+        let (dir, holder) = (dir.display(), &self.description);
+        format!("{dir} is held by {holder}; waiting in case it has failed or is stopping")
+    }
+
+    /// Whether further waiting is futile, because the holder is active or has taken too long.
+    fn keeps_directory(&self) -> bool {
+        self.active_renewals >= RENEWALS_MAX || self.waited > WAIT_MAX
+    }
+
     /// Polls the lease file of another run at `path` once: counts its renewals, and removes it if
     /// its holder (the process that owns it) has ended. The file stays while `has_running_server`
     /// reports that the holder's page servers still run.
     fn poll(&mut self, path: &Path, has_running_server: impl Fn() -> bool) -> io::Result<()> {
-        // Count polls instead of time, so that a stalled file server does not make the lease
-        // expire.
         self.waited += POLL_PERIOD;
-        // This opens for reading, because `RDONLY` is 0. `NONBLOCK` keeps a FIFO from blocking.
-        let mut file = private::open_with(path, OFlags::NONBLOCK)?;
+        // `NONBLOCK` keeps a FIFO from blocking.
+        let mut file = private::open_with(path, OFlags::RDONLY | OFlags::NONBLOCK)?;
         let mut contents = Vec::new();
         file.read_to_end(&mut contents)?;
         // The holder's page servers set this byte while Slurm has suspended their job.
         let is_suspended = contents.get(SUSPENDED_OFFSET) == Some(&1);
-        // If the contents have changed, this sets `renewed_at` to `waited`.
-        self.count_renewal(contents)?;
-
-        // A live holder keeps the file locked.
-        let has_ended = match file.try_lock_shared() {
-            Err(TryLockError::WouldBlock) => false,
-            Ok(()) if self.is_on_this_host => true,
-            // The lock of another host may be invisible here, so rely on the renewals. A suspended
-            // holder cannot renew, and so does not expire.
-            _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
-        };
-        if has_ended && !has_running_server() {
+        self.record_any_renewal(contents)?;
+        if self.has_ended(&file, is_suspended) && !has_running_server() {
             fs::remove_file(path)?;
         }
         Ok(())
     }
 
+    /// Whether the holder has ended, judging by its lock on the lease `file` and by its renewals.
+    fn has_ended(&self, file: &File, is_suspended: bool) -> bool {
+        match file.try_lock_shared() {
+            // A live holder keeps the file locked.
+            Err(TryLockError::WouldBlock) => false,
+            Ok(()) if self.is_on_this_host => true,
+            // The lock of another host may be invisible here, so rely on the renewals. A suspended
+            // holder cannot renew, and so does not expire.
+            _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
+        }
+    }
+
     /// Compares the `contents` of another run's lease file with those of the previous poll. Any
     /// change is a renewal, which shows that the run is alive. Counts the consecutive renewals in
     /// which the run declares itself active. Fails if the file has another format.
-    fn count_renewal(&mut self, contents: Vec<u8>) -> io::Result<()> {
+    fn record_any_renewal(&mut self, contents: Vec<u8>) -> io::Result<()> {
         let is_active = match FORMAT.payload(&contents) {
             Ok(state) => state.starts_with(ACTIVE.as_bytes()),
             // The run has not written the file yet.

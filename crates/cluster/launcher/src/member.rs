@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// Exit code of a member that would fail again if it were restarted on the same host.
 pub const EXIT_FATAL: u8 = 3;
 
+/// The number of a page server that is not replicated.
+pub(crate) const STANDALONE_SERVER: u32 = 0;
+
 /// Identifies a member of a run. The id stays the same when its process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MemberId {
@@ -20,7 +23,7 @@ pub enum MemberId {
 impl fmt::Display for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Server(0) => f.write_str("page server"),
+            Self::Server(STANDALONE_SERVER) => f.write_str("page server"),
             Self::Server(number) => write!(f, "page server {number}"),
             Self::Station(number) => write!(f, "station {number}"),
         }

@@ -50,19 +50,20 @@ fn job_entries(dir: &Path) -> io::Result<Vec<String>> {
     // The file `cluster` shows that a page server uses `dir` itself.
     let is_server_dir = dir.join("cluster").exists();
     let belongs_to_job = |name: &String| {
-        if !is_plurix_name(name) {
-            return false;
-        }
-        if is_server_dir {
-            return true;
-        }
-        // Here, a common name like `log` is the user's. The job has only page server subdirectories
-        // (each with a lock file), the peer list, and the spool files of its standard streams.
-        dir.join(name).join(LOCK_FILE).exists() || name == "peers" || name.contains(".spool")
+        is_plurix_name(name) && (is_server_dir || is_top_level_job_entry(dir, name))
     };
     let entries = fs::read_dir(dir)?.flatten();
     let names = entries.flat_map(|entry| entry.file_name().into_string());
     Ok(names.filter(belongs_to_job).collect())
+}
+
+/// Whether the entry `name` belongs to the job, in a data directory `dir` that no page server uses
+/// directly. A common name like `log` is then the user's.
+fn is_top_level_job_entry(dir: &Path, name: &str) -> bool {
+    let is_server_subdirectory = dir.join(name).join(LOCK_FILE).exists();
+    let is_peer_list = name == "peers";
+    let is_standard_stream_spool = name.contains(".spool");
+    is_server_subdirectory || is_peer_list || is_standard_stream_spool
 }
 
 /// Returns whether Plurix creates an entry with this `name` in a data directory.

@@ -25,7 +25,7 @@ pub(crate) struct StallDetector {
     /// Length of the stall at which the next report is due.
     report_after: Duration,
     /// The latest status, and when it arrived.
-    pub(crate) status: Option<(Duration, Status)>,
+    status: Option<(Duration, Status)>,
     /// Why the latest status request failed.
     error: Option<String>,
 }
@@ -58,6 +58,11 @@ impl StallDetector {
         self.since = now;
     }
 
+    /// Returns the latest status, however old it is.
+    pub(crate) fn latest_status(&self) -> Option<&Status> {
+        self.status.as_ref().map(|(_, status)| status)
+    }
+
     pub(crate) fn on_status(&mut self, now: Duration, status: Status) {
         self.status = Some((now, status));
         self.error = None;
@@ -68,21 +73,15 @@ impl StallDetector {
     }
 
     /// Records `progress`, the number of finished units of work, and returns a report for the user
-    /// if that number has not changed for a while. Each report doubles the stall time at which the
-    /// next one is due.
+    /// if that number has not changed for a while.
     pub(crate) fn take_report(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
         if progress != self.progress {
             self.progress = progress;
             self.since = now;
             self.report_after = REPORT_AFTER;
         }
-        let stalled = now - self.since;
-        if stalled < self.report_after {
-            return None;
-        }
-        self.report_after *= 2;
+        let stalled = format_duration(self.take_due_stall(now)?);
         let fault = self.fault(now);
-        let stalled = format_duration(stalled);
         Some(StallReport {
             text: match &fault {
                 Some(reason) => format!("no progress for {stalled}: {reason}"),
@@ -90,6 +89,17 @@ impl StallDetector {
             },
             is_fault: fault.is_some(),
         })
+    }
+
+    /// Returns the length of the current stall if a report about it is due, and then doubles the
+    /// length at which the next report is due.
+    pub(crate) fn take_due_stall(&mut self, now: Duration) -> Option<Duration> {
+        let stalled = now - self.since;
+        if stalled < self.report_after {
+            return None;
+        }
+        self.report_after *= 2;
+        Some(stalled)
     }
 
     /// Describes why the cluster cannot make progress: no leader has answered recently, or stations

@@ -52,8 +52,7 @@ fn poll(
     periods: &Receiver<Duration>,
     report: impl Fn(Instant, plurix::Result<Box<Status>>),
 ) {
-    let mut pacer = Pacer::new(Duration::ZERO, SLOW_PERIOD);
-    let mut outage_start = None;
+    let mut throttle = Throttle::new();
     // Stay idle until the first period arrives.
     let mut period = Duration::MAX;
     let mut changed_at = Instant::now();
@@ -74,26 +73,48 @@ fn poll(
 
         let requested_at = Instant::now();
         let status = cluster.status();
-        if status.is_ok() {
-            outage_start = None;
-        } else if outage_start.is_none() {
-            outage_start = Some(requested_at);
-        }
-
-        pause = if period == FAST_PERIOD {
-            // This period serves to measure recovery times, which a pause would distort.
-            Duration::ZERO
-        } else if let Some(since) = outage_start {
-            // The pause grows with the length of the outage.
-            backoff(since)
-        } else {
-            // The pause grows with the leader's response time.
-            pacer.pause_after(requested_at.elapsed())
-        };
+        pause = throttle.pause_after(requested_at, status.is_ok(), period);
         report(requested_at, status.map(Box::new));
         // Each request costs the page servers a handshake, so not even a new period ends this
         // pause.
         std::thread::sleep(pause);
+    }
+}
+
+/// Determines the pauses that protect a slow or unreachable leader from status requests.
+struct Throttle {
+    pacer: Pacer,
+    /// When the first of the current series of failed requests was made.
+    outage_start: Option<Instant>,
+}
+
+impl Throttle {
+    fn new() -> Self {
+        Self {
+            pacer: Pacer::new(Duration::ZERO, SLOW_PERIOD),
+            outage_start: None,
+        }
+    }
+
+    /// Records the outcome of the request that was made at `requested_at` and has just ended, and
+    /// returns the pause before the next one.
+    fn pause_after(&mut self, requested_at: Instant, is_ok: bool, period: Duration) -> Duration {
+        if is_ok {
+            self.outage_start = None;
+        } else if self.outage_start.is_none() {
+            self.outage_start = Some(requested_at);
+        }
+
+        if period == FAST_PERIOD {
+            // This period serves to measure recovery times, which a pause would distort.
+            Duration::ZERO
+        } else if let Some(since) = self.outage_start {
+            // The pause grows with the length of the outage.
+            backoff(since)
+        } else {
+            // The pause grows with the leader's response time.
+            self.pacer.pause_after(requested_at.elapsed())
+        }
     }
 }
 

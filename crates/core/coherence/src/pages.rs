@@ -93,24 +93,28 @@ impl Pages {
     /// ascending order.
     pub fn ranges(self) -> impl Iterator<Item = Range<u64>> {
         let base = self.block * BLOCK_BYTES;
-        let mut remaining = self.mask;
-        std::iter::from_fn(move || {
-            if remaining == 0 {
-                return None;
-            }
-
-            // Each bit is a page. Find the lowest run of set bits, and clear it.
-            let first = remaining.trailing_zeros();
-            let end = first + (remaining >> first).trailing_ones();
-            remaining &= u64::MAX.unbounded_shl(end);
-            Some(base + u64::from(first) * PAGE_BYTES..base + u64::from(end) * PAGE_BYTES)
-        })
+        let address = move |index: u32| base + u64::from(index) * PAGE_BYTES;
+        runs_of_ones(self.mask).map(move |run| address(run.start)..address(run.end))
     }
 
     /// Iterates over the addresses of the pages, in ascending order.
     pub fn addresses(self) -> impl Iterator<Item = u64> {
         self.ranges().flat_map(|it| it.step_by(PAGE_BYTES as usize))
     }
+}
+
+/// Iterates over the index ranges of the maximal runs of set bits in `mask`, lowest first.
+fn runs_of_ones(mask: u64) -> impl Iterator<Item = Range<u32>> {
+    let mut remaining = mask;
+    std::iter::from_fn(move || {
+        if remaining == 0 {
+            return None;
+        }
+        let first = remaining.trailing_zeros();
+        let end = first + (remaining >> first).trailing_ones();
+        remaining &= u64::MAX.unbounded_shl(end);
+        Some(first..end)
+    })
 }
 
 /// The contents of a set of pages. Pages that are zero take no space.
@@ -183,12 +187,7 @@ impl Contents {
         let length = |range: &Range<u64>| (range.end - range.start) as usize;
         let stored = self.stored();
         let stored_runs = stored.with(stored.mask & mask).ranges().map(move |range| {
-            // The buffer has the stored pages in ascending order, without gaps, so a page's offset
-            // is the size of the stored pages below it. One less than a page's bit is the mask of
-            // all lower pages.
-            let lower_pages = Pages::at(range.start).mask - 1;
-            let offset = stored.with(stored.mask & lower_pages).bytes();
-            let bytes = &self.bytes[offset..][..length(&range)];
+            let bytes = &self.bytes[self.offset_of(range.start)..][..length(&range)];
             (range, bytes)
         });
         let zero = self.pages.with(self.pages.mask & self.zero & mask);
@@ -216,6 +215,15 @@ impl Contents {
     /// Returns the pages that are not zero.
     fn stored(&self) -> Pages {
         self.pages.with(self.pages.mask & !self.zero)
+    }
+
+    /// Returns the offset in `bytes` of the stored page at `address`. The buffer has the stored
+    /// pages in ascending order, without gaps.
+    fn offset_of(&self, address: u64) -> usize {
+        // Subtracting one from a single bit sets all bits below it.
+        let lower_pages = Pages::at(address).mask - 1;
+        let stored = self.stored();
+        stored.with(stored.mask & lower_pages).bytes()
     }
 
     /// Compresses the pages for sending, by omitting their 64-byte cache lines that are all zero.
@@ -250,29 +258,29 @@ impl Contents {
     /// # Errors
     /// If `bytes` has the wrong length.
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
-        // One mask of the sent cache lines per page, or none at all if the bytes are not packed.
         let lines = std::mem::take(&mut self.lines);
-        // The unpacked size, without the pages that are entirely zero, which are never stored.
-        let length = self.stored().bytes();
-        if lines.is_empty() && bytes.len() == length {
-            self.bytes = bytes;
-            return Ok(());
-        }
-
-        // Packed bytes need one mask per stored page, and exactly the cache lines in those masks.
-        if lines.len() * PAGE_BYTES as usize != length || bytes.len() != packed_bytes(&lines) {
-            return Err(plurix_wire::Error::Invalid("length of pages"));
-        }
-
-        // Copy each run of sent cache lines to its offset. The gaps stay zero.
-        let mut unpacked = vec![0; length];
-        let mut rest = &bytes[..];
-        for range in line_ranges(&lines) {
-            rest.copy_to_slice(&mut unpacked[range]);
-        }
-        self.bytes = unpacked.into();
+        let stored_bytes = self.stored().bytes();
+        let is_plain = lines.is_empty() && bytes.len() == stored_bytes;
+        self.bytes = if is_plain {
+            bytes
+        } else {
+            unpack(&bytes, &lines, stored_bytes)?
+        };
         Ok(())
     }
+}
+
+/// Restores `length` bytes of pages from their `packed` cache lines. `lines` must have one mask per
+/// page, of the cache lines that `packed` contains. The others are zero.
+fn unpack(mut packed: &[u8], lines: &[u64], length: usize) -> Result<Bytes, plurix_wire::Error> {
+    if lines.len() * PAGE_BYTES as usize != length || packed.len() != packed_bytes(lines) {
+        return Err(plurix_wire::Error::Invalid("length of pages"));
+    }
+    let mut unpacked = vec![0; length];
+    for range in line_ranges(lines) {
+        packed.copy_to_slice(&mut unpacked[range]);
+    }
+    Ok(unpacked.into())
 }
 
 /// Returns the mask of the cache lines of `page` that are not zero.
@@ -291,13 +299,10 @@ fn packed_bytes(lines: &[u64]) -> usize {
 
 /// Iterates over the offsets of the cache lines that are set in one mask per page.
 fn line_ranges(lines: &[u64]) -> impl Iterator<Item = Range<usize>> {
-    // Reuse `Pages::ranges` to find the runs of set bits, by treating each page as a block and its
-    // 64 cache lines as pages. `offset` scales the resulting addresses back.
-    let offset = |address| (address / PAGE_BYTES) as usize * LINE_BYTES;
-    let ranges = (0..)
-        .zip(lines)
-        .flat_map(|(block, &mask)| Pages { block, mask }.ranges());
-    ranges.map(move |it| offset(it.start)..offset(it.end))
+    lines.iter().enumerate().flat_map(|(page, &mask)| {
+        let offset = move |line: u32| page * PAGE_BYTES as usize + line as usize * LINE_BYTES;
+        runs_of_ones(mask).map(move |run| offset(run.start)..offset(run.end))
+    })
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use crate::tracer::{
 };
 use crate::{Isolation, enter_namespaces};
 
-const PID: Pid = FIRST_PID as Pid;
 const NO_NAMESPACES: &str = "a restored program's ids are translated, which slows some system calls, and \
     pseudo-terminals and System V IPC prevent checkpoints; check the sysctl settings \
     user.max_user_namespaces (above 0) and kernel.apparmor_restrict_unprivileged_userns (0), or \
@@ -60,21 +59,21 @@ impl Probe {
 #[must_use]
 pub fn probe_host() -> Vec<Probe> {
     const NAMESPACES: &str = "user and PID namespaces";
-    // This forks, and returns only in the child, which dies if this process's parent exits. It also
-    // succeeds if the system forbids namespaces, which `is_isolated` then shows.
-    let namespaces =
-        match enter_namespaces(rustix::process::Pid::as_raw(getppid()), Isolation::Private) {
-            Ok(namespaces) => namespaces,
-            Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
-        };
+    let parent = rustix::process::Pid::as_raw(getppid());
+    // This forks, and returns only in the child. It also succeeds if the system forbids namespaces,
+    // which `is_isolated` then shows.
+    let namespaces = match enter_namespaces(parent, Isolation::Private) {
+        Ok(namespaces) => namespaces,
+        Err(error) => return vec![Probe::required(NAMESPACES, Some(error))],
+    };
     let isolation = require(is_isolated(), NO_NAMESPACES);
     let mut probes = vec![Probe::optional(NAMESPACES, isolation.err())];
 
     // Start an idle traced process to try the other features on. Its start is the test of ptrace.
-    // The process requests the id `PID`, and gets no descriptors.
     let events = &mut Events::default();
+    let no_descriptors = Vec::new();
     let no_clock_shifts = [0; 2];
-    match start_idle(events, PID, Vec::new(), no_clock_shifts) {
+    match start_idle(events, FIRST_PID as Pid, no_descriptors, no_clock_shifts) {
         Ok(Tracee { pid, .. }) => {
             let descriptor_calls = require(*HAS_KCMP && *HAS_PIDFD_GETFD, NO_DESCRIPTOR_CALLS);
             probes.extend([

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::OFlags;
@@ -75,11 +75,18 @@ pub struct Files {
 }
 
 /// Frees `value`, which has `count` elements, without delaying the caller much.
-pub(crate) fn discard(value: impl Send + 'static, count: usize) {
+pub(crate) fn drop_without_delay(value: impl Send + 'static, count: usize) {
     if count > QUICKLY_FREED_MAX {
         // If spawning fails, the closure is dropped, which frees the value on this thread.
         let _ = std::thread::Builder::new().spawn(move || drop(value));
     }
+}
+
+/// Returns whether `path`, from `/proc`, belongs to a file whose deletion has only renamed it: NFS
+/// to `.nfsXXXX`, or Plurix to a backup.
+fn is_deleted_by_renaming(path: &Path) -> bool {
+    // A path that ends in ` (deleted)` is really gone.
+    is_unlinked(path) && procfs::strip_deleted(path).is_none()
 }
 
 impl Files {
@@ -147,10 +154,7 @@ impl Files {
     pub fn note_used(&mut self, used: &[(u64, PathBuf)]) {
         self.hidden.clear();
         for (inode, path) in used {
-            // A deletion may only have renamed the file: NFS to `.nfsXXXX`, or Plurix to a backup.
-            // `is_unlinked` accepts such names, and also paths that end in ` (deleted)`.
-            let is_only_renamed = is_unlinked(path) && procfs::strip_deleted(path).is_none();
-            if is_only_renamed {
+            if is_deleted_by_renaming(path) {
                 self.hidden.insert(*inode, self.root.locate(path));
             }
         }
@@ -170,8 +174,8 @@ impl Files {
             return file.index;
         }
         let used = BTreeSet::from_iter(unnamed.values().map(|file| file.index));
-        let free = (0..used.len()).find(|index| !used.contains(index));
-        let index = free.unwrap_or(used.len());
+        let first_gap = (0..used.len()).find(|index| !used.contains(index));
+        let index = first_gap.unwrap_or(used.len());
         let written = RangeSet::from(0..u64::MAX);
         unnamed.insert(id, UnnamedFile { index, written });
         index
@@ -188,21 +192,21 @@ impl Files {
         is_mapped: impl Fn(usize) -> bool,
     ) -> Vec<(usize, File, RangeSet)> {
         let unnamed = &mut self.recorder.state().unnamed;
-        unnamed.retain(|_, file| open.iter().any(|(index, _)| *index == file.index));
+        unnamed.retain(|_, record| open.iter().any(|(index, _)| *index == record.index));
 
         let mut written_by_index = BTreeMap::new();
-        for file in unnamed.values_mut() {
-            written_by_index.insert(file.index, std::mem::take(&mut file.written));
-            if is_mapped(file.index) {
+        for record in unnamed.values_mut() {
+            written_by_index.insert(record.index, std::mem::take(&mut record.written));
+            if is_mapped(record.index) {
                 // Stores to a mapping are not intercepted, so the next call must report every byte.
-                file.written.insert(0..u64::MAX);
+                record.written.insert(0..u64::MAX);
             }
         }
-        let with_changes = |(index, file)| {
+        let with_written_ranges = |(index, file)| {
             let written = written_by_index.remove(&index).unwrap_or_default();
             (index, file, written)
         };
-        open.into_iter().map(with_changes).collect()
+        open.into_iter().map(with_written_ranges).collect()
     }
 
     /// Captures the state of the files while the program is paused, and starts a new epoch, which
@@ -216,25 +220,34 @@ impl Files {
         mapped: impl Iterator<Item = &'a Location>,
         survey: Option<Survey>,
     ) -> Result<(Snapshot, Unsynced)> {
-        let (log_position, unsynced, changes) = self.recorder.end_epoch()?;
+        let (log_position, unsynced, ended_epoch) = self.recorder.end_epoch()?;
         let unchanged = self.end_survey(survey);
         let catalog = self.inventory.lock().capture(&*self.recorder.host);
         let snapshot = self.snapshot(log_position, catalog);
 
-        // Prepare the new epoch: back up the mapped files, keep a hard link to the write-ahead log
-        // of each open SQLite database, and report the path of the job's directory if it has moved.
-        let prepared = self
-            .save_mapped(mapped, &changes, &unchanged)
-            .and_then(|()| snapshot.catalog.retain_write_ahead_logs(&self.recorder))
-            .and_then(|()| self.publish_root());
+        let prepared = self.prepare_epoch(mapped, &ended_epoch, &unchanged, &snapshot.catalog);
         // Without the old contents of mapped files, the program's next stores could not be undone.
         // `WritesLost` makes the job roll back instead of continuing.
         prepared.map_err(|error| Error::WritesLost(error.to_string()))?;
 
-        // Free the previous epoch's records without prolonging the pause.
-        let count = changes.len();
-        discard(changes, count);
+        let count = ended_epoch.len();
+        drop_without_delay(ended_epoch, count);
         Ok((snapshot, unsynced))
+    }
+
+    /// Does what must precede the program's first change after the checkpoint with `catalog`. The
+    /// other arguments are those of [`save_mapped`](Self::save_mapped).
+    fn prepare_epoch<'a>(
+        &mut self,
+        mapped: impl Iterator<Item = &'a Location>,
+        previous: &ChangeSet,
+        unchanged: &BTreeMap<FileId, RangeSet>,
+        catalog: &Catalog,
+    ) -> Result<()> {
+        self.save_mapped(mapped, previous, unchanged)?;
+        // Keep a hard link to the write-ahead log of each open SQLite database.
+        catalog.retain_write_ahead_logs(&self.recorder)?;
+        self.publish_root()
     }
 
     /// Builds the part of a checkpoint that describes files: the `log_position` from which a

@@ -59,14 +59,7 @@ impl Files {
     /// Deletes the `backups` directories and all other hidden files that Plurix has created for a
     /// job that has ended. Returns a warning for the user if one of the directories remains.
     fn remove_hidden(root: &Root, mut backups: Vec<PathBuf>) -> Option<String> {
-        let job_directory = root.resolve(&Location::default());
-        if !nfs::is_local(&job_directory) {
-            // On NFS, an open file can have kept an earlier execution from deleting a backup
-            // directory. Find such directories by their names.
-            let prefix = root.history.hidden_name("");
-            let paths = readable_entries(job_directory).map(|entry| entry.path());
-            backups.extend(paths.filter(|path| has_name_prefix(path, &prefix) && path.is_dir()));
-        }
+        backups.extend(leftover_nfs_backups(root));
 
         // Delete the file that marks the undo log's position, and the job's table in `/dev/shm`.
         Marker::remove(root);
@@ -75,23 +68,42 @@ impl Files {
         // Freeing the blocks of a large file is slow. This guard holds them until the function
         // returns, and then lets the kernel free them in the background.
         let _deferred = DeferredFree::new(large_files(&backups));
-        Self::delete_backups(backups.clone());
-        backups.retain(|path| path.exists());
-        // An NFS client removes the `.nfsXXXX` names of closed files asynchronously.
-        let start = Instant::now();
-        while backups.iter().any(|path| !nfs::is_local(path))
-            && start.elapsed() < SILLY_DELETE_TIMEOUT
-        {
-            std::thread::sleep(RETRY_PAUSE);
-            Self::delete_backups(backups.clone());
-            backups.retain(|path| path.exists());
-        }
+        let remaining = delete_backups_with_retries(backups);
 
         // A restore may have mounted substitutes for temporary directories. Remove the empty ones.
         remove_mounted_directories(root);
 
-        backups.first().map(|path| describe_remaining(path))
+        remaining.first().map(|path| describe_remaining(path))
     }
+}
+
+/// Returns the backup directories in the job's directory, by their names, if that is not local. On
+/// NFS, an open file can have kept an earlier execution from deleting such a directory.
+fn leftover_nfs_backups(root: &Root) -> Vec<PathBuf> {
+    let job_directory = root.resolve(&Location::default());
+    if nfs::is_local(&job_directory) {
+        return Vec::new();
+    }
+    let prefix = root.history.hidden_name("");
+    readable_entries(job_directory)
+        .map(|entry| entry.path())
+        .filter(|path| has_name_prefix(path, &prefix) && path.is_dir())
+        .collect()
+}
+
+/// Deletes the `backups` directories, and returns those that remain. Retries for a while on NFS,
+/// whose client removes the `.nfsXXXX` names of closed files asynchronously.
+fn delete_backups_with_retries(mut backups: Vec<PathBuf>) -> Vec<PathBuf> {
+    Files::delete_backups(backups.clone());
+    backups.retain(|path| path.exists());
+    let start = Instant::now();
+    while backups.iter().any(|path| !nfs::is_local(path)) && start.elapsed() < SILLY_DELETE_TIMEOUT
+    {
+        std::thread::sleep(RETRY_PAUSE);
+        Files::delete_backups(backups.clone());
+        backups.retain(|path| path.exists());
+    }
+    backups
 }
 
 /// Returns the warning for a backup `directory` that cannot be deleted. It names the user's

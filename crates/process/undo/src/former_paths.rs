@@ -103,7 +103,7 @@ impl Files {
         if new.starts_with(old) && used_path.starts_with(&new) {
             return Ok(());
         }
-        link(&*self.recorder.host, old, &new).map_err(|error| {
+        ensure_link(&*self.recorder.host, old, &new).map_err(|error| {
             Error::Incompatible(format!(
                 "cannot link {}, the job's old path, to the new one: {error}; the program uses \
                  that path, so free it or move the job back",
@@ -113,14 +113,14 @@ impl Files {
     }
 }
 
-/// Ensures that `old`, a former path of the job's directory, leads to its present path `root`. If
+/// Ensures that `old`, a former path of the job's directory, leads to its present path `new`. If
 /// `old` does not exist, creates it as a symbolic link and warns the user. Fails if it leads
 /// elsewhere, or if another user may have planted a part of it.
-fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
+fn ensure_link(host: &dyn Host, old: &Path, new: &Path) -> io::Result<()> {
     if let Some(parent) = old.parent()
         && !old.exists()
     {
-        create_link(parent, old, root)?;
+        create_link(parent, old, new)?;
         host.warn(format!(
             "{}, the job's old path, is in use; it is a symbolic link to the new one until the job \
              ends",
@@ -129,20 +129,21 @@ fn link(host: &dyn Host, old: &Path, root: &Path) -> io::Result<()> {
     }
 
     // Whichever process has created `old`, it must be trusted and lead to the job's directory.
-    check_owners(old, root)?;
-    if !FileId::of(&old.metadata()?).is_same_inode(FileId::of(&root.metadata()?)) {
+    check_owners(old, new)?;
+    let leads_to_new = FileId::of(&old.metadata()?).is_same_inode(FileId::of(&new.metadata()?));
+    if !leads_to_new {
         return Err(io::Error::other("its name is taken"));
     }
     Ok(())
 }
 
 /// Creates `old`, a former path of the job's directory, as a symbolic link to the present path
-/// `root`. Also creates its `parent` if necessary. Succeeds if another process creates `old` first,
+/// `new`. Also creates its `parent` if necessary. Succeeds if another process creates `old` first,
 /// so the caller must verify where it leads.
-fn create_link(parent: &Path, old: &Path, root: &Path) -> io::Result<()> {
+fn create_link(parent: &Path, old: &Path, new: &Path) -> io::Result<()> {
     // Create the missing parents, but only below directories that can be trusted.
     let nearest_existing = parent.ancestors().find(|ancestor| ancestor.exists());
-    check_owners(nearest_existing.unwrap_or(parent), root)?;
+    check_owners(nearest_existing.unwrap_or(parent), new)?;
     DirBuilder::new()
         .recursive(true)
         .mode(0o755)
@@ -151,7 +152,7 @@ fn create_link(parent: &Path, old: &Path, root: &Path) -> io::Result<()> {
     // A dangling link from before the latest move may be in the way.
     remove_link(old);
     // `SUFFIX` marks the link as Plurix's own.
-    match symlink(root.join(SUFFIX), old) {
+    match symlink(new.join(SUFFIX), old) {
         Err(_) if old.exists() => Ok(()),
         result => result,
     }
@@ -164,8 +165,10 @@ fn create_link(parent: &Path, old: &Path, root: &Path) -> io::Result<()> {
 fn check_owners(path: &Path, root: &Path) -> io::Result<()> {
     for (entry, _) in resolution_steps(path) {
         let parent = entry.parent().unwrap_or(&entry);
-        let is_exposed = parent.metadata()?.mode() & (S_IWGRP | S_IWOTH) != 0;
-        if is_exposed && !root.starts_with(&entry) && !is_own(&entry) {
+        let can_others_write = parent.metadata()?.mode() & (S_IWGRP | S_IWOTH) != 0;
+        let is_component_of_root = root.starts_with(&entry);
+        let is_trusted = !can_others_write || is_component_of_root || is_own(&entry);
+        if !is_trusted {
             let text = format!("{} is not yours", entry.display());
             return Err(io::Error::other(text));
         }
@@ -173,7 +176,7 @@ fn check_owners(path: &Path, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes `path` if it is a link that [`link`] has created.
+/// Deletes `path` if it is a link that [`create_link`] has created.
 pub(super) fn remove_link(path: &Path) {
     if fs::read_link(path).is_ok_and(|it| it.to_string_lossy().ends_with(SUFFIX)) {
         let _ = fs::remove_file(path);

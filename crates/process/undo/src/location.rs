@@ -168,20 +168,23 @@ impl FileId {
     }
 }
 
-type Graft = fn(&Path, &Path) -> std::io::Result<()>;
+/// Mounts the directory at the first path at the second path.
+type MountDirectory = fn(&Path, &Path) -> std::io::Result<()>;
 
 /// The directory in which a job was started.
 #[derive(Debug, Clone)]
 pub struct Root {
     directory: Arc<File>,
     pub(super) history: History,
-    pub(super) graft: Option<Graft>,
+    /// Set by [`with_graft`](Self::with_graft).
+    pub(super) mount_directory: Option<MountDirectory>,
     /// The [output files](crate::output_files) of standard output and standard error.
     pub(super) outputs: Arc<[Option<Output>; 2]>,
     /// Private copies of open files that this host lacks, or has in another version.
     pub(super) substitutes: BTreeMap<Location, Arc<File>>,
-    /// Whether the files have the inode numbers that they had when the job started.
-    pub(super) has_original_inodes: bool,
+    /// Whether the user has resumed the job in a copy of the directory in which it was started. A
+    /// restore then accepts files with new inode numbers as the job's.
+    pub(super) is_copy_of_original: bool,
     /// Whether this is another directory with the same path, for example on a host's own disk.
     pub(super) is_unrelated: bool,
 }
@@ -194,10 +197,10 @@ impl Root {
         Self {
             directory: directory.into(),
             history: History::default(),
-            graft: None,
+            mount_directory: None,
             outputs: Arc::default(),
             substitutes: BTreeMap::new(),
-            has_original_inodes: true,
+            is_copy_of_original: false,
             is_unrelated: true,
         }
     }
@@ -219,8 +222,8 @@ impl Root {
     /// Lets a rollback re-create a directory whose parent is read-only. `graft` must mount its
     /// first argument at the second.
     #[must_use]
-    pub fn with_graft(mut self, graft: Graft) -> Self {
-        self.graft = Some(graft);
+    pub fn with_graft(mut self, graft: MountDirectory) -> Self {
+        self.mount_directory = Some(graft);
         self
     }
 
@@ -235,13 +238,9 @@ impl Root {
         let directory = open_directory(path)?;
         let inode = directory.metadata()?.ino();
         let is_original = inode == at_start;
-        let is_copy = !is_original && inode == at_resumption;
-        let is_unrelated = !is_original && !is_copy;
         Ok(Self {
-            // `false` makes a restore accept files with new inode numbers as the job's. That is
-            // right only in a copy, so even an unrelated directory gets `true`.
-            has_original_inodes: is_original || is_unrelated,
-            is_unrelated,
+            is_copy_of_original: !is_original && inode == at_resumption,
+            is_unrelated: !is_original && inode != at_resumption,
             ..Self::new(directory)
         })
     }

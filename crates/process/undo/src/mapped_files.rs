@@ -106,6 +106,24 @@ impl Survey {
             it.unchanged = it.unchanged.difference(bytes);
         }
     }
+
+    /// Returns the tracked files that another process may have open. Only a write lease on one of
+    /// the program's open file `descriptions` rules that out.
+    fn tracked_files_not_exclusive<'a>(
+        &self,
+        descriptions: impl Iterator<Item = &'a File>,
+    ) -> BTreeSet<FileId> {
+        let mut remaining = self.tracked.clone();
+        for file in descriptions {
+            if let Ok(id) = file.metadata().map(|metadata| FileId::of(&metadata))
+                && remaining.contains(&id)
+                && is_exclusive(file)
+            {
+                remaining.remove(&id);
+            }
+        }
+        remaining
+    }
 }
 
 impl Surveys {
@@ -164,7 +182,7 @@ impl Files {
         // In mid-epoch, discard the previous survey and its inotify events. In a new epoch, the
         // checkpoint has ended that survey already, and the events since then count for this one.
         if epoch == Epoch::Current {
-            self.end_survey(None);
+            self.discard_survey();
         }
 
         let mut names = BTreeMap::new();
@@ -177,8 +195,7 @@ impl Files {
             names.insert(location.clone(), id);
             files.insert(id, surveyed);
         }
-        // The recorder removes a file from this set when a system call of the program changes it.
-        self.recorder.state().surveyed = files.keys().copied().collect();
+        self.recorder.state().valid_survey_results = files.keys().copied().collect();
         Survey {
             root: self.root.clone(),
             names,
@@ -221,26 +238,15 @@ impl Files {
     ///
     /// Call this while the program is paused, also before [`checkpoint`](Self::checkpoint).
     /// `descriptions` are the open files from which the program has made its mappings, if known.
-    pub fn validate<'a>(
+    pub fn validate_survey<'a>(
         &mut self,
         survey: &Survey,
         descriptions: impl Iterator<Item = &'a File>,
     ) -> bool {
-        // Page tracking sees only the program's own stores, so the result for a `tracked` file
-        // holds only if no other process has the file open.
-        let mut maybe_shared = survey.tracked.clone();
-        for file in descriptions {
-            if let Ok(id) = file.metadata().map(|metadata| FileId::of(&metadata))
-                && maybe_shared.contains(&id)
-                && is_exclusive(file)
-            {
-                maybe_shared.remove(&id);
-            }
-        }
-
-        // `end_survey` uses only the results for the files in this set. The recorder has already
-        // removed those that the program has changed with a system call.
-        let valid = &mut self.recorder.state().surveyed;
+        // Page tracking sees only the program's own stores, so the result for a tracked file holds
+        // only if no other process has the file open.
+        let maybe_shared = survey.tracked_files_not_exclusive(descriptions);
+        let valid = &mut self.recorder.state().valid_survey_results;
         valid.retain(|id| !maybe_shared.contains(id));
         // A process that has already closed the file again has left an inotify event.
         self.surveys.remove_written_files(valid);
@@ -251,12 +257,9 @@ impl Files {
     /// tracked files to the inventory.
     ///
     /// Returns the bytes of each file that are known to equal their backup. No bytes are known for
-    /// a file that a system call or another process has changed meanwhile, or if `survey` is
-    /// `None`, which discards the results.
+    /// a file that a system call or another process has changed meanwhile, or without a `survey`.
     pub(crate) fn end_survey(&mut self, survey: Option<Survey>) -> BTreeMap<FileId, RangeSet> {
-        // The recorder has removed the files that the program has changed with a system call from
-        // this set. Inotify reveals the writes of other processes.
-        let mut valid = std::mem::take(&mut self.recorder.state().surveyed);
+        let mut valid = std::mem::take(&mut self.recorder.state().valid_survey_results);
         self.surveys.remove_written_files(&mut valid);
         let mut unchanged = BTreeMap::new();
         for (id, surveyed) in survey.map(|survey| survey.files).unwrap_or_default() {
@@ -267,12 +270,19 @@ impl Files {
 
         // The inventory has no other way to learn which checksums and stored pages of a tracked
         // file are outdated. Without a valid result, all of them are.
+        let no_bytes = RangeSet::default();
         for id in std::mem::take(&mut self.surveys.tracked) {
-            let known_unchanged = unchanged.entry(id).or_default();
+            let known_unchanged = unchanged.get(&id).unwrap_or(&no_bytes);
             let changed = RangeSet::from(0..u64::MAX).difference(known_unchanged);
             self.inventory.lock().invalidate(id, &changed);
         }
         unchanged
+    }
+
+    /// Ends the current survey without using its results, so that all bytes of the tracked files
+    /// count as modified.
+    fn discard_survey(&mut self) {
+        self.end_survey(None);
     }
 }
 

@@ -56,13 +56,9 @@ impl Output {
         host: &dyn Host,
         journal: &Journal,
     ) -> Result<()> {
-        // An unknown size counts as not truncated.
-        let size = Stat::of(&self.file).map_or(u64::MAX, |stat| stat.version.size);
-        // `fetch_min` also lowers the expected size, so that each truncation is reported only once.
-        let expected_size = self.least_size.fetch_min(size, Relaxed);
-        if size >= expected_size {
+        let Some(size) = self.detect_truncation() else {
             return Ok(());
-        }
+        };
         // The warning may go to this very file, so move the offset back to its end. If that fails,
         // the warning merely follows a hole.
         let _ = root.rewind_outputs(self.id, size);
@@ -83,6 +79,14 @@ impl Output {
         // Make all further changes and checkpoints fail, so that the job must roll back.
         journal.fail(&error);
         Err(error)
+    }
+
+    /// Returns the file's size if it is less than expected. That size is expected from then on, so
+    /// that each truncation is detected only once. An unknown size counts as not truncated.
+    fn detect_truncation(&self) -> Option<u64> {
+        let size = Stat::of(&self.file).ok()?.version.size;
+        let expected_size = self.least_size.fetch_min(size, Relaxed);
+        (size < expected_size).then_some(size)
     }
 
     /// Notes the size that the job has given the file.
@@ -149,24 +153,36 @@ fn new_lines<'a>(former: &[u8], present: &'a [u8]) -> &'a [u8] {
     if intact_length == present.len() {
         return &[];
     }
-    // An interrupted `refill` has already put a `copy` of the new lines at offset `former.len()`.
-    // The `gap` before that copy then has the remains of the original lines, followed by a hole.
-    if let Some((gap, copy)) =
-        present[intact_length..].split_at_checked(former.len() - intact_length)
-        && gap.last() == Some(&0)
-    {
-        let hole_start = gap
-            .iter()
-            .rposition(|byte| *byte != 0)
-            .map_or(0, |index| index + 1);
-        let remains = &gap[..hole_start];
-        if memchr::memmem::find(copy, remains).is_some() {
-            return copy;
-        }
+    if let Some(copy) = copy_by_interrupted_refill(former, present, intact_length) {
+        return copy;
     }
     // A new line may begin like the old one, so round down to the start of a line.
     let last_line_end = memchr::memrchr(b'\n', &present[..intact_length]);
     &present[last_line_end.map_or(0, |index| index + 1)..]
+}
+
+/// Returns the copy of the new lines that an interrupted [`refill`] has already put after the place
+/// of the `former` contents, if the `present` contents have this layout:
+///
+/// ```text
+/// 0            intact_length                             former.len()
+/// | restored   | remains of the original lines | hole    | copy of the new lines |
+/// ```
+fn copy_by_interrupted_refill<'a>(
+    former: &[u8],
+    present: &'a [u8],
+    intact_length: usize,
+) -> Option<&'a [u8]> {
+    let (head, copy) = present.split_at_checked(former.len())?;
+    let unrestored = &head[intact_length..];
+    let ends_with_hole = unrestored.last() == Some(&0);
+    if !ends_with_hole {
+        return None;
+    }
+    let last_data_byte = unrestored.iter().rposition(|byte| *byte != 0);
+    let remains = &unrestored[..last_data_byte.map_or(0, |index| index + 1)];
+    let has_remains_in_copy = memchr::memmem::find(copy, remains).is_some();
+    has_remains_in_copy.then_some(copy)
 }
 
 fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {

@@ -68,6 +68,18 @@ fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
+/// Returns the offset after the last line end in `text`, or zero if it has none.
+fn start_of_unfinished_line(text: &[u8]) -> usize {
+    let last_line_end = text.iter().rposition(is_line_end);
+    last_line_end.map_or(0, |index| index + 1)
+}
+
+/// Splits `line` into tokens. Each is a run of digits and points, or any other single byte.
+fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_numeric = |byte: u8| byte.is_ascii_digit() || byte == b'.';
+    line.chunk_by(move |one, next| is_numeric(*one) && is_numeric(*next))
+}
+
 fn is_number(token: &[u8]) -> bool {
     token.iter().any(u8::is_ascii_digit)
 }
@@ -77,6 +89,25 @@ fn is_fraction(token: &[u8]) -> bool {
     token
         .windows(2)
         .any(|pair| pair[0] == b'.' && pair[1] != b'.')
+}
+
+fn is_integer(token: &[u8]) -> bool {
+    is_number(token) && !is_fraction(token)
+}
+
+/// Returns `line` without the `ignored` bytes, and with a placeholder for each token that
+/// `may_differ`.
+fn normalize(line: &[u8], ignored: &[u8], may_differ: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    const ANY_NUMBER: &[u8] = b"0.0";
+    let mut normalized = Vec::new();
+    for token in tokens(line) {
+        match token {
+            [byte] if ignored.contains(byte) => {}
+            _ if may_differ(token) => normalized.extend_from_slice(ANY_NUMBER),
+            _ => normalized.extend_from_slice(token),
+        }
+    }
+    normalized
 }
 
 impl Replay {
@@ -99,9 +130,9 @@ impl Replay {
         }
     }
 
-    /// Returns whether the program has caught up with the earlier output.
+    /// Returns whether no earlier output is left to drop, so that all further output is new.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub fn has_caught_up(&self) -> bool {
         self.expected.is_empty() && self.lines.is_none()
     }
 
@@ -109,8 +140,8 @@ impl Replay {
     /// the filter is used with [`LineOrder::Unknown`].
     pub(crate) fn unrepeated(&self) -> Vec<u8> {
         let Some(lines) = &self.lines else {
-            let last_line_end = self.expected[..self.matched].iter().rposition(is_line_end);
-            return self.expected[last_line_end.map_or(0, |index| index + 1)..].to_vec();
+            let line_start = start_of_unfinished_line(&self.expected[..self.matched]);
+            return self.expected[line_start..].to_vec();
         };
         lines
             .remaining
@@ -138,7 +169,7 @@ impl Replay {
             bytes = self.skip_exact_repetition(bytes, order)?;
         }
         let dropping = match &self.lines {
-            Some(lines) if lines.is_new_record(bytes) => Dropping::Nothing,
+            Some(lines) if lines.is_new_result(bytes) => Dropping::Nothing,
             _ => Dropping::RepeatedLines,
         };
         // After a difference in text, compare line by line, until no earlier line is left to match.
@@ -147,7 +178,7 @@ impl Replay {
         {
             let line_end = bytes.iter().position(is_line_end);
             let (line, rest) = bytes.split_at(line_end.map_or(bytes.len(), |index| index + 1));
-            lines.push(line, dropping, output);
+            lines.filter(line, dropping, output);
             if lines.is_finished() {
                 self.lines = None;
             }
@@ -209,8 +240,7 @@ impl Replay {
     fn switch_to_lines(&mut self, order: LineOrder) {
         let expected = std::mem::take(&mut self.expected);
         let matched = std::mem::take(&mut self.matched);
-        let last_line_end = expected[..matched].iter().rposition(is_line_end);
-        let line_start = last_line_end.map_or(0, |index| index + 1);
+        let line_start = start_of_unfinished_line(&expected[..matched]);
         let mut lines = Lines {
             // The differing line begins with the bytes that have already matched.
             current: expected[line_start..matched].to_vec(),
@@ -225,39 +255,19 @@ impl Replay {
 }
 
 impl Lines {
-    /// Returns the key by which a line is recognized when the program prints it again: the line
-    /// without spaces, and with a placeholder for numbers that may differ, such as timings.
-    ///
-    /// If the lines have a reproducible order, that order identifies them, so every number is
-    /// replaced. If it varies, integers identify a line, and only fractions are replaced. A line
-    /// without an integer is then its own key.
+    /// Returns the key by which a line is recognized when the program prints it again. It leaves
+    /// out the numbers that may differ, such as timings, as far as the line stays identifiable.
     fn key(&self, line: &[u8]) -> Vec<u8> {
-        const ANY_NUMBER: &[u8] = b"0.0";
-        // A token is a run of digits and points, or any other byte.
-        let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
-        let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
-        let is_integer = |token: &[u8]| is_number(token) && !is_fraction(token);
         match self.order {
-            LineOrder::Unknown => return line.to_vec(),
-            // Without an integer, only the fractions can identify the line, so retain them.
-            LineOrder::Varying if !tokens().any(is_integer) => return line.to_vec(),
-            LineOrder::Varying | LineOrder::Reproducible => {}
-        }
-
-        let mut key = Vec::new();
-        for token in tokens() {
-            let (is_dropped, is_replaced) = if self.order == LineOrder::Reproducible {
-                // Padding and signs vary with the numbers.
-                (token == b" " || token == b"-", is_number(token))
-            } else {
-                // A sign may belong to an integer, which identifies the line.
-                (token == b" ", is_fraction(token))
-            };
-            if !is_dropped {
-                key.extend_from_slice(if is_replaced { ANY_NUMBER } else { token });
+            // The order identifies the line. Padding and signs vary with the numbers.
+            LineOrder::Reproducible => normalize(line, b" -", is_number),
+            // The integers, with their signs, identify the line.
+            LineOrder::Varying if tokens(line).any(is_integer) => {
+                normalize(line, b" ", is_fraction)
             }
+            // Any of its numbers may be what identifies the line.
+            LineOrder::Varying | LineOrder::Unknown => line.to_vec(),
         }
-        key
     }
 
     /// Adds `bytes`, which the program printed before the rollback, to the lines that are dropped
@@ -277,16 +287,18 @@ impl Lines {
         }
     }
 
-    /// Returns whether the `bytes` of one write are a result with a new line. Its other lines, such
-    /// as a separator, then belong to it, even if earlier results have them too.
-    fn is_new_record(&self, bytes: &[u8]) -> bool {
+    /// Returns whether the `bytes` of one write are a new result (see [`LineOrder::Unknown`]),
+    /// because one of their lines repeats no earlier line. Their other lines, such as a separator,
+    /// then belong to that result, even if earlier results have them too.
+    fn is_new_result(&self, bytes: &[u8]) -> bool {
         if self.order != LineOrder::Unknown {
             return false;
         }
-        let record = [&self.current, bytes].concat();
-        record
+        let result = [&self.current, bytes].concat();
+        result
             .split_inclusive(is_line_end)
-            .any(|line| line.last().is_some_and(is_line_end) && !self.remaining.contains_key(line))
+            .filter(|line| line.last().is_some_and(is_line_end))
+            .any(|line| !self.remaining.contains_key(line))
     }
 
     fn is_finished(&self) -> bool {
@@ -296,12 +308,12 @@ impl Lines {
     /// Handles `part`, the next bytes that the program prints after a rollback, up to at most one
     /// line end. A complete line is dropped if it matches one of the `remaining` lines from before
     /// the rollback, and is otherwise appended to `output`.
-    fn push(&mut self, part: &[u8], dropping: Dropping, output: &mut Vec<u8>) {
+    fn filter(&mut self, part: &[u8], dropping: Dropping, output: &mut Vec<u8>) {
         self.current.extend_from_slice(part);
-        if !part.last().is_some_and(is_line_end) {
-            // Hold an incomplete line back until the program has repeated all earlier output,
-            // including the `unfinished` line with which that ended. `emit` then writes only the
-            // bytes after `unfinished`.
+        let is_line_complete = part.last().is_some_and(is_line_end);
+        if !is_line_complete {
+            // Hold the line back until the program has repeated all earlier output, including the
+            // `unfinished` line with which that ended.
             let has_caught_up =
                 self.remaining.is_empty() && self.current.starts_with(&self.unfinished);
             if has_caught_up {
@@ -309,27 +321,36 @@ impl Lines {
             }
             return;
         }
+
         let key = self.key(&self.current);
-        let earlier_count = match dropping {
-            Dropping::RepeatedLines => self.remaining.remove(&key),
-            Dropping::Nothing => None,
+        let is_repetition = match dropping {
+            Dropping::RepeatedLines => self.take_earlier_line(key),
+            Dropping::Nothing => false,
         };
-        match earlier_count {
-            Some(count) => {
-                // The line is a repetition: drop it, and count one earlier line as matched.
-                if count > 1 {
-                    self.remaining.insert(key, count - 1);
-                }
-                self.current.clear();
-            }
-            None => {
-                self.emit(output);
-                // After too many new lines, assume that the earlier ones will not be repeated.
-                self.expiry = self.expiry.saturating_sub(1);
-                if self.expiry == 0 {
-                    self.remaining.clear();
-                }
-            }
+        if is_repetition {
+            self.current.clear();
+        } else {
+            self.emit(output);
+            self.count_new_line();
+        }
+    }
+
+    /// Removes one of the `remaining` lines with `key`. Returns `false` if there is none.
+    fn take_earlier_line(&mut self, key: Vec<u8>) -> bool {
+        let Some(count) = self.remaining.remove(&key) else {
+            return false;
+        };
+        if count > 1 {
+            self.remaining.insert(key, count - 1);
+        }
+        true
+    }
+
+    /// After too many new lines, assumes that the earlier ones will not be repeated.
+    fn count_new_line(&mut self) {
+        self.expiry = self.expiry.saturating_sub(1);
+        if self.expiry == 0 {
+            self.remaining.clear();
         }
     }
 

@@ -116,7 +116,7 @@ impl SharedPaths {
     }
 }
 
-/// The job's `--dir`, which the job can neither list nor change (invariant 9).
+/// The job's `--dir`, which the job can neither list nor change ([invariant 9](crate#invariants)).
 #[derive(Debug)]
 pub(crate) struct JobDirectory {
     id: FileId,

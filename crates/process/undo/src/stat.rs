@@ -194,7 +194,7 @@ impl Attributes {
     }
 
     /// Returns whether a write has cleared the set-user-ID or set-group-ID bit.
-    pub(crate) fn has_lost_privileges(&self, now: &Stat) -> bool {
+    pub(crate) fn has_lost_set_id_bits(&self, now: &Stat) -> bool {
         self.mode & !now.mode & (libc::S_ISUID | libc::S_ISGID) != 0
     }
 

@@ -112,7 +112,7 @@ impl Unsynced {
         if let Some(recorder) = &self.recorder {
             recorder
                 .marker
-                .complete(&recorder.root, &recorder.journal)?;
+                .sync_with_log(&recorder.root, &recorder.journal)?;
         }
         *self = Self::default();
         Ok(())

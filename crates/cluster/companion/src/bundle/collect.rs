@@ -45,7 +45,7 @@ pub fn bundle(
         None
     };
     let (elf_path, elf) = match &interpreter {
-        Some(interpreter) => (Path::new(&interpreter.command[0]), &interpreter.elf[..]),
+        Some(interpreter) => (interpreter.path(), &interpreter.elf[..]),
         None => (path, contents),
     };
     reject_setuid(elf_path)?;
@@ -75,14 +75,7 @@ pub fn bundle(
     };
 
     if let Some(interpreter) = &interpreter {
-        manifest.script = Some(Script {
-            interpreter: elf_path
-                .canonicalize()
-                .map_err(file_error(elf_path))?
-                .into(),
-            command: interpreter.command.clone(),
-            contents: Some(append_file(&mut files, path)?),
-        });
+        manifest.script = Some(append_script(&mut files, path, interpreter)?);
     }
 
     // A static executable has neither a loader nor libraries.
@@ -95,10 +88,10 @@ pub fn bundle(
         manifest.libraries = append_libraries(&mut files, loader, elf_path)?;
     }
 
-    let manifest = FORMAT
+    let encoded_manifest = FORMAT
         .encode(&manifest)
         .map_err(|error| unsupported(elf_path, error.to_string()))?;
-    Ok(prepend_manifest(manifest, files))
+    Ok(prepend_manifest(encoded_manifest, files))
 }
 
 /// Puts the encoded `manifest` and its length before the bundle's `files`.
@@ -149,6 +142,23 @@ fn append_file(files: &mut Vec<u8>, path: &Path) -> Result<Range<usize>, BundleE
     let mut file = File::open(path).map_err(file_error(path))?;
     io::copy(&mut file, files).map_err(file_error(path))?;
     Ok(start..files.len())
+}
+
+/// Appends the script at `path` to `files`, and returns its entry for the manifest.
+fn append_script(
+    files: &mut Vec<u8>,
+    path: &Path,
+    interpreter: &script::Interpreter,
+) -> Result<Script, BundleError> {
+    let interpreter_path = interpreter.path();
+    let canonical_path = interpreter_path
+        .canonicalize()
+        .map_err(file_error(interpreter_path))?;
+    Ok(Script {
+        interpreter: canonical_path.into(),
+        command: interpreter.command.clone(),
+        contents: Some(append_file(files, path)?),
+    })
 }
 
 /// Appends the shared libraries that the dynamic `loader` loads for `executable` to the bundle's

@@ -136,35 +136,44 @@ impl Bundle {
         Some(contents)
     }
 
-    /// Decides what the program's dynamic loader sees when it accesses `path`: a file from the
-    /// job's bundle, no file, a directory, or whatever this host has there. The answers steer the
-    /// loader's search to the paths at which it has found the libraries on the submitting host.
-    ///
-    /// A library that is returned is removed from `unloaded`, and no longer affects the search.
-    pub(crate) fn library(&mut self, station: &mut Station, path: &Path) -> Result<Library> {
-        let libraries = &self.manifest.libraries;
+    /// Decides what the program's dynamic loader sees when it accesses `path`. If the bundle has
+    /// that file, fetches it, and counts it as loaded from now on.
+    pub(crate) fn serve_loader(&mut self, station: &mut Station, path: &Path) -> Result<Library> {
+        let Some(index) = self.library_to_serve(path) else {
+            return Ok(self.steer_search(path));
+        };
+        self.unloaded.remove(&index);
+        let range = self.manifest.libraries[index].contents.clone();
+        let file = self.fetch(station, path, range)?;
+        Ok(Library::Stored(file.into()))
+    }
+
+    /// Returns the index of the bundled file that the loader gets for `path`, if there is one.
+    fn library_to_serve(&self, path: &Path) -> Option<usize> {
         // Once all bundled libraries are loaded, the loader's cache is read only for `dlopen`. That
         // loads this host's libraries, and therefore needs this host's cache.
-        let needs_host_cache = path == Path::new(LOADER_CACHE) && self.unloaded.is_empty();
-        if !needs_host_cache
-            && let Some(index) = libraries.iter().position(|library| library.path == path)
-        {
-            self.unloaded.remove(&index);
-            let file = self.fetch(station, path, libraries[index].contents.clone())?;
-            return Ok(Library::Stored(file.into()));
+        if path == Path::new(LOADER_CACHE) && self.unloaded.is_empty() {
+            return None;
         }
+        let libraries = &self.manifest.libraries;
+        libraries.iter().position(|library| library.path == path)
+    }
 
+    /// Decides what the loader sees at a `path` that the bundle does not serve, so that its search
+    /// leads to the paths at which it has found the unloaded libraries on the submitting host.
+    fn steer_search(&self, path: &Path) -> Library {
+        let libraries = &self.manifest.libraries;
         let path_at = |index: &usize| Path::new(&libraries[*index].path);
         let unloaded_paths = || self.unloaded.iter().map(path_at);
         if unloaded_paths().any(|library| library.file_name() == path.file_name()) {
             // A bundled library has this name in another directory. Hide the host's file, so that
             // the search continues to that directory.
-            Ok(Library::Absent)
+            Library::Absent
         } else if unloaded_paths().any(|library| library.parent() == Some(path)) {
             // The loader would skip a directory that this host lacks, so pretend that it exists.
-            Ok(Library::Directory)
+            Library::Directory
         } else {
-            Ok(Library::OnHost)
+            Library::OnHost
         }
     }
 }

@@ -5,6 +5,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::{fs, io};
 
 use rustix::fs::{Access, access};
 
@@ -26,6 +27,12 @@ pub(super) struct Interpreter {
     pub(super) elf: Vec<u8>,
 }
 
+impl Interpreter {
+    pub(super) fn path(&self) -> &Path {
+        Path::new(&self.command[0])
+    }
+}
+
 /// Finds the ELF executable that runs `script`, and the command line for it, as `execve` would. An
 /// interpreter may itself be a script, so this follows up to `DEPTH_MAX` nested `#!` lines.
 pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
@@ -34,17 +41,19 @@ pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
     let mut command = vec![OsString::from(script)];
     for depth in 0..=DEPTH_MAX {
         let path = &command[0];
-        let permitted = access(path, Access::EXEC_OK).map_err(Into::into);
-        let contents = permitted.and_then(|()| std::fs::read(path));
-        let contents = contents.map_err(|error| {
-            unsupported(match depth {
-                0 => "is not executable; use 'chmod +x', or name its interpreter first".to_owned(),
-                _ => format!("needs the interpreter {path:?}: {error}; correct its #! line"),
+        let is_interpreter = depth > 0;
+        let contents = read_if_executable(path).map_err(|error| {
+            unsupported(if is_interpreter {
+                format!("needs the interpreter {path:?}: {error}; correct its #! line")
+            } else {
+                "is not executable; use 'chmod +x', or name its interpreter first".to_owned()
             })
         })?;
         if !is_script(&contents) {
-            let elf = contents;
-            return Ok(Interpreter { command, elf });
+            return Ok(Interpreter {
+                command,
+                elf: contents,
+            });
         }
         command = match parse_shebang(&contents) {
             Some(words) => [words, command].concat(),
@@ -54,6 +63,11 @@ pub(super) fn resolve(script: &Path) -> Result<Interpreter, BundleError> {
     }
     let reason = format!("has more than {DEPTH_MAX} nested interpreters; correct its #! line");
     Err(unsupported(reason))
+}
+
+fn read_if_executable(path: &OsStr) -> io::Result<Vec<u8>> {
+    access(path, Access::EXEC_OK)?;
+    fs::read(path)
 }
 
 /// Parses a `#!` line into a path and at most one argument, which may contain blanks.

@@ -41,12 +41,7 @@ pub(super) fn upload_with_memory_guard<T>(
         let (throttle_sender, throttle_end) = channel();
         let (guard_sender, guard_end) = channel();
         let run_throttle = move || throttle(tracer, budget, &throttle_end);
-        let run_guard = move || {
-            let critical_bytes = budget.reserve / 2;
-            if wait_for_shortage(critical_bytes, budget, &guard_end) {
-                discard();
-            }
-        };
+        let run_guard = move || guard(discard, budget, &guard_end);
 
         let builder = || std::thread::Builder::new().name("plurix-memory".to_owned());
         let throttle_spawned = builder().spawn_scoped(scope, run_throttle);
@@ -70,30 +65,48 @@ fn spawn_error(source: std::io::Error) -> Error {
     Error::System { action, source }
 }
 
+/// Calls `discard` if memory becomes critically short before `upload_end` disconnects.
+fn guard(discard: impl FnOnce(), budget: MemoryBudget, upload_end: &Receiver<()>) {
+    let critical_bytes = budget.reserve / 2;
+    if wait_for_shortage(critical_bytes, budget, upload_end) {
+        discard();
+    }
+}
+
 /// Pauses the program whenever less than `budget.floor` bytes of memory are available, so that its
 /// writes cause no further copies of pages. Resumes it once the checkpoint's upload has freed some
 /// memory. Returns when `upload_end` disconnects, which means that the upload has ended.
 fn throttle(tracer: &TracerThread, budget: MemoryBudget, upload_end: &Receiver<()>) -> Result<()> {
     while wait_for_shortage(budget.floor, budget, upload_end) {
-        tracer.pause_clock().start();
-        match tracer.call(|tree, host| tree.pause(host)) {
-            Ok(()) => {}
-            // A program that cannot be paused continues. If memory then runs out, another thread
-            // discards the copies.
-            Err(Error::Unsupported(_)) => tracer.pause_clock().stop(),
-            Err(error) => return Err(error),
-        }
-
-        // Wait for some headroom, so that the program is not paused again immediately.
-        let headroom = budget.bytes.min(budget.reserve) / 2;
-        while sleep_while_uploading(RESERVE_TIME, upload_end) {
-            if available_memory() >= budget.floor + headroom {
-                break;
-            }
-        }
+        pause_if_possible(tracer)?;
+        wait_for_headroom(budget, upload_end);
         tracer.resume_program()?;
     }
     Ok(())
+}
+
+/// Pauses the program, and starts the clock that measures its pauses. A program that cannot be
+/// paused continues. If memory then runs out, the [`guard`] discards the copies.
+fn pause_if_possible(tracer: &TracerThread) -> Result<()> {
+    tracer.pause_clock().start();
+    match tracer.call(|tree, host| tree.pause(host)) {
+        Err(Error::Unsupported(_)) => {
+            tracer.pause_clock().stop();
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Polls until the available memory is far enough above `budget.floor` that the program will not be
+/// paused again immediately, or until `upload_end` disconnects.
+fn wait_for_headroom(budget: MemoryBudget, upload_end: &Receiver<()>) {
+    let headroom = budget.bytes.min(budget.reserve) / 2;
+    while sleep_while_uploading(RESERVE_TIME, upload_end) {
+        if available_memory() >= budget.floor + headroom {
+            break;
+        }
+    }
 }
 
 /// Polls until less memory than `threshold_bytes` is available, and then returns `true`. Returns

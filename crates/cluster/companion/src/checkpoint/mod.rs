@@ -36,7 +36,7 @@ use plurix_checkpointer::{
     Error, Files, Host, Image, MappingFlags, PageIndex, ProcessTree, RangeSet, Result, Tracker,
     Unsynced,
 };
-use plurix_jobs::unmodified::tag;
+use plurix_jobs::unmodified::{UnmodifiedState, tag};
 use plurix_undo::Recorder;
 
 use self::last_upload::LastUpload;
@@ -177,10 +177,7 @@ impl Checkpointer {
     /// After an error or a final checkpoint the program may still be paused, so the caller must
     /// resume it.
     fn checkpoint(&mut self, resident_pages: u64) -> Result<(), CheckpointError> {
-        // Extend the tracking to new mappings. This also counts the stations that must upload.
-        self.tracer.pause_clock().start();
-        let station_count = self.call_with_tracker(track_new_mappings)?;
-        self.tracer.pause_clock().stop();
+        let station_count = self.track_new_mappings_and_count_stations()?;
         // The program's modified files stay open until a commit syncs them. Sync them now if failed
         // checkpoints have left too many, so that descriptors do not run out.
         if self.unsynced_files.is_full() {
@@ -196,7 +193,29 @@ impl Checkpointer {
             }
         }
 
-        // The store returns a warning, once, if checkpoints exceed the default overhead.
+        Ok(self.warn_about_overhead()?)
+    }
+
+    /// Pauses the program briefly, so that the tracker starts to watch the mappings that are new
+    /// since the last checkpoint. Skips this if the program runs on several stations. Returns the
+    /// number of stations.
+    fn track_new_mappings_and_count_stations(&mut self) -> Result<usize> {
+        self.tracer.pause_clock().start();
+        let station_count = self.call_with_tracker(|tree, host, tracker| {
+            if tree.node_count() > 1 {
+                return Ok(tree.node_count());
+            }
+            tree.pause(host)?;
+            Image::prepare(tree, tracker)?;
+            tree.resume()?;
+            Ok(1)
+        })?;
+        self.tracer.pause_clock().stop();
+        Ok(station_count)
+    }
+
+    /// Warns the user, once, if checkpoints exceed the default overhead.
+    fn warn_about_overhead(&mut self) -> Result<()> {
         if let Some(warning) = self.writer.store.take_warning() {
             let text = format!("warning: {warning}");
             self.shared.heap.notify(tag::WARNING, &text)?;
@@ -259,12 +278,7 @@ impl Checkpointer {
         })?;
         self.unsynced_files.append(modified_files);
 
-        let input_position = match lock(&self.shared.input).as_ref() {
-            // The feeder writes the input to the program's pipe, and knows how much was read.
-            Some(feeder) => feeder.consumed()?,
-            // Standard input is not a stream, so its journal is unused.
-            None => 0,
-        };
+        let input_position = self.consumed_input_bytes()?;
         let positions = Positions {
             undo: image.log_position(),
             input: input_position,
@@ -280,6 +294,17 @@ impl Checkpointer {
             number: self.writer.store.count() + 1,
             fallback: self.fallback,
         })
+    }
+
+    /// Returns how much of the input journal the program has read.
+    fn consumed_input_bytes(&self) -> Result<u64> {
+        let bytes = match lock(&self.shared.input).as_ref() {
+            // The feeder writes the input to the program's pipe.
+            Some(feeder) => feeder.consumed()?,
+            // Standard input is not a stream, so its journal is unused.
+            None => 0,
+        };
+        Ok(bytes)
     }
 
     /// Completes a checkpoint whose program pages have been uploaded: frees the stored pages that
@@ -342,23 +367,36 @@ impl Checkpointer {
     /// files, and the entries of the job's three journals (undo log, input and output). Also
     /// publishes the number of checkpoints as the job's progress.
     fn free_rollback_data_before(&mut self, positions: Positions) -> Result<()> {
+        self.delete_backups_before(positions.undo)?;
+        let job = self.publish_checkpoint_count()?;
         let heap = &self.shared.heap;
-        let backups = self.recorder.take_backups(positions.undo);
+        heap.trim(|job| &mut job.undo, positions.undo)?;
+        heap.trim(|job| &mut job.input, positions.input)?;
+        self.trim_output_if_large(&job, positions.output)
+    }
+
+    /// Deletes the backups that only the undo log before `undo_position` needs.
+    fn delete_backups_before(&self, undo_position: u64) -> Result<()> {
+        let backups = self.recorder.take_backups(undo_position);
         if !backups.is_empty() {
             // Make the commits so far durable first. Otherwise a power failure could return the job
             // to a checkpoint that needs the deleted backups.
-            heap.sync()?;
+            self.shared.heap.sync()?;
             Files::delete_backups(backups);
         }
+        Ok(())
+    }
 
-        let job = heap.transaction(|tx, job| {
+    /// Stores the number of checkpoints as the job's progress, and returns the job's state.
+    fn publish_checkpoint_count(&self) -> Result<UnmodifiedState> {
+        self.shared.heap.transaction(|tx, job| {
             tx.set(self.progress, self.writer.store.count())?;
             Ok(*job)
-        })?;
+        })
+    }
 
-        heap.trim(|job| &mut job.undo, positions.undo)?;
-        heap.trim(|job| &mut job.input, positions.input)?;
-
+    /// Frees the output of `job` before `position`, as far as the client has printed it.
+    fn trim_output_if_large(&self, job: &UnmodifiedState, position: u64) -> Result<()> {
         // Keep the complete output while it is small, so that it can be printed again.
         let kept_output_bytes_max = if job.is_resumable != 0 {
             RESUMABLE_OUTPUT_BYTES
@@ -366,27 +404,9 @@ impl Checkpointer {
             TEMPORARY_OUTPUT_BYTES
         };
         if job.output.end > kept_output_bytes_max {
-            // What the client has not printed yet must remain in any case.
-            let unneeded_end = positions.output.min(job.output_printed);
-            heap.trim(|job| &mut job.output, unneeded_end)?;
+            let unneeded_end = position.min(job.output_printed);
+            self.shared.heap.trim(|job| &mut job.output, unneeded_end)?;
         }
         Ok(())
     }
-}
-
-/// Pauses the program briefly, so that the `tracker` of modified pages starts to watch the mappings
-/// that are new since the last checkpoint. Skips this if the program's threads are distributed over
-/// several stations. Returns the number of stations on which the program runs.
-fn track_new_mappings(
-    tree: &mut ProcessTree,
-    host: &mut dyn Host,
-    tracker: &mut Option<Tracker>,
-) -> Result<usize> {
-    if tree.node_count() > 1 {
-        return Ok(tree.node_count());
-    }
-    tree.pause(host)?;
-    Image::prepare(tree, tracker)?;
-    tree.resume()?;
-    Ok(1)
 }

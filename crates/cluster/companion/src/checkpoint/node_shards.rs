@@ -171,8 +171,8 @@ impl RemotePages {
         let mut pending_shards = self.node_count;
         let mut sent_bytes = 0;
         while pending_shards > 0 {
-            let progress = tracer.call(|tree, host| tree.read_upload_reports(host))?;
-            for report in progress.reports {
+            let received = tracer.call(|tree, host| tree.read_upload_reports(host))?;
+            for report in received.reports {
                 match MESSAGE.decode(&report).map_err(Error::from)? {
                     Report::Progress(page_count) => writer.store.add_uploaded(page_count),
                     Report::Stored(changed, digests) => {
@@ -184,18 +184,18 @@ impl RemotePages {
                 }
             }
             // A shard is missing, but no report can follow, so treat the program as gone.
-            if pending_shards > 0 && !progress.is_active {
+            if pending_shards > 0 && !received.is_active {
                 return Err(Error::Gone.into());
             }
 
             // `idle` also serves the connections to the page servers, so call it even if there is
             // nothing left to wait for.
-            let pause = if pending_shards > 0 {
+            let idle_time = if pending_shards > 0 {
                 POLL_PERIOD
             } else {
                 Duration::ZERO
             };
-            writer.store.idle(pause, &[]).map_err(host_error)?;
+            writer.store.idle(idle_time, &[]).map_err(host_error)?;
         }
         Ok(sent_bytes)
     }
@@ -370,36 +370,42 @@ impl UploadThread {
             self.snapshot_number = snapshot_number;
             self.shard = Some(Shard::default());
         }
-        // `advance_shard` puts the shard back unless it ends, so `None` means that it has ended.
-        match self.shard.take() {
-            Some(shard) => self.advance_shard(shard, event),
-            None => Ok(()),
+        if let Some(shard) = self.shard.take() {
+            self.shard = self.advance_shard(shard, event)?;
         }
+        Ok(())
     }
 
     /// Advances the upload of `shard` by one event: an order from the home, or pages from the local
-    /// snapshot. Stores the shard in `self.shard` for the next event, unless this event ends it.
-    fn advance_shard(&mut self, mut shard: Shard, event: UploadEvent) -> Result<()> {
+    /// snapshot. Returns the shard, unless this event ends it.
+    fn advance_shard(&mut self, mut shard: Shard, event: UploadEvent) -> Result<Option<Shard>> {
         match event {
-            UploadEvent::Order(order) => self.execute_order(&mut shard, MESSAGE.decode(&order)?),
+            UploadEvent::Order(order) => {
+                self.execute_order(&mut shard, MESSAGE.decode(&order)?);
+                Ok(Some(shard))
+            }
             UploadEvent::Pages(Some(pages)) => {
                 // Request more first, so that reading overlaps with sending.
                 self.request(UploadRequest::Pages);
-                let is_sent = self.send_changed(&mut shard, &pages)?;
-                if !is_sent {
-                    // The checkpoint has been abandoned.
-                    return self.report(&Report::End { is_complete: false });
+                let is_abandoned = !self.send_changed(&mut shard, &pages)?;
+                if is_abandoned {
+                    self.report(&Report::End { is_complete: false })?;
+                    return Ok(None);
                 }
+                Ok(Some(shard))
             }
-            // `None` ends the snapshot. The shard is valid only if every assigned page has arrived.
-            UploadEvent::Pages(None) if shard.missing_bytes == 0 => return self.complete(shard),
+            // The snapshot has ended, and has delivered every assigned page.
+            UploadEvent::Pages(None) if shard.missing_bytes == 0 => {
+                self.complete(shard)?;
+                Ok(None)
+            }
+            // The snapshot has ended although pages are missing, or the upload is canceled.
             UploadEvent::Pages(None) | UploadEvent::Cancel => {
                 self.store.abandon();
-                return self.report(&Report::End { is_complete: false });
+                self.report(&Report::End { is_complete: false })?;
+                Ok(None)
             }
         }
-        self.shard = Some(shard);
-        Ok(())
     }
 
     /// Executes an `order` from the home, which first assigns pages, and then starts their upload.
@@ -433,25 +439,29 @@ impl UploadThread {
         self.store.send(extents).map_err(host_error)
     }
 
-    /// Ends this station's `shard` of a checkpoint after all its pages have been sent. Reports to
-    /// the station that takes the checkpoint which pages have changed, and their digests, which the
-    /// next checkpoint compares with. If the checkpoint has been abandoned, reports a failure.
-    fn complete(&mut self, mut shard: Shard) -> Result<()> {
+    /// Ends this station's `shard` after all its pages have been sent, and reports the outcome.
+    fn complete(&mut self, shard: Shard) -> Result<()> {
         // `end_shard` returns `false` if the checkpoint has been abandoned.
         let is_complete = self.store.end_shard().map_err(host_error)?;
         self.report(&Report::Progress(shard.unreported_pages))?;
+        if is_complete {
+            self.report_stored_pages(shard)?;
+        }
+        self.report(&Report::End { is_complete })
+    }
 
+    /// Reports which pages of `shard` have changed, and the digests of all its pages, which the
+    /// next checkpoint compares with.
+    fn report_stored_pages(&self, mut shard: Shard) -> Result<()> {
         // A `RangeSet` is built fastest from ascending ranges.
         shard.changed.sort_by_key(|range| range.start);
         let changed = RangeSet::from_iter(shard.changed);
-        if is_complete {
-            // The pages were assigned in portions that fit into a message, so report them likewise.
-            for assigned in &shard.assignments {
-                let digests = shard.map.digests.split_off(assigned);
-                self.report(&Report::Stored(assigned.intersection(&changed), digests))?;
-            }
+        // The pages were assigned in portions that fit into a message, so report them likewise.
+        for assigned in &shard.assignments {
+            let digests = shard.map.digests.split_off(assigned);
+            self.report(&Report::Stored(assigned.intersection(&changed), digests))?;
         }
-        self.report(&Report::End { is_complete })
+        Ok(())
     }
 
     /// Sends `report` to the home's checkpoint thread.

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use plurix_checkpointer::{Error, Result};
+use plurix_checkpointer::{Error, ProcessTree, Result};
 use plurix_jobs::unmodified::tag;
 
 use crate::error::CheckpointError;
@@ -35,7 +35,7 @@ pub(super) struct ObstacleWarnings {
     /// Whether an obstacle fails the job, because of `--require-checkpoints`.
     requires_checkpoints: bool,
     /// The obstacle that has been reported since the latest checkpoint.
-    pub(super) reported: Option<String>,
+    pub(super) reported_cause: Option<String>,
     next_check: Instant,
     /// The start of the period in which every check has found an obstacle.
     obstacle_since: Option<Instant>,
@@ -51,7 +51,7 @@ impl ObstacleWarnings {
     pub(super) fn new(options: BundleOptions) -> Self {
         Self {
             requires_checkpoints: options.requires_checkpoints,
-            reported: None,
+            reported_cause: None,
             next_check: Instant::now() + CHECK_PERIOD,
             obstacle_since: None,
             obstacle_grace_period: CHECK_PERIOD,
@@ -67,26 +67,18 @@ impl ObstacleWarnings {
     /// Does nothing before the next check is due, or if a warning has been printed since the latest
     /// checkpoint.
     pub(super) fn poll(&mut self, tracer: &TracerThread, heap: &JobHeap) -> Result<()> {
-        if self.reported.is_some() || Instant::now() < self.next_check {
+        if self.reported_cause.is_some() || Instant::now() < self.next_check {
             return Ok(());
         }
-        let (check_result, cpu_cost) = tracer.call(|tree, _| {
-            let start = cpu_time();
-            // This is unrelated to obstacles. It runs here because it also reads all the program's
-            // descriptors, and so needs the same rate limit.
-            tree.poll_lock_files();
-            Ok((tree.check(), cpu_time() - start))
-        })?;
-
-        if let Err(cause @ Error::Unsupported(_)) = check_result {
+        let Check { obstacle, cpu_cost } = tracer.call(|tree, _| Ok(check_program(tree)))?;
+        if let Some(cause) = obstacle {
             let since = self.obstacle_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= self.obstacle_grace_period {
-                self.report(heap, cause.to_string())?;
+                self.warn_or_fail(heap, cause.to_string())?;
             }
             // Check again soon, whatever the cost, to see whether the obstacle persists.
             self.next_check = Instant::now() + CHECK_PERIOD;
         } else {
-            // Only `Unsupported` denotes an obstacle, so other errors of the check are ignored.
             self.obstacle_since = None;
             // Check an expensive program less often, so that checks take a tiny share of the time.
             self.next_check = Instant::now() + CHECK_PERIOD.max(cpu_cost * COST_FACTOR);
@@ -116,7 +108,7 @@ impl ObstacleWarnings {
             // Wait longer before the next warning, so that a recurring failure cannot flood the
             // output.
             self.failure_grace_period *= 4;
-            self.report(heap, cause.to_string())?;
+            self.warn_or_fail(heap, cause.to_string())?;
         }
         Ok(since)
     }
@@ -135,13 +127,13 @@ impl ObstacleWarnings {
 
     /// Warns in the job's output that `cause` prevents checkpoints, at most once between two
     /// checkpoints. With `--require-checkpoints`, returns an error instead, which fails the job.
-    fn report(&mut self, heap: &JobHeap, cause: String) -> Result<()> {
+    fn warn_or_fail(&mut self, heap: &JobHeap, cause: String) -> Result<()> {
         if self.requires_checkpoints {
             return Err(host_error(CompanionError::Unprotected(cause)));
         }
         let text = format!("warning: checkpoints are paused: {cause}");
-        let has_warned = self.reported.is_some();
-        self.reported = Some(cause);
+        let has_warned = self.reported_cause.is_some();
+        self.reported_cause = Some(cause);
         if has_warned {
             return Ok(());
         }
@@ -155,11 +147,32 @@ impl ObstacleWarnings {
     pub(super) fn on_checkpoint(&mut self, heap: &JobHeap) -> Result<()> {
         self.failed_attempts = None;
         self.obstacle_since = None;
-        if self.reported.take().is_some() {
+        if self.reported_cause.take().is_some() {
             heap.notify(tag::WARNING, "checkpoints have resumed")?;
         }
         Ok(())
     }
+}
+
+/// The outcome of one check of the running program.
+struct Check {
+    obstacle: Option<Error>,
+    cpu_cost: Duration,
+}
+
+/// Looks for an obstacle and for released lock files. This runs on the thread that traces `tree`.
+fn check_program(tree: &mut ProcessTree) -> Check {
+    let start = cpu_time();
+    // Lock files are unrelated to obstacles. They are polled here because that also reads all the
+    // program's descriptors, and so needs the same rate limit.
+    tree.poll_lock_files();
+    let obstacle = match tree.check() {
+        Err(cause @ Error::Unsupported(_)) => Some(cause),
+        // No other error denotes an obstacle.
+        _ => None,
+    };
+    let cpu_cost = cpu_time() - start;
+    Check { obstacle, cpu_cost }
 }
 
 fn cpu_time() -> Duration {

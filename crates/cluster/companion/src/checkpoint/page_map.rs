@@ -130,6 +130,19 @@ fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
     chunks.map(move |chunk| range.start.max(chunk * size)..range.end.min((chunk + 1) * size))
 }
 
+/// Splits `pages` into ranges within one chunk each, which therefore have contiguous page numbers.
+fn split_by_chunk(pages: &RangeSet) -> impl Iterator<Item = Range<u64>> {
+    pages.iter().flat_map(|range| split(range, CHUNK_BYTES))
+}
+
+/// Returns the first address of each chunk that has some of `pages`.
+fn starts_of_touched_chunks(pages: &RangeSet) -> Vec<u64> {
+    let round_down = |part: Range<u64>| part.start - part.start % CHUNK_BYTES;
+    let mut starts = Vec::from_iter(split_by_chunk(pages).map(round_down));
+    starts.dedup();
+    starts
+}
+
 impl PageMap {
     /// Prepares the upload of the addresses `pages`, whose concatenated contents are `bytes`. Empty
     /// `bytes` overwrite the pages with zeros.
@@ -144,8 +157,7 @@ impl PageMap {
         capacity: u32,
     ) -> Result<Vec<Extent>> {
         let mut extents = Vec::new();
-        // Page numbers are contiguous only within a chunk, so handle one chunk at a time.
-        for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
+        for part in split_by_chunk(pages) {
             let part_length = (part.end - part.start) as usize;
             // The `min` matters only for empty `bytes`, which give each part empty contents.
             let part_bytes = bytes.split_to(part_length.min(bytes.len()));
@@ -244,13 +256,8 @@ impl PageMap {
             BASE
         };
 
-        // Page numbers are assigned in whole chunks, so find the chunks that the pages touch.
-        let parts = pages.iter().flat_map(|range| split(range, CHUNK_BYTES));
-        let mut starts = Vec::from_iter(parts.map(|part| part.start - part.start % CHUNK_BYTES));
-        starts.dedup();
-
         let mut chunks = Vec::new();
-        for start in starts {
+        for start in starts_of_touched_chunks(&pages) {
             let chunk = self.find_or_allocate_chunk(chunk_key(start, layer), capacity)?;
             // The other station's map has only a base layer.
             chunks.push((chunk_key(start, BASE), chunk));
@@ -290,7 +297,7 @@ impl PageMap {
         let in_base = RangeSet::from(range).difference(&in_overlay);
         let mut numbers = Vec::new();
         for (pages, layer) in [(in_base, BASE), (in_overlay, OVERLAY)] {
-            for part in pages.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
+            for part in split_by_chunk(&pages) {
                 let chunk = self.chunks_by_key.get(&chunk_key(part.start, layer))?;
                 numbers.push(numbers_in_chunk(*chunk, part));
             }
@@ -309,14 +316,17 @@ impl PageMap {
         let wide_numbers = u64::from(numbers.start)..u64::from(numbers.end);
         split(wide_numbers, CHUNK_PAGES.into()).map(|wide_part| {
             let part = wide_part.start as u32..wide_part.end as u32;
-            let Some(key) = self.key_of(part.start) else {
-                return (part, None);
-            };
-            let offset_in_chunk = u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES;
-            let start = chunk_start(key) + offset_in_chunk;
-            let end = start + part.len() as u64 * PAGE_BYTES;
-            (part, Some(start..end))
+            let addresses = self.addresses_in_chunk(&part);
+            (part, addresses)
         })
+    }
+
+    /// Returns the addresses of page `numbers` that lie within one chunk, unless that is free.
+    fn addresses_in_chunk(&self, numbers: &Range<u32>) -> Option<Range<u64>> {
+        let key = self.key_of(numbers.start)?;
+        let offset_in_chunk = u64::from(numbers.start % CHUNK_PAGES) * PAGE_BYTES;
+        let start = chunk_start(key) + offset_in_chunk;
+        Some(start..start + numbers.len() as u64 * PAGE_BYTES)
     }
 
     /// Returns the key of the chunk of page `number`, unless that chunk is free.

@@ -39,8 +39,9 @@ impl Source<'_> {
     /// Reads a value that [`encode`] has produced.
     pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
         let mut bytes = self.read(address..address + PAGE_BYTES)?;
-        // The length is meaningful only in this version of the format.
-        let length = u64::from_le_bytes(FORMAT.decode(&bytes)?);
+        // The first page suffices to check the format's version, and to decode the length alone.
+        let length_field: Length = FORMAT.decode(&bytes)?;
+        let length = u64::from_le_bytes(length_field);
         bytes.extend(self.read(address + PAGE_BYTES..address + length)?);
         let (_, value): (Length, T) = FORMAT.decode(&bytes)?;
         Ok(value)
@@ -111,10 +112,13 @@ pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, 
         return Err(Error::Unsupported(text.to_owned()));
     }
     bytes.resize(length as usize, 0);
-
-    // Fill in the placeholder, which follows the format's header. `wrap` returns that same header
-    // followed by the length, so overwriting the start of `bytes` changes only the placeholder.
-    let header_and_length = FORMAT.wrap(&length.to_le_bytes());
-    bytes[..header_and_length.len()].copy_from_slice(&header_and_length);
+    fill_in_length(&mut bytes, length);
     Ok(((address..address + length).into(), bytes.into()))
+}
+
+/// Replaces the placeholder that follows the format's header in `encoded` with `length`.
+fn fill_in_length(encoded: &mut [u8], length: u64) {
+    // `wrap` prepends the header that `encoded` already has, so only the placeholder changes.
+    let header_and_length = FORMAT.wrap(&length.to_le_bytes());
+    encoded[..header_and_length.len()].copy_from_slice(&header_and_length);
 }

@@ -31,23 +31,15 @@ impl Checkpoint {
         store: &mut CheckpointStore,
         job: &UnmodifiedState,
     ) -> Result<Option<Self>> {
-        let mut latest = None;
-        let mut positions = Positions::default();
-        if store.count() > 0 {
-            let checkpoint = Self::load(store, job)?;
-            checkpoint.state.image.check_cpu()?;
-            positions = checkpoint.state.positions;
-            latest = Some(checkpoint);
+        if store.count() == 0 {
+            // The program starts from its beginning, and so needs the journals from position zero.
+            check_rollback_possible(job, Positions::default())?;
+            return Ok(None);
         }
-        // The undo log and the input must still reach back to the checkpoint, or to position zero
-        // if there is none. They do not if they were trimmed for a later checkpoint that is now
-        // lost.
-        if job.undo.start > positions.undo || job.input.start > positions.input {
-            let text = "the job's latest checkpoints are lost, and its files and input cannot be \
-                        rolled back to an earlier one; start over with a new --dir";
-            return Err(Error::Incompatible(text.to_owned()));
-        }
-        Ok(latest)
+        let checkpoint = Self::load(store, job)?;
+        checkpoint.state.image.check_cpu()?;
+        check_rollback_possible(job, checkpoint.state.positions)?;
+        Ok(Some(checkpoint))
     }
 
     /// Loads the page map and the state of the latest checkpoint.
@@ -76,6 +68,17 @@ impl Checkpoint {
         }
         Ok(Self { map, state })
     }
+}
+
+/// Fails unless the undo log and the input of `job` still reach back to `positions`. They do not if
+/// they were trimmed for a later checkpoint that is now lost.
+fn check_rollback_possible(job: &UnmodifiedState, positions: Positions) -> Result<()> {
+    if job.undo.start > positions.undo || job.input.start > positions.input {
+        let text = "the job's latest checkpoints are lost, and its files and input cannot be \
+                    rolled back to an earlier one; start over with a new --dir";
+        return Err(Error::Incompatible(text.to_owned()));
+    }
+    Ok(())
 }
 
 /// Reads the value that the latest checkpoint in `store` has at `address`, as `map` locates it.

@@ -69,7 +69,7 @@ pub(crate) struct CheckpointThread {
     /// The number of the latest request for a final checkpoint that needs no further action.
     handled_stop_request: u64,
     /// The latest measurement of the program's resident pages, and the time of the next one.
-    resident_pages: u64,
+    measured_pages: u64,
     next_measurement: Instant,
     next_report: Instant,
 }
@@ -78,6 +78,15 @@ pub(crate) struct CheckpointThread {
 struct Due {
     journal_bytes: u64,
     is_output_commit: bool,
+}
+
+/// The outcome of repeated attempts to take a checkpoint.
+enum Attempts {
+    Committed,
+    /// All have failed, the last one with this error.
+    Failed(CheckpointError),
+    /// The job takes no checkpoints.
+    Skipped,
 }
 
 impl CheckpointThread {
@@ -97,7 +106,7 @@ impl CheckpointThread {
             journal_bytes_at_last_attempt: checkpointer.journal_positions.total(),
             output_commits_amortized_at: Instant::now(),
             handled_stop_request: 0,
-            resident_pages: 0,
+            measured_pages: 0,
             next_measurement: Instant::now(),
             next_report: Instant::now(),
             checkpointer,
@@ -133,21 +142,23 @@ impl CheckpointThread {
             // Start the writeback of growing files, so that a checkpoint has less to sync.
             self.checkpointer.recorder.write_behind();
 
+            let resident_pages = self.estimate_resident_pages();
             let shared = &self.checkpointer.shared;
-            // If the program's threads run on several hosts, its modified pages are cached there,
-            // and the measurement of the local process misses them.
-            let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
-            let resident_pages = self.resident_pages.max(cached_pages);
-
             let needs_disk_space = shared.needs_space.swap(false, Ordering::Relaxed);
             if needs_disk_space {
                 self.free_disk_space(resident_pages)?;
-            } else if let Some(due) = self.decide_checkpoint(&job, resident_pages, now) {
-                self.take_checkpoint(&due, resident_pages, now)?;
-                // Check again soon, because a failed attempt may have to be repeated.
-                self.poll_period = POLL_PERIOD;
+            } else {
+                self.checkpoint_if_due(&job, resident_pages, now)?;
             }
         }
+    }
+
+    /// Estimates the program's memory. If its threads run on several hosts, its modified pages are
+    /// cached there, and the measurement of the local processes misses them.
+    fn estimate_resident_pages(&self) -> u64 {
+        let shared = &self.checkpointer.shared;
+        let cached_pages = shared.modified_pages.load(Ordering::Relaxed);
+        self.measured_pages.max(cached_pages)
     }
 
     /// Waits for `duration`, and meanwhile maintains the connections to the shard stores.
@@ -173,7 +184,7 @@ impl CheckpointThread {
     /// Updates the number of the program's resident pages, if a measurement is due at `now`.
     fn measure_memory(&mut self, now: Instant) {
         if now >= self.next_measurement {
-            self.resident_pages = JobMemory::measure().resident_bytes / PAGE_BYTES;
+            self.measured_pages = JobMemory::measure().resident_bytes / PAGE_BYTES;
             let delay = MEASUREMENT_COST_FACTOR * now.elapsed();
             self.next_measurement = now + delay.min(Duration::from_secs(1));
         }
@@ -194,7 +205,7 @@ impl CheckpointThread {
         let delay = MEASUREMENT_COST_FACTOR * start.elapsed();
         self.next_report = now + delay.clamp(REPORT_PERIOD, 10 * REPORT_PERIOD);
 
-        let obstacle = self.obstacles.reported.clone();
+        let obstacle = self.obstacles.reported_cause.clone();
         let conflicts = self.checkpointer.recorder.find_conflicts();
         self.checkpointer.writer.store.report(|status| {
             status.obstacle = obstacle;
@@ -204,22 +215,35 @@ impl CheckpointThread {
         Ok(())
     }
 
-    /// Decides whether to take a checkpoint now: according to the schedule, to retry a failed
-    /// attempt, or early because the journals are long, an output commit is needed, or much output
-    /// is held back. Returns `None` if none is due.
-    ///
-    /// Also adds the time spent on backups to the schedule's cost of checkpoints, and adapts the
-    /// time of the next poll to the growth of the journals.
-    fn decide_checkpoint(
+    /// Brings the schedule up to date, takes a checkpoint if one is due, and chooses the time until
+    /// the next poll.
+    fn checkpoint_if_due(
         &mut self,
         job: &UnmodifiedState,
         resident_pages: u64,
         now: Instant,
-    ) -> Option<Due> {
+    ) -> Result<()> {
         self.record_backup_and_pause_time();
         let journal_bytes = self.journal_bytes(job);
         self.adapt_poll_period(journal_bytes);
 
+        if let Some(due) = self.decide_checkpoint(job, journal_bytes, resident_pages, now) {
+            self.take_checkpoint(&due, resident_pages, now)?;
+            // Check again soon, because a failed attempt may have to be repeated.
+            self.poll_period = POLL_PERIOD;
+        }
+        Ok(())
+    }
+
+    /// Decides whether to take a checkpoint now: early, according to the schedule, or to retry a
+    /// failed attempt. Returns `None` if none is due.
+    fn decide_checkpoint(
+        &mut self,
+        job: &UnmodifiedState,
+        journal_bytes: u64,
+        resident_pages: u64,
+        now: Instant,
+    ) -> Option<Due> {
         // The reasons for an early checkpoint. Only a checkpoint frees the job's journals.
         let journal_bytes_max =
             self.journal_bytes_at_last_attempt + journal_growth_max(job, resident_pages);
@@ -335,7 +359,7 @@ impl CheckpointThread {
             Ok(()) => self.withdraw_obstacle_warning(),
             // The program has ended, which the tracer thread handles.
             Err(Process(Error::Gone)) => Ok(()),
-            Err(error) => self.on_failed_attempt(&error),
+            Err(error) => self.record_failure_and_back_off(&error),
         }
     }
 
@@ -376,9 +400,7 @@ impl CheckpointThread {
     fn free_disk_space(&mut self, resident_pages: u64) -> Result<()> {
         // Drop the older checkpoint that is retained after a restore, to free its backups too.
         self.checkpointer.drop_fallback();
-        // This is `None` if the job takes no checkpoints.
-        let last_attempt = self.checkpoint_with_retries(resident_pages)?;
-        let has_checkpoint = matches!(last_attempt, Some(Ok(())));
+        let attempts = self.checkpoint_with_retries(resident_pages)?;
 
         // A commit keeps what the previous checkpoint needs. Free that too.
         let latest_positions = self.checkpointer.journal_positions;
@@ -387,63 +409,62 @@ impl CheckpointThread {
 
         // `end_reclaim` unblocks the program. Without a new checkpoint, it may delete even the
         // needed backups, and the job then cannot roll back until its next checkpoint.
-        let reclaim = if has_checkpoint {
-            plurix_undo::Reclaim::Checkpointed
-        } else {
-            plurix_undo::Reclaim::CheckpointImpossible
+        let reclaim = match attempts {
+            Attempts::Committed => plurix_undo::Reclaim::Checkpointed,
+            Attempts::Failed(_) | Attempts::Skipped => plurix_undo::Reclaim::CheckpointImpossible,
         };
         self.checkpointer.recorder.end_reclaim(reclaim)?;
 
-        match last_attempt {
-            Some(Ok(())) => self.withdraw_obstacle_warning(),
+        match attempts {
+            Attempts::Committed => self.withdraw_obstacle_warning(),
             // Record the failure, so that the main loop retries the checkpoint.
-            Some(Err(error)) => self.on_failed_attempt(&error),
-            None => Ok(()),
+            Attempts::Failed(error) => self.record_failure_and_back_off(&error),
+            Attempts::Skipped => Ok(()),
         }
     }
 
     /// Attempts checkpoints until one succeeds, for up to `WARN_AFTER`, the time after which
-    /// failing attempts deserve a warning.
-    ///
-    /// Returns the outcome of the last attempt, or `None` if the job takes no checkpoints. A fatal
-    /// error ends the attempts, and is returned as the outer `Err`.
-    fn checkpoint_with_retries(
-        &mut self,
-        resident_pages: u64,
-    ) -> Result<Option<Result<(), CheckpointError>>> {
+    /// failing attempts deserve a warning. Fails immediately after a fatal error.
+    fn checkpoint_with_retries(&mut self, resident_pages: u64) -> Result<Attempts> {
         let start = Instant::now();
-        let mut last_outcome = None;
+        let mut attempts = Attempts::Skipped;
         while self.is_enabled && start.elapsed() < WARN_AFTER {
             match self.checkpointer.checkpoint(resident_pages) {
-                Ok(()) => return Ok(Some(Ok(()))),
+                Ok(()) => return Ok(Attempts::Committed),
                 Err(Process(error)) if error.is_fatal() => return Err(error),
-                Err(error) => last_outcome = Some(Err(error)),
+                Err(error) => attempts = Attempts::Failed(error),
             }
             // Unlike a commit, a failed attempt may leave the program paused.
             self.checkpointer.tracer.resume_program()?;
             self.idle(POLL_PERIOD)?;
         }
-        Ok(last_outcome)
+        Ok(attempts)
     }
 
     /// Records that `cause` has prevented a checkpoint, and waits before the next attempt.
     ///
     /// With `--hold-output`, output waits for a checkpoint. If much has accumulated and attempts
     /// keep failing, it is released anyway, because the program's writes would otherwise block.
-    fn on_failed_attempt(&mut self, cause: &CheckpointError) -> Result<()> {
+    fn record_failure_and_back_off(&mut self, cause: &CheckpointError) -> Result<()> {
         let shared = &self.checkpointer.shared;
         let failing_since = self.obstacles.on_failed_attempt(&shared.heap, cause)?;
         if shared.has_much_held_output() && failing_since.elapsed() >= WARN_AFTER {
-            let text =
-                "warning: releasing held output without a checkpoint, because there is too much";
-            shared.heap.notify(tag::WARNING, text)?;
-            let mut output = lock(&shared.output);
-            let accepted = output.accepted_bytes();
-            output.release(accepted);
+            self.release_held_output_with_warning()?;
         }
         // Retry less often the longer the attempts have been failing, up to a limit.
         let retry_delay = (failing_since.elapsed() / 16).min(WARN_AFTER / 4);
         self.idle(retry_delay)
+    }
+
+    /// Releases all held output although no checkpoint covers it.
+    fn release_held_output_with_warning(&self) -> Result<()> {
+        let shared = &self.checkpointer.shared;
+        let text = "warning: releasing held output without a checkpoint, because there is too much";
+        shared.heap.notify(tag::WARNING, text)?;
+        let mut output = lock(&shared.output);
+        let accepted = output.accepted_bytes();
+        output.release(accepted);
+        Ok(())
     }
 }
 

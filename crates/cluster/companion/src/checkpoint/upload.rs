@@ -47,6 +47,13 @@ struct Precopied {
     sent_bytes: u64,
 }
 
+/// The dirty pages that no snapshot preserves, after the pause has dealt with them.
+struct Copied {
+    buffered: Buffered,
+    /// Number of bytes that were uploaded during the pause, because the buffer had no room.
+    sent_bytes: u64,
+}
+
 impl Checkpointer {
     /// Uploads and commits one checkpoint, and returns the number of uploaded bytes.
     ///
@@ -60,7 +67,8 @@ impl Checkpointer {
         let precopied = self.survey_files_and_precopy(expected_stations)?;
         let mapping_flags = self.read_mapping_flags()?;
         let budget = self.memory_budget();
-        let (buffer, buffer_limit) = self.allocate_buffer(budget);
+        let buffer_limit = self.buffer_limit(budget);
+        let buffer = self.preallocate_buffer(budget, buffer_limit);
 
         // 2. Pause the program, and preserve its dirty pages in snapshots, or else in the buffer.
         let paused_at = Instant::now();
@@ -78,16 +86,10 @@ impl Checkpointer {
         let copy_result = self.copy_and_resume(&to_copy, buffer, buffer_limit);
         let pause = paused_at.elapsed();
 
-        // 3. Upload the preserved pages. An error in copying or sending is returned only by
-        // `await_and_free`, so that the snapshots are freed in any case.
-        let (writer, tracer) = (&mut self.writer, &self.tracer);
-        let send_result = copy_result.and_then(|(sent_in_pause, buffered)| {
-            Ok(sent_in_pause + snapshots.send_with_buffer(&buffered, budget, writer, tracer)?)
-        });
-        // Save these sizes for the log, because `await_and_free` consumes the snapshots.
-        let forked = snapshots.forks.pages().len();
+        // 3. Upload the preserved pages.
+        let forked_bytes = snapshots.forks.pages().len();
         let remote_bytes = snapshots.remote.pages.len();
-        let sent_since_pause = snapshots.await_and_free(send_result, writer, tracer)?;
+        let sent_since_pause = self.upload_and_free(snapshots, copy_result, budget)?;
         let uploaded = precopied.sent_bytes + sent_since_pause;
 
         // 4. Commit the captured state, which completes the checkpoint.
@@ -97,7 +99,7 @@ impl Checkpointer {
             number = self.writer.store.count(),
             precopied = precopied.sent_bytes,
             copied = to_copy.len(),
-            forked,
+            forked = forked_bytes,
             remote_bytes,
             uploaded,
             ?pause,
@@ -105,6 +107,23 @@ impl Checkpointer {
             "checkpoint"
         );
         Ok(uploaded)
+    }
+
+    /// Uploads the pages in `snapshots` and in the buffer, and returns the bytes that were sent
+    /// since the start of the pause. Frees the snapshots even if the copying or the upload fails.
+    fn upload_and_free(
+        &mut self,
+        snapshots: Snapshots,
+        copy_result: Result<Copied, CheckpointError>,
+        budget: MemoryBudget,
+    ) -> Uploaded {
+        let (writer, tracer) = (&mut self.writer, &self.tracer);
+        let local_result = copy_result.and_then(|copied| {
+            let sent_later =
+                snapshots.send_with_buffer(&copied.buffered, budget, writer, tracer)?;
+            Ok(copied.sent_bytes + sent_later)
+        });
+        snapshots.await_and_free(local_result, writer, tracer)
     }
 
     /// Does work in advance that would otherwise lengthen the pause: examines the program's files,
@@ -136,21 +155,25 @@ impl Checkpointer {
         Ok(ids.into_iter().filter_map(read).collect())
     }
 
-    /// Allocates a buffer of the size that the pause probably needs, which saves the pause its page
-    /// faults. Also returns the maximum number of bytes to which the pause may enlarge it.
-    fn allocate_buffer(&self, budget: MemoryBudget) -> (Vec<u8>, u64) {
-        let limit = if self.is_blocking() {
+    /// Returns the maximum number of bytes that the pause may copy to the buffer.
+    fn buffer_limit(&self, budget: MemoryBudget) -> u64 {
+        if self.is_blocking() {
             // The program stays paused throughout the upload, so nothing needs to be copied.
             0
         } else {
             self.last_upload.buffer_limit(budget)
-        };
+        }
+    }
+
+    /// Allocates a buffer of the size that the pause probably needs, up to `limit` bytes, which
+    /// saves the pause its page faults.
+    fn preallocate_buffer(&self, budget: MemoryBudget, limit: u64) -> Vec<u8> {
         // Forks cannot preserve shared memory, so it needs the buffer. Add an eighth for growth.
         let shared_bytes = self.tracker.as_ref().map_or(0, Tracker::shared_bytes);
         let expected = shared_bytes.max(self.last_upload.expected_buffer_bytes) * 9 / 8;
         // Nothing watches the available memory yet, so take at most half of the safety reserve.
         let size = expected.min(limit).min(budget.reserve / 2);
-        (resident_buffer(size as usize), limit)
+        resident_buffer(size as usize)
     }
 
     /// Finds the dirty pages of the paused program, marks them as clean, and preserves as many as
@@ -175,22 +198,32 @@ impl Checkpointer {
         let (writer, tracer) = (&mut self.writer, &self.tracer);
         let remote = RemotePages::snapshot(ticket, pages_by_node, &cached, base, writer, tracer)?;
 
-        // Of the others, copy-on-write forks preserve those of processes with many dirty pages.
         let local = dirty.difference(&remote.pages);
         let program_bytes = index.pages.len();
+        let (forks, unforked) = self.fork_if_affordable(local, program_bytes, buffer_limit)?;
+        Ok((index, Snapshots { remote, forks }, unforked))
+    }
+
+    /// Makes copy-on-write forks of the processes that have many of the `dirty` pages, if there is
+    /// memory to fork a program of `program_bytes`. Also returns the pages that the forks lack.
+    fn fork_if_affordable(
+        &mut self,
+        dirty: RangeSet,
+        program_bytes: u64,
+        buffer_limit: u64,
+    ) -> Result<(Arc<Snapshot>, RangeSet)> {
         // A blocking checkpoint has a `buffer_limit` of zero, and so never forks.
         let can_fork = self.last_upload.allows_fork(program_bytes, buffer_limit);
-        let (forks, unforked) = self.call_with_tracker(move |tree, _, tracker| {
+        self.call_with_tracker(move |tree, _, tracker| {
             let tracker = tracker.as_ref().ok_or(Error::Gone)?;
             let forks = if can_fork {
-                tracker.snapshot(tree, &local, FORK_BYTES_MIN)
+                tracker.snapshot(tree, &dirty, FORK_BYTES_MIN)
             } else {
                 Snapshot::default()
             };
-            let unforked = local.difference(forks.pages());
+            let unforked = dirty.difference(forks.pages());
             Ok((Arc::new(forks), unforked))
-        })?;
-        Ok((index, Snapshots { remote, forks }, unforked))
+        })
     }
 
     /// Measures how much memory the copies of a checkpoint may use now.
@@ -214,12 +247,7 @@ impl Checkpointer {
         let mut previous_round = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
             let dirty = self.scan_for_precopy(spare_memory)?;
-
-            let is_little_left = dirty.len() < PRECOPY_BYTES_MIN;
-            // Another round is futile if the program has dirtied most of the previous one again.
-            let was_mostly_rewritten =
-                || dirty.intersection(&previous_round).len() > previous_round.len() / 2;
-            if is_little_left || was_mostly_rewritten() {
+            if !is_worth_another_round(&dirty, &previous_round) {
                 self.expect_in_buffer(dirty.len(), spare_memory);
                 break;
             }
@@ -274,25 +302,38 @@ impl Checkpointer {
 
     /// Copies up to `limit` bytes of the paused program's `pages` to `buffer` for a later upload,
     /// and uploads the rest now. Then resumes the program, unless it must stay paused for the whole
-    /// checkpoint. Returns the number of uploaded bytes, and the copies.
+    /// checkpoint.
     fn copy_and_resume(
         &mut self,
         pages: &RangeSet,
         buffer: Vec<u8>,
         limit: u64,
-    ) -> Result<(u64, Buffered), CheckpointError> {
+    ) -> Result<Copied, CheckpointError> {
         let to_buffer = first_bytes(pages, limit);
         // The next checkpoint preallocates its buffer accordingly.
         self.last_upload.expected_buffer_bytes = to_buffer.len();
         let buffered = Buffered::copy(self.tracker()?, to_buffer, buffer)?;
+        let sent_bytes = self.send_while_paused(&pages.difference(&buffered.pages))?;
+        self.resume_unless_blocking()?;
+        Ok(Copied {
+            buffered,
+            sent_bytes,
+        })
+    }
 
+    /// Uploads `pages` directly from the paused program.
+    fn send_while_paused(&mut self, pages: &RangeSet) -> Uploaded {
         let mut sent_bytes = 0;
-        for batch in pages.difference(&buffered.pages).chunks(BATCH_BYTES) {
+        for batch in pages.chunks(BATCH_BYTES) {
             let mut bytes = vec![0; batch.len() as usize];
             self.tracker()?.read(&batch, &mut bytes)?;
             sent_bytes += self.writer.send(&batch, bytes.into())?;
         }
+        Ok(sent_bytes)
+    }
 
+    /// Verifies that the program is still paused, and resumes it unless the checkpoint is blocking.
+    fn resume_unless_blocking(&self) -> Result<()> {
         let is_blocking = self.is_blocking();
         self.tracer.call(move |tree, _| {
             // If a process was killed meanwhile, the pages that were read may be incomplete.
@@ -302,8 +343,18 @@ impl Checkpointer {
         if !is_blocking {
             self.tracer.pause_clock().stop();
         }
-        Ok((sent_bytes, buffered))
+        Ok(())
     }
+}
+
+/// Returns whether pre-copy should upload the `dirty` pages, after those of the `previous_round`.
+fn is_worth_another_round(dirty: &RangeSet, previous_round: &RangeSet) -> bool {
+    if dirty.len() < PRECOPY_BYTES_MIN {
+        return false;
+    }
+    // Another round is futile if the program has dirtied most of the previous one again.
+    let rewritten_bytes = dirty.intersection(previous_round).len();
+    rewritten_bytes <= previous_round.len() / 2
 }
 
 /// Returns the lowest addresses in `pages`, up to `limit` bytes in total.

@@ -1,7 +1,9 @@
 //! The part of an unmodified job that runs in its client, `plurix run` or `plurix cluster submit`.
 
 mod output_files;
+mod shell_pipeline;
 mod stdin;
+mod stdin_file;
 mod working_directory;
 
 use std::io;

@@ -67,34 +67,29 @@ impl ClientFiles {
     }
 
     /// Updates the file settings of the existing job `number` for the command that resumes it. They
-    /// apply from the program's next start on.
-    ///
-    /// This command's policy replaces the earlier one, but paths that were `--shared` remain so,
-    /// because changes to them have not been recorded, and cannot be rolled back. Unless the
-    /// program has exited, this also decides which output streams it keeps writing directly.
+    /// apply from the program's next start on. Paths that were `--shared` remain so.
     pub fn on_resume(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |tx, state| {
             let mut settings = FileSettings::load(tx, state)?;
-            let earlier_policy =
-                std::mem::replace(&mut settings.policy, self.settings.policy.clone());
-            settings.policy.shared.extend(earlier_policy.shared);
-            settings.policy.shared.sort();
-            settings.policy.shared.dedup();
-
+            replace_policy(&mut settings.policy, self.settings.policy.clone());
             // A finished job keeps its output files, so that its output can be printed again.
-            let has_exited = state.exit != 0;
-            if !has_exited {
-                // The job keeps writing a stream directly only if this command redirects it to the
-                // same file. Otherwise the stream passes through the heap from now on.
-                for index in [STDOUT, STDERR] {
-                    match self.continued_output(&settings, index) {
-                        Some(file) => settings.outputs[index] = Some(file),
-                        None => settings.abandon_output(index),
-                    }
-                }
+            let is_unfinished = state.exit == 0;
+            if is_unfinished {
+                self.continue_or_abandon_outputs(&mut settings);
             }
             settings.store(tx, state)
         })
+    }
+
+    /// Lets the job keep writing a stream directly only if this command redirects it to the same
+    /// file as its `settings` have. Otherwise the stream passes through the heap from now on.
+    fn continue_or_abandon_outputs(&self, settings: &mut FileSettings) {
+        for index in [STDOUT, STDERR] {
+            match self.continued_output(settings, index) {
+                Some(file) => settings.outputs[index] = Some(file),
+                None => settings.abandon_output(index),
+            }
+        }
     }
 
     /// Returns this command's file on stream `index`, if it takes the place of the `earlier` one.
@@ -109,7 +104,7 @@ impl ClientFiles {
     ///
     /// Also returns the path of the file with the start of standard output, if an earlier command
     /// has redirected it elsewhere.
-    pub fn attach(
+    pub fn find_direct_streams(
         &self,
         station: &mut plurix::Station,
         number: u64,
@@ -128,7 +123,7 @@ impl ClientFiles {
     ///
     /// Returns for standard output and standard error whether this command continues the stream.
     /// Fails if standard output cannot be printed completely.
-    pub fn attach_finished(
+    pub fn reprint_output(
         &self,
         station: &mut plurix::Station,
         number: u64,
@@ -141,23 +136,28 @@ impl ClientFiles {
 
         // A job without a `--dir` has no copies.
         if let Some(dir) = stored.job_directory() {
-            let streams = [stdout(), stderr()];
-            // If the job has written both streams to the same file, print that only once.
-            for (index, _) in stored.distinct_outputs() {
-                let copy = &output_copies(dir)[index];
-                let destination = if self.continued_output(&stored, index).is_some() {
-                    Destination::JobFile
-                } else {
-                    Destination::Elsewhere
-                };
-                match print_again(copy, streams[index], destination) {
-                    // Standard error is not part of the job's result, so its loss is tolerated.
-                    Err(ClientError::OutputLost) if index == STDERR => {}
-                    result => result?,
-                }
-            }
+            self.print_copies(dir, &stored)?;
         }
         Ok(self.continued_streams(&stored))
+    }
+
+    /// Prints the copies that the job's `dir` has of the output files in its `stored` settings.
+    fn print_copies(&self, dir: &Path, stored: &FileSettings) -> Result<(), ClientError> {
+        let streams = [stdout(), stderr()];
+        // If the job has written both streams to the same file, print that only once.
+        for (index, _) in stored.distinct_outputs() {
+            let copy = &output_copies(dir)[index];
+            let destination = match self.continued_output(stored, index) {
+                Some(_) => Destination::JobFile,
+                None => Destination::Elsewhere,
+            };
+            match print_again(copy, streams[index], destination) {
+                // Standard error is not part of the job's result, so its loss is tolerated.
+                Err(ClientError::OutputLost) if index == STDERR => {}
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     /// Returns for standard output and standard error whether this command's file takes the place
@@ -168,6 +168,15 @@ impl ClientFiles {
             stderr: self.continued_output(stored, STDERR).is_some(),
         }
     }
+}
+
+/// Replaces `policy` with `new_policy`, except that paths that were `--shared` remain so. Changes
+/// to them have not been recorded, and cannot be rolled back.
+fn replace_policy(policy: &mut Policy, new_policy: Policy) {
+    let earlier_policy = std::mem::replace(policy, new_policy);
+    policy.shared.extend(earlier_policy.shared);
+    policy.shared.sort();
+    policy.shared.dedup();
 }
 
 /// Reads the file settings of job `number` from the heap.

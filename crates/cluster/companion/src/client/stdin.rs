@@ -9,9 +9,9 @@
 //! the bytes of large entries outside the heap, in files that are called its *spool*.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Read as _, Seek as _};
+use std::io::{self, IsTerminal as _, Read as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -19,14 +19,13 @@ use plurix::Station;
 use plurix_jobs::unmodified::{Journal, UnmodifiedState};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::ClientError;
+use super::shell_pipeline::is_in_pipeline;
+use super::stdin_file::{Delivery, RegularFile};
 use crate::bundle::{InputFile, InputKind, file_version};
 use crate::streams::stdin_feeder::PIPE_DELAY;
 
-/// Maximum size of a file on standard input that is stored in the heap, if it has a name.
-const STORED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes of a stream that are uploaded before the companion has fetched them.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after which a silent pipe is accepted instead of an input that was not a pipe.
@@ -55,14 +54,6 @@ pub enum ReadAhead {
     Limited,
     /// Without a limit, for a client that leaves once all input is uploaded.
     Unlimited,
-}
-
-/// How a job gets a regular file on standard input.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Delivery {
-    CopyOnly,
-    NameOnly,
-    NameAndCopy,
 }
 
 /// The standard input of this process, as the input of a job.
@@ -95,7 +86,8 @@ impl Input {
         let absolute_path = fs::read_link("/proc/self/fd/0")?;
         let path = relative_to_working_directory(&absolute_path)?;
         if metadata.is_file() {
-            return Self::from_regular_file(file, metadata, &absolute_path, path, hosts);
+            let regular_file = RegularFile::inspect(file, metadata, &absolute_path, path);
+            return Self::from_regular_file(regular_file, hosts);
         }
 
         let is_null_device =
@@ -110,58 +102,25 @@ impl Input {
         Ok((input, Vec::new()))
     }
 
-    /// Decides whether a job on these `hosts` opens the regular `file` on standard input by its
-    /// `path`, or reads a copy. `path` is `absolute_path`, made relative to the working directory
-    /// if possible.
-    ///
-    /// Also returns the copy. Even a file that the job opens is copied, in case it is replaced. The
-    /// copy is omitted, and empty, only for a large file that the job can open.
-    fn from_regular_file(
-        mut file: File,
-        metadata: fs::Metadata,
-        absolute_path: &Path,
-        path: PathBuf,
-        hosts: JobHosts,
-    ) -> io::Result<(Self, Vec<u8>)> {
-        let offset = file.stream_position().unwrap_or(0);
-        let has_name = names_file(absolute_path, &metadata);
-        // The job has its own `/proc`, in which the same path would name another file.
-        let can_open = has_name && !absolute_path.starts_with("/proc");
-        let delivery = if !can_open {
-            Delivery::CopyOnly
-        } else if metadata.len() > STORED_BYTES_MAX {
-            Delivery::NameOnly
-        } else if hosts == JobHosts::Local || plurix_undo::is_on_file_server(&path) {
-            Delivery::NameAndCopy
-        } else {
-            // The job may run on a host that does not see the file.
-            Delivery::CopyOnly
-        };
-
-        let copy = if delivery == Delivery::NameOnly {
-            Vec::new()
-        } else {
-            // Read beyond the reported size, because files in `/proc` report zero.
-            read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?
-        };
-
-        let kind = if delivery == Delivery::CopyOnly {
-            InputKind::Stored
-        } else {
-            InputKind::File(InputFile {
-                path: path.clone().into(),
-                flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
-                offset,
-                inode: metadata.ino(),
-                version: file_version(&metadata),
-                has_copy: delivery == Delivery::NameAndCopy,
-            })
+    /// Does the work of [`Self::open`] if standard input is a regular `file`.
+    fn from_regular_file(file: RegularFile, hosts: JobHosts) -> io::Result<(Self, Vec<u8>)> {
+        let (copy, kind) = match file.delivery(hosts) {
+            Delivery::CopyOnly => (file.read_copy()?, InputKind::Stored),
+            Delivery::NameOnly => (Vec::new(), InputKind::File(file.describe()?)),
+            Delivery::NameAndCopy => {
+                let copy = file.read_copy()?;
+                let description = InputFile {
+                    has_copy: true,
+                    ..file.describe()?
+                };
+                (copy, InputKind::File(description))
+            }
         };
 
         let mut input = Self::new(kind, None);
+        input.path_and_offset = file.has_name.then_some((file.path, file.offset));
         // `take_outdated` uses `copied_file` to detect that the original of a copy has changed.
-        input.path_and_offset = has_name.then_some((path, offset));
-        input.copied_file = (input.kind == InputKind::Stored).then_some(metadata);
+        input.copied_file = (input.kind == InputKind::Stored).then_some(file.metadata);
         Ok((input, copy))
     }
 
@@ -242,7 +201,7 @@ impl Input {
     pub fn on_create(&self, tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
         UnmodifiedState::update(tx, number, |_, state| {
             state.is_input_piped = match self.kind {
-                InputKind::Stream if is_in_pipeline() == Some(true) => IN_PIPELINE,
+                InputKind::Stream if is_in_pipeline() => IN_PIPELINE,
                 // Any other stream may just be inherited, as under `ssh`.
                 InputKind::Stream => INHERITED_PIPE,
                 _ => NOT_PIPED,
@@ -261,25 +220,33 @@ impl Input {
     /// [`ClientError::Mismatch`] if the input differs.
     pub fn resume(&mut self, station: &mut Station, number: u64) -> Result<(), ClientError> {
         let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-        let stream = match &mut self.stream {
-            Some(stream) if self.kind == InputKind::Stream => stream,
-            _ => return self.resume_without_pipe(station, number, &job),
-        };
+        let has_open_pipe = self.kind == InputKind::Stream && self.is_open();
+        if !has_open_pipe {
+            return self.resume_without_pipe(station, number, &job);
+        }
         if job.is_input_piped != NOT_PIPED {
             // Both the job and this command have a pipe, so their contents must agree.
             return self.verify_stream(station, &job);
         }
 
-        // The job's input was not a pipe, but this command's is. Accept that if the pipe stays
-        // silent, as one does that is merely inherited, for example from `ssh`.
-        let has_data = is_readable(stream, IDLE_TIMEOUT)? && try_consume_byte(stream)?;
+        self.close_unexpected_pipe()?;
+        // The job may have changed during the wait for the pipe, so read its state again.
+        let current_job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
+        self.resume_without_pipe(station, number, &current_job)
+    }
+
+    /// Closes this command's pipe, because the job's input was not piped. Fails if the pipe has
+    /// data within `IDLE_TIMEOUT`. One that is merely inherited, as from `ssh`, stays silent.
+    fn close_unexpected_pipe(&mut self) -> Result<(), ClientError> {
+        let Some(pipe) = &mut self.stream else {
+            return Ok(());
+        };
+        let has_data = is_readable(pipe, IDLE_TIMEOUT)? && try_consume_byte(pipe)?;
         self.stream = None;
         if has_data {
             return Err(input_mismatch());
         }
-        // The job may have changed during the wait, so read its state again.
-        let job = station.transaction(|tx| UnmodifiedState::get(tx, number))?;
-        self.resume_without_pipe(station, number, &job)
+        Ok(())
     }
 
     /// Continues the input of `job` for a command whose standard input is a file, a terminal, or a
@@ -428,12 +395,17 @@ impl Input {
             if !is_entry_full {
                 break;
             }
-            if let Some(stream) = &self.stream {
-                // A larger pipe needs fewer wake-ups. This fails if the stream is not a pipe.
-                let _ = rustix::pipe::fcntl_setpipe_size(stream, ENTRY_BYTES);
-            }
+            self.enlarge_pipe();
         }
         Ok(())
+    }
+
+    /// Makes the pipe hold a whole entry, so that a fast writer causes fewer wake-ups.
+    fn enlarge_pipe(&self) {
+        if let Some(stream) = &self.stream {
+            // This fails if the stream is not a pipe.
+            let _ = rustix::pipe::fcntl_setpipe_size(stream, ENTRY_BYTES);
+        }
     }
 
     /// Appends the `unsent` bytes of standard input to the input journal of `job`, and extends the
@@ -501,12 +473,6 @@ fn input_mismatch() -> ClientError {
     ClientError::Mismatch("standard input".to_owned())
 }
 
-/// Returns whether `path` can be opened, and names the file with this `metadata`.
-fn names_file(path: &Path, metadata: &fs::Metadata) -> bool {
-    let found = File::open(path).and_then(|file| file.metadata());
-    found.is_ok_and(|found| found.dev() == metadata.dev() && found.ino() == metadata.ino())
-}
-
 /// Consumes one byte of `stream`. Returns `false` at its end.
 fn try_consume_byte(stream: &mut File) -> io::Result<bool> {
     Ok(stream.read(&mut [0])? > 0)
@@ -517,12 +483,12 @@ fn try_consume_byte(stream: &mut File) -> io::Result<bool> {
 /// ones. Returns whether the stream has ended.
 fn fill_entry(stream: &File, entry: &mut Vec<u8>, timeout: Duration) -> io::Result<bool> {
     while entry.len() < ENTRY_BYTES {
-        let timeout = if entry.is_empty() {
+        let next_byte_timeout = if entry.is_empty() {
             timeout
         } else {
             Duration::from_millis(1)
         };
-        if !is_readable(stream, timeout)? {
+        if !is_readable(stream, next_byte_timeout)? {
             break;
         }
         entry.reserve(ENTRY_BYTES - entry.len());
@@ -535,43 +501,6 @@ fn fill_entry(stream: &File, entry: &mut Vec<u8>, timeout: Duration) -> io::Resu
         }
     }
     Ok(false)
-}
-
-/// Returns whether standard input is part of a shell pipeline, and does not just come from whatever
-/// has started this process, such as a remote shell. Returns `None` if `/proc` does not tell.
-fn is_in_pipeline() -> Option<bool> {
-    let stdin = fs::read_link("/proc/self/fd/0").ok()?;
-    let is_stdin = |link: &Path| link.read_link().is_ok_and(|target| target == stdin);
-    // Find the nearest ancestor that has another standard input.
-    let mut ancestor = PathBuf::from("/proc/self");
-    while is_stdin(&ancestor.join("fd/0")) {
-        let status = fs::read_to_string(ancestor.join("status")).ok()?;
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-        ancestor = Path::new("/proc").join(parent.trim());
-    }
-    // A shell that creates a pipeline keeps neither end of the pipe. If the ancestor still holds an
-    // end, it has therefore created the pipe for its own use.
-    let mut descriptors = fs::read_dir(ancestor.join("fd")).ok()?.flatten();
-    let is_pipe = stdin.to_str()?.starts_with("pipe:");
-    Some(is_pipe && !descriptors.any(|descriptor| is_stdin(&descriptor.path())))
-}
-
-/// Reads `file` from `offset` to position `end`, or to the end of the file if that comes first. The
-/// last read may go beyond `end`. Uses `pread`, because the shell may share the file's position, as
-/// in a `while read` loop.
-fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut part = vec![0; ENTRY_BYTES];
-    let mut position = offset;
-    while position < end {
-        let count = file.read_at(&mut part, position)?;
-        if count == 0 {
-            break;
-        }
-        bytes.extend_from_slice(&part[..count]);
-        position += count as u64;
-    }
-    Ok(bytes)
 }
 
 /// Records that job `number` has received all of its input.

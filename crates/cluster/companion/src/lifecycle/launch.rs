@@ -5,7 +5,7 @@
 //! The *companion* is this process, which traces the program. It is the program's *home* if it runs
 //! some of the threads on other stations.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -59,7 +59,7 @@ pub(super) fn prepare(
     let executable = bundle.fetch_executable(&mut shared.heap.station(), &program.path)?;
 
     let manifest = &bundle.manifest;
-    let stdin = input_stream(shared, &manifest.input, program.input, saved)?;
+    let stdin = create_stdin(shared, &manifest.input, program.input, saved)?;
     let [stdout_terminal, stderr_terminal] = manifest.terminals;
     let stdout = OutputStream::create(stdout_terminal).map_err(host_error)?;
     let stderr = OutputStream::create(stderr_terminal).map_err(host_error)?;
@@ -90,7 +90,7 @@ pub(super) fn prepare(
 /// - If a file's contents were stored with the job, as `copy`, a starting program gets them as an
 ///   in-memory file.
 /// - In all other cases the result is `/dev/null`.
-fn input_stream(
+fn create_stdin(
     shared: &Shared,
     kind: &InputKind,
     copy: Ptr<[u8]>,
@@ -139,14 +139,18 @@ pub(super) fn open_input(
     // Resolve the path through the directory's descriptor in `/proc`.
     let directory = root.duplicate()?;
     let path = plurix_checkpointer::path_of(&directory).join(&input.path);
-    let error = match reopen_input(input, &path, execution) {
+    match reopen_input(input, &path, execution) {
         Ok(file) => {
             launch.streams[0] = file.into();
-            return Ok(None);
+            Ok(None)
         }
-        Err(error) => error,
-    };
+        Err(error) => fall_back_to_copy(input, &error).map(Some),
+    }
+}
 
+/// Returns the warning that the program reads the stored copy of `input`, because opening the file
+/// has failed with `error`. Fails if there is no copy.
+fn fall_back_to_copy(input: &InputFile, error: &io::Error) -> Result<String> {
     let name = input.path.display();
     let cause = format!("cannot open standard input {name}: {error}");
     if !input.has_copy {
@@ -155,26 +159,15 @@ pub(super) fn open_input(
         )));
     }
     let warning = format!("{cause}; the program reads a copy from the start of the job");
-    Ok(Some(warning))
+    Ok(warning)
 }
 
 /// Opens the file at `path` as the program's standard input, with the flags and the offset that it
-/// had at submission. Fails unless it appears to be the file that `input` describes or, if the job
-/// has not stored the contents, another file with the same size and modification time.
+/// had at submission. Fails unless the file can stand for the one that `input` describes.
 fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Result<File> {
     // Check before opening: the name may now belong to a FIFO, on which `open` would block.
     let found = path.metadata()?;
-    let has_same_size_and_time = file_version(&found) == input.version;
-    let is_acceptable = if found.ino() == input.inode {
-        // During the first execution the submitting command keeps the file open, so the inode
-        // number cannot have been reused, and suffices as proof.
-        has_same_size_and_time || execution == Execution::First
-    } else {
-        // The user may have copied the job's directory, so accept another file that looks the same,
-        // unless the job has stored the original contents, which are the safer choice.
-        has_same_size_and_time && !input.has_copy
-    };
-    if !is_acceptable {
+    if !can_stand_for(&found, input, execution) {
         return Err(io::Error::other("it has changed since the job started"));
     }
 
@@ -187,6 +180,20 @@ fn reopen_input(input: &InputFile, path: &Path, execution: Execution) -> io::Res
         return Err(io::Error::other("it has been replaced"));
     }
     Ok(file)
+}
+
+/// Returns whether the program may read the `found` file as the submitted `input`.
+fn can_stand_for(found: &Metadata, input: &InputFile, execution: Execution) -> bool {
+    let has_same_size_and_time = file_version(found) == input.version;
+    if found.ino() == input.inode {
+        // During the first execution the submitting command keeps the file open, so the inode
+        // number cannot have been reused, and suffices as proof.
+        has_same_size_and_time || execution == Execution::First
+    } else {
+        // The user may have copied the job's directory, so accept another file that looks the same,
+        // unless the job has stored the original contents, which are the safer choice.
+        has_same_size_and_time && !input.has_copy
+    }
 }
 
 /// If standard output or standard error is redirected to a file, replaces its pipe in `launch` with
@@ -209,21 +216,27 @@ pub(super) fn pass_outputs(
             // This stream keeps its pipe.
             continue;
         };
-        if saved.is_none() {
+        let is_starting = saved.is_none();
+        if is_starting {
             output.rewind(file)?;
         }
         // Stream 0 is standard input.
         launch.streams[1 + index] = file.try_clone()?.into();
     }
-
-    if let Some(dir) = settings.job_directory() {
-        // If both streams share a file, it gets only one link.
-        for (index, output) in settings.distinct_outputs() {
-            // A missing link must not fail the job.
-            let _ = output.link(dir, index);
-        }
-    }
+    link_outputs(settings);
     Ok(())
+}
+
+/// Links to the output files from the job's `--dir`, if it has one.
+fn link_outputs(settings: &FileSettings) {
+    let Some(dir) = settings.job_directory() else {
+        return;
+    };
+    // If both streams share a file, it gets only one link.
+    for (index, output) in settings.distinct_outputs() {
+        // A missing link must not fail the job.
+        let _ = output.link(dir, index);
+    }
 }
 
 /// The two ends of the program's standard output or standard error.

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use plurix::platform::IDLE_PERIOD;
 use plurix::team::job::WorkerEnvironment;
-use plurix::{Options, Station, Transaction};
-use plurix_checkpointer::distributed::{Link, preload_library};
-use plurix_checkpointer::{Error, Isolation, Namespaces, Result};
+use plurix::{Options, Station};
+use plurix_checkpointer::distributed::{Home, Link, preload_library};
+use plurix_checkpointer::{Error, Isolation, Namespaces, ProcessTree, Result};
 use plurix_jobs::unmodified::{FIRST_EXECUTION_OPTION, Program, UnmodifiedState};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tracing::debug;
@@ -137,15 +137,7 @@ fn run_home(
     namespaces: Namespaces,
     on_started: impl FnOnce(),
 ) -> Result<()> {
-    let fence_and_read_state = |_: &mut Transaction<'_>, state: &mut UnmodifiedState| {
-        // The output journal keeps large entries in files. Start new files, because the previous
-        // worker may still write to the old ones.
-        state.output.fence();
-        Ok(*state)
-    };
-    let state = station
-        .transaction(|tx| UnmodifiedState::update(tx, job_number, fence_and_read_state))
-        .map_err(host_error)?;
+    let state = fence_previous_worker(&mut station, job_number).map_err(host_error)?;
 
     // `exit` is encoded so that even the exit code 0 is nonzero.
     let has_exited = state.exit != 0;
@@ -161,6 +153,20 @@ fn run_home(
     let program = program.ok_or(Error::Gone)?;
     let startup = Startup::load(station, job_number, state, &program)?;
     run_program(startup, program, namespaces, on_started)
+}
+
+/// Makes the job's output journal start new files for its large entries, because the previous
+/// worker may still write to the old ones. Returns the job's state after this change.
+fn fence_previous_worker(
+    station: &mut Station,
+    job_number: u64,
+) -> plurix::Result<UnmodifiedState> {
+    station.transaction(|tx| {
+        UnmodifiedState::update(tx, job_number, |_, state| {
+            state.output.fence();
+            Ok(*state)
+        })
+    })
 }
 
 /// Starts or restores the program, calls `on_started`, and traces the program until it ends. On
@@ -194,15 +200,14 @@ fn run_program(
     let (mut launch, _output_ends) = startup.prepare_launch(program, home.as_ref())?;
     let wait_for_nodes = || node_connections::wait_for_all(&shared, &new_links, slots);
 
+    let is_distributed = home.is_some();
     let mut links = Vec::new();
-    if home.is_some() {
+    if is_distributed && !is_restore {
         // A new program waits for the nodes, so that its number of threads can match their CPUs.
-        if !is_restore {
-            links = wait_for_nodes()?;
-        }
-        // Plurix's library makes OpenMP threads synchronize by messages instead of through memory.
-        preload_library(&mut launch.environment)?;
-        set_default_thread_count(&mut launch.environment, &links);
+        links = wait_for_nodes()?;
+    }
+    if is_distributed {
+        configure_openmp(&mut launch.environment, &links)?;
     }
 
     // Start or restore the processes. A `loader` fetches the pages that a restore has deferred.
@@ -213,13 +218,7 @@ fn run_program(
         links = wait_for_nodes()?;
     }
 
-    // Let the process tree use the nodes. Those that connect later are attached by the tracer loop.
-    if let Some(home) = home {
-        tree.set_home(home);
-    }
-    for link in links {
-        tree.attach(link);
-    }
+    attach_nodes(&mut tree, home, links);
     startup.load_excess_pages_on_nodes(&mut tree)?;
 
     on_started();
@@ -233,6 +232,25 @@ fn run_program(
     let mut host = startup.spawn_threads(&tracer, undo_recorder, loader)?;
     let exit = tracer_loop.run(&mut tree, &mut host, &new_links)?;
     program_exit::finish(&mut tree, &host, exit, restored_at)
+}
+
+/// Lets `tree` run threads on the nodes that have connected so far. The tracer loop attaches those
+/// that connect later.
+fn attach_nodes(tree: &mut ProcessTree, home: Option<Home>, links: Vec<Link>) {
+    if let Some(home) = home {
+        tree.set_home(home);
+    }
+    for link in links {
+        tree.attach(link);
+    }
+}
+
+/// Adapts the program's `environment` to OpenMP threads that run on several stations.
+fn configure_openmp(environment: &mut Vec<OsString>, links: &[Link]) -> Result<()> {
+    // Plurix's library makes OpenMP threads synchronize by messages instead of through memory.
+    preload_library(environment)?;
+    set_default_thread_count(environment, links);
+    Ok(())
 }
 
 /// Makes OpenMP use the CPUs of all stations, unless the user has chosen a number of threads.

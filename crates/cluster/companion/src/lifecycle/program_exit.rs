@@ -20,6 +20,7 @@ use rustix::process::Signal;
 
 use crate::file_settings::FileSettings;
 use crate::job_heap::JobHeap;
+use crate::shared_state::Shared;
 use crate::streams::output_queue;
 use crate::tracer_host::JobHost;
 use crate::{host_error, lock, profile};
@@ -60,26 +61,39 @@ pub(super) fn finish(
 
     // Keep the stream thread from publishing output concurrently.
     let _publisher = lock(&shared.publisher);
-    // Queue the output that was still held back. This fails if a restored program has not repeated
-    // its earlier output. Tolerate that if Plurix may have ended the program prematurely.
+    publish_remaining_output(shared, suspected_cause)?;
+    if options.is_profiling {
+        profile::print(&tree.take_profile(), &host.bundle, heap)?;
+    }
+
+    if let Some(circumstance) = suspected_cause {
+        let ending = Ending::decode(status);
+        let reason = format!("{} {circumstance}", ending.describe());
+        match record_suspect_failure(host, &ending, &reason)? {
+            // After this error, the job is left to other hosts.
+            Verdict::Move => return Err(Error::Incompatible(reason)),
+            Verdict::Suspended => std::process::exit(0),
+            Verdict::End => {}
+        }
+    }
+
+    record_result_and_exit(tree, host, status)
+}
+
+/// Publishes all output of a program that has ended, including what was held back. The caller must
+/// hold the `publisher` lock.
+///
+/// Fails if a restored program has not repeated its earlier output, unless there is a
+/// `suspected_cause`: Plurix may then have ended the program prematurely.
+fn publish_remaining_output(shared: &Shared, suspected_cause: Option<&str>) -> Result<()> {
     let repetition_check = lock(&shared.output).finish();
     if suspected_cause.is_none() {
         repetition_check?;
     }
     while !lock(&shared.output).is_published() {
-        output_queue::publish(&shared.output, heap)?;
+        output_queue::publish(&shared.output, &shared.heap)?;
     }
-    if options.is_profiling {
-        profile::print(&tree.take_profile(), &host.bundle, heap)?;
-    }
-
-    if let Some(circumstance) = suspected_cause
-        && try_suspend(host, Ending::decode(status), circumstance)?
-    {
-        std::process::exit(0);
-    }
-
-    record_result_and_exit(tree, host, status)
+    Ok(())
 }
 
 /// Ends the job with the program's encoded exit `status`: copies its output files to `--dir`,
@@ -174,6 +188,13 @@ impl Ending {
             )),
         }
     }
+
+    fn describe(&self) -> String {
+        match &self.crash {
+            Some(crash) => crash.clone(),
+            None => format!("the program exited with code {}", self.code),
+        }
+    }
 }
 
 /// Checks whether Plurix may have caused the program's failure, in which case the job should keep
@@ -190,11 +211,8 @@ fn find_suspected_cause(
     if has_failed && (tree.files().recorder.was_short_of_space() || may_have_filled_disk(heap)?) {
         return Ok(Some("while its disk was short of space"));
     }
-    if has_failed
-        && tree
-            .last_outside_signal()
-            .is_some_and(|time| time.elapsed() < SUSPECT_PERIOD)
-    {
+    let is_recent = |time: Instant| time.elapsed() < SUSPECT_PERIOD;
+    if has_failed && tree.last_outside_signal().is_some_and(is_recent) {
         return Ok(Some("after it received a signal from outside the job"));
     }
     if restored_at.is_some_and(|time| is_restore_suspect(exit, time)) {
@@ -251,19 +269,14 @@ enum Verdict {
     /// Another station restores the program.
     Move,
     /// The job keeps its checkpoint until the user resumes it, or starts a new station.
-    Suspend,
+    Suspended,
     /// The failure is the job's result.
     End,
 }
 
-/// Tries to keep a job's checkpoint after a failure of the program that Plurix may have caused, as
-/// `circumstance` describes. Returns `true` if the job is now *suspended*: it waits for the user to
-/// resume it, or for a new station. Returns `false` if the failure is the job's result.
-///
-/// # Errors
-/// [`Error::Incompatible`] after a first crash in a cluster with other stations. This error moves
-/// the job to one of them.
-fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<bool> {
+/// Records a failure of the program that Plurix may have caused, and decides what becomes of the
+/// job. If the verdict is `Suspended`, the same transaction has suspended the job with `reason`.
+fn record_suspect_failure(host: &JobHost, ending: &Ending, reason: &str) -> Result<Verdict> {
     let heap = &host.shared.heap;
     // A crash may be specific to this host, so another station is worth a try: one that is in the
     // cluster now, or, if the job's heap is not temporary, one that the user starts later.
@@ -271,15 +284,7 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
     let can_move = has_crashed && heap.station().members() > 1;
     let can_wait_for_station = has_crashed && !host.bundle.manifest.options.is_temporary;
 
-    let reason = match ending.crash {
-        Some(crash) => format!("{crash} {circumstance}"),
-        None => format!(
-            "the program exited with code {} {circumstance}",
-            ending.code
-        ),
-    };
-
-    let verdict = heap.update(|tx, job| {
+    heap.update(|tx, job| {
         // `failed_execution` is zero until an execution fails. `starts` numbers the current one.
         let is_first_failure = job.failed_execution == 0;
         // Mark this execution as failed. The next restore then returns to the checkpoint that this
@@ -293,17 +298,12 @@ fn try_suspend(host: &JobHost, ending: Ending, circumstance: &str) -> Result<boo
         if can_move && is_first_failure {
             Ok(Verdict::Move)
         } else if can_wait_for_user || can_wait_for_station {
-            job.suspend(tx, ending.code, &reason)?;
-            Ok(Verdict::Suspend)
+            job.suspend(tx, ending.code, reason)?;
+            Ok(Verdict::Suspended)
         } else {
             Ok(Verdict::End)
         }
-    })?;
-    match verdict {
-        Verdict::Move => Err(Error::Incompatible(reason)),
-        Verdict::Suspend => Ok(true),
-        Verdict::End => Ok(false),
-    }
+    })
 }
 
 /// Copies the files to which a finished job has written its standard output and standard error into

@@ -63,12 +63,7 @@ impl Startup {
         let heap = JobHeap::new(station, job_number, store.failure_timeout());
 
         let latest = Checkpoint::load_latest(&mut store, &state)?;
-        let transfer = latest.as_ref().map(|checkpoint| Transfer {
-            is_restore: true,
-            bytes: 0,
-            expected_bytes: checkpoint.state.index.pages.len(),
-        });
-        store.report(|status| status.transfer = transfer);
+        announce_restore(&mut store, latest.as_ref());
 
         // Continue the checkpoint's output, without repeating what was published after it.
         let options = bundle.manifest.options;
@@ -145,12 +140,7 @@ impl Startup {
         namespaces: Namespaces,
         launch: &mut Launch,
     ) -> Result<(ProcessTree, Option<Loader>)> {
-        if let Some(checkpoint) = &self.latest {
-            // Warn about saved resource limits that this host does not allow.
-            for warning in checkpoint.state.image.check_limits()? {
-                self.host.warn(warning);
-            }
-        }
+        self.check_resource_limits()?;
 
         // The following steps can block on files, in which case the watchdog warns the user.
         let shared = Arc::clone(&self.host.shared);
@@ -165,24 +155,40 @@ impl Startup {
             let image = &state.image;
             image.restore(namespaces, launch, files, &state.index, source)?
         } else {
-            // A restore reopens standard input itself, but a new program needs it in `launch`.
-            self.open_input(launch, files.root())?;
-            launch.descriptors = self
-                .host
-                .bundle
-                .manifest
-                .descriptors
-                .open(&launch.streams)?;
-            let tree = ProcessTree::start(namespaces, launch, files)?;
-            // The program's locks on these files must end when it closes them.
-            launch.descriptors.clear();
-            (tree, None)
+            (self.start_from_beginning(namespaces, launch, files)?, None)
         };
         for warning in tree.warnings() {
             self.host.warn(warning);
         }
         self.host.shared.watchdog.end_wait();
         Ok((tree, loader))
+    }
+
+    /// Before a restore, warns about saved resource limits that this host does not allow.
+    fn check_resource_limits(&mut self) -> Result<()> {
+        if let Some(checkpoint) = &self.latest {
+            for warning in checkpoint.state.image.check_limits()? {
+                self.host.warn(warning);
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the files that a new program inherits, and starts its first process.
+    fn start_from_beginning(
+        &mut self,
+        namespaces: Namespaces,
+        launch: &mut Launch,
+        files: Files,
+    ) -> Result<ProcessTree> {
+        self.open_input(launch, files.root())?;
+        let inherited = &self.host.bundle.manifest.descriptors;
+        launch.descriptors = inherited.open(&launch.streams)?;
+        let tree = ProcessTree::start(namespaces, launch, files)?;
+        // Close this process's copies, so that the program's locks on these files end when it
+        // closes them.
+        launch.descriptors.clear();
+        Ok(tree)
     }
 
     /// If a program that starts from its beginning has a named file as standard input, opens it in
@@ -211,30 +217,29 @@ impl Startup {
             .with_outputs(outputs)?
             .with_history(job_id_and_log_end);
 
-        // The rollback gets the checkpoint's image, and a source from which to read its pages.
-        let mut source;
-        let checkpoint = match &mut self.latest {
-            Some(Checkpoint { map, state }) => {
-                let store = &mut self.store;
-                source = Source { store, map };
-                Some((&state.image, &mut source as _))
-            }
-            None => None,
-        };
-        // The rollback reads the undo log through `undo_host`, and finds the program's temporary
-        // directories in its environment.
-        let undo_host = Arc::clone(&self.host.shared);
-        let files = roll_back_files(
-            root,
-            undo_host,
-            &settings.policy,
-            checkpoint,
-            &launch.environment,
-        )?;
+        let files = self.roll_back(root, &settings, &launch.environment)?;
 
         let saved = self.latest.as_ref().map(|latest| &latest.state);
         launch::pass_outputs(launch, &settings, files.root(), saved).map_err(host_error)?;
         Ok(files)
+    }
+
+    /// Rolls the program's files back to the latest checkpoint, or to the start of the job. The
+    /// program's `environment` names its temporary directories.
+    fn roll_back(
+        &mut self,
+        root: Root,
+        settings: &FileSettings,
+        environment: &[OsString],
+    ) -> Result<Files> {
+        let undo_log = Arc::clone(&self.host.shared);
+        let Some(Checkpoint { map, state }) = &mut self.latest else {
+            return roll_back_files(root, undo_log, &settings.policy, None, environment);
+        };
+        let store = &mut self.store;
+        let mut saved_pages = Source { store, map };
+        let checkpoint = Some((&state.image, &mut saved_pages as _));
+        roll_back_files(root, undo_log, &settings.policy, checkpoint, environment)
     }
 
     /// Completes the restore of a program that is larger than this host. Otherwise does nothing.
@@ -295,14 +300,8 @@ impl Startup {
         );
         let mut thread = CheckpointThread::new(checkpointer, &self.job, options);
         spawn("plurix-checkpoint", move || {
-            // If loading fails, exit here instead of returning the error. Returning would drop the
-            // loader, and the program's missing pages would then read as zeros. `Gone` is no
-            // failure: the program has exited, which the tracer thread handles.
-            if let Some(mut loader) = loader
-                && let Err(error) = thread.load_pages(&mut loader)
-                && !matches!(error, Error::Gone)
-            {
-                fail(&error, Stage::Running);
+            if let Some(loader) = loader {
+                load_pages_or_exit(&mut thread, loader);
             }
             thread.run()
         })?;
@@ -314,6 +313,27 @@ impl Startup {
         })?;
         blocked_signals::watch(tracer.clone())?;
         Ok(self.host)
+    }
+}
+
+/// Shows in the cluster's status that `checkpoint` is about to be restored, or, with `None`, that
+/// no transfer is in progress.
+fn announce_restore(store: &mut CheckpointStore, checkpoint: Option<&Checkpoint>) {
+    let transfer = checkpoint.map(|checkpoint| Transfer {
+        is_restore: true,
+        bytes: 0,
+        expected_bytes: checkpoint.state.index.pages.len(),
+    });
+    store.report(|status| status.transfer = transfer);
+}
+
+/// Fetches the pages that a restored program still lacks. A failure exits this process, because
+/// returning an error would drop `loader`, and the missing pages would then read as zeros.
+fn load_pages_or_exit(thread: &mut CheckpointThread, mut loader: Loader) {
+    match thread.load_pages(&mut loader) {
+        // `Gone` means that the program has exited, which the tracer thread handles.
+        Ok(()) | Err(Error::Gone) => {}
+        Err(error) => fail(&error, Stage::Running),
     }
 }
 

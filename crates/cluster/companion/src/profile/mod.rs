@@ -90,24 +90,28 @@ impl Cost {
 /// Adds the `--profile` report to the job's standard error. Addresses are named with the symbols of
 /// the executable and the libraries that the program has mapped; unreadable ones are skipped.
 pub(crate) fn print(profile: &Profile, bundle: &Bundle, heap: &JobHeap) -> Result<()> {
-    // The program has mapped bundled files from in-memory copies, so fetch those from the bundle.
-    let read = |path: &Path| match path.to_str()?.strip_prefix("/memfd:") {
-        Some(name) => bundle.read_file(&mut heap.station(), name.as_ref()),
-        None => std::fs::read(path).ok(),
-    };
     // A module is an executable or a library, with the address at which it is mapped.
-    let files = profile.modules.iter().filter_map(|(start, path)| {
+    let readable = profile.modules.iter().filter_map(|(start, path)| {
         let name = path.file_name()?.to_str()?.trim_start_matches("memfd:");
-        Some((name, *start, read(path)?))
+        Some((name, *start, read_mapped_file(path, bundle, heap)?))
     });
     // The parsed modules borrow the files' contents, so collect those first.
-    let files = Vec::from_iter(files);
+    let files = Vec::from_iter(readable);
     let modules = files
         .iter()
         .filter_map(|(name, start, contents)| Module::parse(name, *start, contents));
     let text = report(profile, &Symbols(modules.collect()));
     // The client prints messages with this tag to standard error.
     heap.notify(tag::WARNING, &text)
+}
+
+/// Returns the contents of the file that the program has mapped under the name `path`.
+fn read_mapped_file(path: &Path, bundle: &Bundle, heap: &JobHeap) -> Option<Vec<u8>> {
+    match path.to_str()?.strip_prefix("/memfd:") {
+        // The program has mapped an in-memory copy of a file that was submitted with the job.
+        Some(name) => bundle.read_file(&mut heap.station(), name.as_ref()),
+        None => std::fs::read(path).ok(),
+    }
 }
 
 /// Formats the `--profile` report of a program with distributed threads: how each station has spent
@@ -239,11 +243,10 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
         rows.push(group.cost.row(&name));
         // Omit lines with at most 5 % of the object's faults, or with at most two.
         let negligible_faults = (group.cost.faults / 20).max(2);
-        for (line, Group { cost, .. }) in
-            groups_with_most_faults(group.pages, LINES_MAX, &mut source_line)
-        {
-            if cost.faults > negligible_faults {
-                rows.push(cost.row(&format!("    {line}")));
+        let lines = groups_with_most_faults(group.pages, LINES_MAX, &mut source_line);
+        for (line, line_group) in lines {
+            if line_group.cost.faults > negligible_faults {
+                rows.push(line_group.cost.row(&format!("    {line}")));
             }
         }
     }

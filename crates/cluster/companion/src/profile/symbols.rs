@@ -49,6 +49,16 @@ fn read_symbols<'a>(
     symbols
 }
 
+/// Returns the contents of the section `name`, which are empty if it is missing. A compressed
+/// section would need its own buffer, and is treated as missing.
+fn read_section<'a>(elf: &ElfFile64<'a, object::Endianness>, name: &str) -> Reader<'a> {
+    let section = elf.section_by_name(name);
+    match section.map(|header| header.uncompressed_data()) {
+        Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
+        _ => Reader::new(&[], LittleEndian),
+    }
+}
+
 /// An executable or a library.
 pub(super) struct Module<'a> {
     pub(super) name: &'a str,
@@ -78,20 +88,12 @@ impl<'a> Module<'a> {
         let bias = start.wrapping_sub(lowest_page);
         let symbols = read_symbols(&elf, bias);
 
-        // A compressed section would need its own buffer, and is treated as missing.
-        let section = |name| match elf
-            .section_by_name(name)
-            .map(|header| header.uncompressed_data())
-        {
-            Some(Ok(Cow::Borrowed(bytes))) => Reader::new(bytes, LittleEndian),
-            _ => Reader::new(&[], LittleEndian),
-        };
         // The DWARF sections map instructions to source lines.
-        let dwarf = Dwarf::load(|id| Ok::<_, ()>(section(id.name()))).ok()?;
+        let dwarf = Dwarf::load(|id| Ok::<_, ()>(read_section(&elf, id.name()))).ok()?;
         // `.eh_frame` has pointers that are relative to the section, so keep its address with it.
         let unwind_table = elf.section_by_name(".eh_frame").map(|header| {
             let bases = BaseAddresses::default().set_eh_frame(header.address());
-            (EhFrame::from(section(".eh_frame")), bases)
+            (EhFrame::from(read_section(&elf, ".eh_frame")), bases)
         });
         Some(Self {
             name,
@@ -118,26 +120,34 @@ impl<'a> Module<'a> {
     /// Describes `instruction` as `function (file:line)`, from the debug information. Code that was
     /// inlined from the C++ standard library is attributed to its caller, which the user can
     /// change.
-    fn source(&self, instruction: u64) -> Option<String> {
+    fn source_line(&self, instruction: u64) -> Option<String> {
         // Subtracting the bias gives the address in the file.
         let lookup = self.lines.as_ref()?.find_frames(instruction - self.bias);
         // The frames are the inlined calls at the instruction, the innermost first. Debug
         // information in separate files is not loaded.
         let mut frames = lookup.skip_all_loads().ok()?;
         let mut readable_frames = std::iter::from_fn(|| frames.next().ok()?);
-        // In the closure, `?` skips a frame that lacks information or is in the C++ library.
-        readable_frames.find_map(|frame| {
-            let location = frame.location?;
-            let path = location
-                .file
-                .filter(|path| !path.contains("/include/c++/"))?;
-            let function = match frame.function.as_ref().map(|function| function.raw_name()) {
-                Some(Ok(name)) => demangle(&name),
-                _ => self.name_at(instruction)?,
-            };
-            let file = path.rsplit('/').next()?;
-            Some(format!("{function} ({file}:{})", location.line?))
-        })
+        readable_frames.find_map(|frame| self.describe_frame(frame, instruction))
+    }
+
+    /// Describes `frame`, one of the inlined calls at `instruction`, as `function (file:line)`.
+    /// Returns `None` if it lacks information, or is in the C++ standard library.
+    fn describe_frame(
+        &self,
+        frame: addr2line::Frame<'_, Reader<'a>>,
+        instruction: u64,
+    ) -> Option<String> {
+        let location = frame.location?;
+        let path = location.file?;
+        if path.contains("/include/c++/") {
+            return None;
+        }
+        let function = match frame.function.as_ref().map(|function| function.raw_name()) {
+            Some(Ok(name)) => demangle(&name),
+            _ => self.name_at(instruction)?,
+        };
+        let file = path.rsplit('/').next()?;
+        Some(format!("{function} ({file}:{})", location.line?))
     }
 
     /// Returns whether `instruction` is in code that allocates memory on the program's behalf.
@@ -179,7 +189,7 @@ impl<'a> Symbols<'a> {
         let Some(module) = self.module(instruction) else {
             return "unknown code".to_owned();
         };
-        if let Some(source_line) = module.source(instruction) {
+        if let Some(source_line) = module.source_line(instruction) {
             source_line
         } else if let Some(function) = module.name_at(instruction) {
             format!("{function} ({})", module.name)

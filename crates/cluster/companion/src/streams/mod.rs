@@ -43,15 +43,13 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
         shared.stream_waker.reset();
         let had_output = !lock(&shared.output).is_published();
         shared.publish_output()?;
-        // Feed the program's input pipe. `feed` returns the pipe if more input waits for room.
-        let full_pipe = match lock(&shared.input).as_mut() {
-            Some(feeder) => feeder.feed(heap)?,
-            None => None,
-        };
+        let full_pipe = feed_input(shared)?;
 
         let job = heap.state()?;
-        // Pause the program's writes if the client is far behind with printing.
-        let is_backlogged = limit_unprinted_output(shared, &job, options)?;
+        let is_backlogged = is_client_far_behind(&job, options);
+        // The tracer thread delays the program's writes while this is set.
+        shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
+        check_retained_output(&job, options)?;
         if job.signals != 0 {
             deliver_signals(heap, tracer)?;
         }
@@ -66,30 +64,35 @@ pub(crate) fn run(shared: &Shared, tracer: &TracerThread, options: BundleOptions
         } else {
             IDLE_PERIOD
         };
-        // During a long sleep, the tracer thread must wake this one for new output.
-        let is_idle = period == IDLE_PERIOD;
-        shared.are_streams_idle.store(is_idle, Ordering::Relaxed);
+        shared.set_stream_thread_idle(period == IDLE_PERIOD);
         wait(shared, full_pipe.as_ref(), period);
     }
 }
 
-/// Keeps the output of `job` that no client has printed from growing without limit. Returns whether
-/// the program's writes must now wait, and passes that on to the tracer thread through `shared`.
-///
-/// If the job is *attached*, `plurix run` prints its output, and the writes wait while that falls
-/// behind. Otherwise the output accumulates, and this fails if there is too much.
-fn limit_unprinted_output(
-    shared: &Shared,
-    job: &UnmodifiedState,
-    options: BundleOptions,
-) -> Result<bool> {
-    let unprinted_bytes = job.output.end - job.output_printed;
-    let is_backlogged = options.is_attached && unprinted_bytes >= backlog_limit(job);
-    shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
-    if !options.is_attached && unprinted_bytes > RETAINED_BYTES {
+/// Fills the pipe on the program's standard input, if it has one. Returns that pipe if more input
+/// waits for room in it.
+fn feed_input(shared: &Shared) -> Result<Option<PipeWriter>> {
+    match lock(&shared.input).as_mut() {
+        Some(feeder) => feeder.feed(&shared.heap),
+        None => Ok(None),
+    }
+}
+
+fn unprinted_bytes(job: &UnmodifiedState) -> u64 {
+    job.output.end - job.output_printed
+}
+
+/// Returns whether a client prints the job's output, and is so far behind that writes must wait.
+fn is_client_far_behind(job: &UnmodifiedState, options: BundleOptions) -> bool {
+    options.is_attached && unprinted_bytes(job) >= backlog_limit(job)
+}
+
+/// Fails if a job without a client, whose output accumulates in the heap, has printed too much.
+fn check_retained_output(job: &UnmodifiedState, options: BundleOptions) -> Result<()> {
+    if !options.is_attached && unprinted_bytes(job) > RETAINED_BYTES {
         return Err(host_error(CompanionError::TooMuchOutput));
     }
-    Ok(is_backlogged)
+    Ok(())
 }
 
 /// Returns the number of unprinted bytes at which the program's writes start to wait.

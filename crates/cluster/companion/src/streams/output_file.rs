@@ -38,6 +38,18 @@ pub enum OutputAccess {
     Inherited,
 }
 
+impl OutputAccess {
+    /// Returns whether a companion can write to a file that the client has opened with `flags`.
+    fn can_reach(self, flags: OFlags) -> bool {
+        match self {
+            Self::None => false,
+            // A reopened file does not share the offset, which is harmless only in append mode.
+            Self::Reopened => flags.contains(OFlags::APPEND),
+            Self::Inherited => flags & OFlags::RWMODE != OFlags::RDONLY,
+        }
+    }
+}
+
 /// A regular file on a standard stream, as the client has found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutputFile {
@@ -69,13 +81,7 @@ impl OutputFile {
         let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
         let flags = fcntl_getfl(&file).ok()?;
         let is_appending = flags.contains(OFlags::APPEND);
-        let is_reachable = match access {
-            OutputAccess::None => false,
-            // A reopened file does not share this offset, which is harmless only in append mode.
-            OutputAccess::Reopened => is_appending,
-            OutputAccess::Inherited => flags & OFlags::RWMODE != OFlags::RDONLY,
-        };
-        if !is_reachable {
+        if !access.can_reach(flags) {
             return None;
         }
 
@@ -113,14 +119,15 @@ impl OutputFile {
         self.path.as_ref()
     }
 
-    /// Returns this file if it takes the place of `earlier`, which may have been moved, copied or
-    /// created again.
+    /// Returns this file, with the lower of the two `start` offsets, if it takes the place of
+    /// `earlier`. That file may have been moved, copied or created again.
     pub(crate) fn continuing(&self, earlier: &Self) -> Option<Self> {
-        let start = self.start.min(earlier.start);
-        let is_same =
-            self.id == earlier.id || self.location == earlier.location || self.path == earlier.path;
-        is_same.then(|| Self {
-            start,
+        let has_same_name = self.location == earlier.location || self.path == earlier.path;
+        if !self.is_same(earlier) && !has_same_name {
+            return None;
+        }
+        Some(Self {
+            start: self.start.min(earlier.start),
             ..self.clone()
         })
     }

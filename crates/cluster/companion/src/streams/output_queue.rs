@@ -72,7 +72,15 @@ impl Output {
         self.drop_published(job.output_bytes);
         self.prepare_replay_filters(heap, &job)?;
 
-        // Only now advance the counts, because both calls above need those of the checkpoint.
+        // This comes last, because both calls above need the counts of the checkpoint.
+        self.advance_counts(&job);
+        // With `--hold-output`, the caller sets new limits by calling `hold`.
+        self.publish_limits = None;
+        Ok(self)
+    }
+
+    /// Brings each stream's byte counts and concurrency flag up to date with `job` in the heap.
+    fn advance_counts(&mut self, job: &UnmodifiedState) {
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let bytes_in_heap = job.output_bytes[index];
             stream.published_bytes = bytes_in_heap;
@@ -81,9 +89,6 @@ impl Output {
             // Once several threads may have written, the order of the lines stays unreliable.
             stream.is_concurrent |= job.is_concurrent[index] != 0;
         }
-        // With `--hold-output`, the caller sets new limits by calling `hold`.
-        self.publish_limits = None;
-        Ok(self)
     }
 
     /// Holds all further output back until it is [released](Self::release).
@@ -196,20 +201,20 @@ impl Output {
     /// filter drops what the program had already printed before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8]) -> Result<()> {
         let stream = &mut self.streams[index];
-        // The filter compares whole lines. If a full stdio buffer has split the last line, defer
-        // that `partial` line to the next write. `earlier_partial` was deferred to this write.
-        let (lines, partial) = split_partial_line(bytes);
-        let earlier_partial = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+        // The filter compares whole lines, so a line that a full stdio buffer has split waits for
+        // the next write.
+        let (ready, to_defer) = split_partial_line(bytes);
+        let from_previous_write = std::mem::replace(&mut stream.partial_line, to_defer.to_vec());
 
-        if stream.replay.is_idle() {
+        if stream.replay.has_caught_up() {
             // No repeated output is expected, so nothing needs to be filtered.
-            self.push(index, &earlier_partial);
-            self.push(index, lines);
+            self.push(index, &from_previous_write);
+            self.push(index, ready);
             return Ok(());
         }
         self.push_filtered(index, |replay, order, output| {
-            replay.filter(&earlier_partial, order, output)?;
-            replay.filter(lines, order, output)
+            replay.filter(&from_previous_write, order, output)?;
+            replay.filter(ready, order, output)
         })
     }
 
@@ -249,15 +254,19 @@ impl Output {
         // Warn only for standard output. Standard error usually has timings, which always differ.
         let has_text_differed = stream.replay.take_difference();
         if has_text_differed && index == STDOUT {
-            let text = format!(
-                "plurix: warning: the program has repeated some of its output with different \
-                 text; the earlier text stands, and lines that differ only in numbers or in their \
-                 order are not printed again; {HOLD_OUTPUT_REMEDY}\n"
-            );
-            self.push(tag::WARNING.into(), text.as_bytes());
+            self.push_difference_warning();
         }
         self.push(index, &passed_bytes);
         Ok(())
+    }
+
+    fn push_difference_warning(&mut self) {
+        let text = format!(
+            "plurix: warning: the program has repeated some of its output with different text; the \
+             earlier text stands, and lines that differ only in numbers or in their order are not \
+             printed again; {HOLD_OUTPUT_REMEDY}\n"
+        );
+        self.push(tag::WARNING.into(), text.as_bytes());
     }
 
     /// Queues `bytes` for publication. `tag` is the index of their stream, or marks a message from
@@ -269,18 +278,22 @@ impl Output {
             stream.accepted_bytes += bytes.len() as u64;
         }
         for part in bytes.chunks(ENTRY_BYTES) {
-            let has_same_tag = self.growing_entry.first() == Some(&(tag as u8));
-            let has_room = self.growing_entry.len() + part.len() <= ENTRY_BYTES;
-            if !has_same_tag || !has_room {
-                self.queue_growing_entry();
-                self.growing_entry.extend_from_slice(&[tag as u8]);
-            } else if self.growing_entry.len() > ENTRY_BYTES / 16 {
-                // This looks like bulk output. Reserve a full entry now, to avoid copying on
-                // growth.
-                self.growing_entry
-                    .reserve(ENTRY_BYTES - self.growing_entry.len());
-            }
+            self.make_room(tag as u8, part.len());
             self.growing_entry.extend_from_slice(part);
+        }
+    }
+
+    /// Ensures that the growing entry has `tag`, and can take `length` more bytes. If necessary,
+    /// queues it and starts a new one.
+    fn make_room(&mut self, tag: u8, length: usize) {
+        let used = self.growing_entry.len();
+        let can_append = self.growing_entry.first() == Some(&tag) && used + length <= ENTRY_BYTES;
+        if !can_append {
+            self.queue_growing_entry();
+            self.growing_entry.extend_from_slice(&[tag]);
+        } else if used > ENTRY_BYTES / 16 {
+            // This looks like bulk output. Reserve a full entry now, to avoid copying on growth.
+            self.growing_entry.reserve(ENTRY_BYTES - used);
         }
     }
 
@@ -309,30 +322,24 @@ impl Output {
     /// entry with which it exceeds `bytes_max`, or where output starts that is held back for a
     /// checkpoint, which may be within an entry.
     fn next_batch(&mut self, bytes_max: usize) -> Vec<Bytes> {
-        let mut publishable_bytes = self.publishable_bytes();
+        let mut allowances = self.publishable_bytes();
+        let may_publish = allowances != [0, 0];
         // Include the entry that is still growing, so that small writes appear promptly. During
         // bulk output, let it fill up instead.
-        if !self.is_bulk_output() && publishable_bytes != [0, 0] {
+        if may_publish && !self.is_bulk_output() {
             self.queue_growing_entry();
         }
 
-        // Take as much of each entry's text as its stream may still publish.
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for entry in &self.queue {
-            let text_bytes = text_length(entry) as u64;
-            let mut taken_bytes = text_bytes;
-            // Messages from Plurix have no stream, and therefore no limit.
-            if let Some(publishable) = publishable_bytes.get_mut(tag_of(entry)) {
-                taken_bytes = text_bytes.min(*publishable);
-                *publishable -= taken_bytes;
-            }
+            let taken_bytes = take_from_allowance(&mut allowances, entry);
             if taken_bytes > 0 {
-                batch.push(entry.slice(..TAG_BYTES + taken_bytes as usize));
+                batch.push(entry.slice(..TAG_BYTES + taken_bytes));
             }
 
             batch_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
-            let is_rest_held_back = taken_bytes < text_bytes;
+            let is_rest_held_back = taken_bytes < text_length(entry);
             if is_rest_held_back || batch_bytes > bytes_max {
                 break;
             }
@@ -368,6 +375,18 @@ fn tag_of(entry: &[u8]) -> usize {
 /// Returns the number of bytes of `entry` that follow its tag.
 fn text_length(entry: &[u8]) -> usize {
     entry.len() - TAG_BYTES
+}
+
+/// Returns how many bytes of the text of `entry` may be published, and subtracts them from its
+/// stream's element of `allowances`.
+fn take_from_allowance(allowances: &mut [u64; 2], entry: &[u8]) -> usize {
+    let Some(allowance) = allowances.get_mut(tag_of(entry)) else {
+        // Messages from Plurix have no stream, and therefore no limit.
+        return text_length(entry);
+    };
+    let taken = (text_length(entry) as u64).min(*allowance);
+    *allowance -= taken;
+    taken as usize
 }
 
 /// Returns `entry` without the first `count` bytes after its tag.
@@ -412,11 +431,16 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &JobHeap) -> Resu
     // form that the journal stores.
     let staged = spool.stage(batch.iter().map(|entry| &entry[..]));
     // The size of a commit is limited, so the batch may need several.
-    let mut committed = 0;
-    while committed < batch.len() {
-        let next = committed..committed + count_for_one_commit(&batch[committed..]);
-        committed = next.end;
-        commit_entries(heap, &batch[next.clone()], &staged[next], concurrency_flags)?;
+    let mut start = 0;
+    while start < batch.len() {
+        let end = start + count_for_one_commit(&batch[start..]);
+        commit_entries(
+            heap,
+            &batch[start..end],
+            &staged[start..end],
+            concurrency_flags,
+        )?;
+        start = end;
     }
 
     let mut output = lock(output);

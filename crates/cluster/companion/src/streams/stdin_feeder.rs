@@ -37,8 +37,35 @@ pub(crate) struct Feeder {
     /// The latest entry, and its part from `position` on.
     source: Source,
     unwritten: Range<u64>,
-    /// Entries before this position may have survived a failure, so their checksums are verified.
-    verify_checksums_before: Option<u64>,
+    suspect_entries: SuspectEntries,
+}
+
+/// The entries of the input journal that may be damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SuspectEntries {
+    /// The feeder has not looked at the journal yet.
+    Unknown,
+    /// Those before this position, which existed at the first look and may predate a power failure.
+    Before(u64),
+    /// All entries, because splicing one has failed.
+    All,
+}
+
+impl SuspectEntries {
+    fn trust_at(self, position: u64) -> Trust {
+        match self {
+            Self::Before(end) if position >= end => Trust::Intact,
+            _ => Trust::Suspect,
+        }
+    }
+}
+
+/// The outcome of [`Feeder::fetch_entry`].
+enum Fetch {
+    Loaded,
+    /// The client has not uploaded the next entry yet.
+    Pending,
+    EndOfInput,
 }
 
 #[derive(Debug)]
@@ -85,7 +112,7 @@ impl Feeder {
             position,
             source: Source::Memory(Vec::new()),
             unwritten: 0..0,
-            verify_checksums_before: None,
+            suspect_entries: SuspectEntries::Unknown,
         };
         Ok((feeder, program_end))
     }
@@ -101,12 +128,15 @@ impl Feeder {
     pub(crate) fn feed(&mut self, heap: &JobHeap) -> Result<Option<PipeWriter>> {
         while let Some(writer) = &self.writer {
             if self.unwritten.is_empty() {
-                // The current entry is exhausted, so replace `source` and `unwritten` by the next.
-                let has_entry = self.fetch_entry(heap)?;
-                if !has_entry {
-                    break;
+                match self.fetch_entry(heap)? {
+                    Fetch::Loaded => continue,
+                    Fetch::Pending => break,
+                    Fetch::EndOfInput => {
+                        // Closing the pipe gives the program end-of-file.
+                        self.writer = None;
+                        break;
+                    }
                 }
-                continue;
             }
             let is_spliced = matches!(self.source, Source::File(_));
             match self.source.write_to(writer, self.unwritten.clone()) {
@@ -116,7 +146,7 @@ impl Feeder {
                     // fetches it again. From now on, read all entries into memory and verify them,
                     // which either succeeds or gives a precise error.
                     self.unwritten = 0..0;
-                    self.verify_checksums_before = Some(u64::MAX);
+                    self.suspect_entries = SuspectEntries::All;
                 }
                 Ok(count) => {
                     self.unwritten.start += count as u64;
@@ -128,51 +158,50 @@ impl Feeder {
         Ok(None)
     }
 
-    /// Loads the entry of the job's input journal that contains the current position, as the next
-    /// data for the program's pipe. Returns `false` if there is none yet. If the input has ended,
-    /// also closes the pipe, so that the program sees the end.
-    ///
-    /// Along the way, lets the client upload more input, and enlarges the pipe for a large entry.
-    fn fetch_entry(&mut self, heap: &JobHeap) -> Result<bool> {
+    /// Loads the entry of the job's input journal that contains the current position into `source`
+    /// and `unwritten`.
+    fn fetch_entry(&mut self, heap: &JobHeap) -> Result<Fetch> {
         let position = self.position;
         let job = heap.state()?;
-        // The entries that exist at the first call may predate a power failure, and be damaged.
-        // That call therefore records where they end, even if it loads none.
-        let suspect_end = *self.verify_checksums_before.get_or_insert(job.input.end);
+        if self.suspect_entries == SuspectEntries::Unknown {
+            self.suspect_entries = SuspectEntries::Before(job.input.end);
+        }
 
         if position >= job.input.end {
-            // All input so far has been fed. Dropping the writer gives the program end-of-file.
-            if job.is_input_complete != 0 {
-                self.writer = None;
-            }
-            return Ok(false);
+            return Ok(if job.is_input_complete != 0 {
+                Fetch::EndOfInput
+            } else {
+                Fetch::Pending
+            });
         }
 
-        if position >= job.input_fetched + WINDOW_BYTES / 4 {
-            // The client uploads at most `WINDOW_BYTES` beyond `input_fetched`, so advance that.
-            // Doing so only once per quarter of the window saves commits.
-            heap.update(|_, job| {
-                job.input_fetched = position;
-                Ok(())
-            })?;
-        }
+        advance_upload_window(heap, job.input_fetched, position)?;
+        let trust = self.suspect_entries.trust_at(position);
+        (self.source, self.unwritten) = load_entry(heap, position, trust)?;
+        self.enlarge_pipe_for_bulk_input();
+        Ok(Fetch::Loaded)
+    }
 
-        let trust = if position < suspect_end {
-            Trust::Suspect
-        } else {
-            Trust::Intact
-        };
-        let (source, range) = load_entry(heap, position, trust)?;
-        let is_bulk = range.end - range.start >= ENTRY_BYTES as u64 / 2;
-        self.source = source;
-        self.unwritten = range;
-
+    /// Enlarges the pipe if the current entry is large, so that feeding it needs fewer wake-ups.
+    fn enlarge_pipe_for_bulk_input(&self) {
+        let is_bulk = self.unwritten.end - self.unwritten.start >= ENTRY_BYTES as u64 / 2;
         if is_bulk && let Some(writer) = &self.writer {
-            // A larger pipe needs fewer wake-ups. It is optional, and fails at the user's limit.
+            // This is optional, and fails at the user's limit.
             let _ = rustix::pipe::fcntl_setpipe_size(writer, ENTRY_BYTES);
         }
-        Ok(true)
     }
+}
+
+/// Lets the client upload more input, by moving the start of its window of `WINDOW_BYTES` from
+/// `window_start` to `position`. To save commits, skips moves of less than a quarter of the window.
+fn advance_upload_window(heap: &JobHeap, window_start: u64, position: u64) -> Result<()> {
+    if position < window_start + WINDOW_BYTES / 4 {
+        return Ok(());
+    }
+    heap.update(|_, job| {
+        job.input_fetched = position;
+        Ok(())
+    })
 }
 
 /// Whether an entry of the input journal may be damaged.

@@ -66,6 +66,16 @@ pub(crate) struct JobLiveness {
     pub(crate) is_idle: AtomicBool,
 }
 
+impl JobLiveness {
+    /// Sets `has_seen_stations` if `status` lists a working station, as opposed to an observer.
+    /// That shows the daemon that the job is alive, even if no launcher is attached.
+    fn record_stations(&self, status: &Status) {
+        if status.stations.iter().any(|it| !it.observer) {
+            self.has_seen_stations.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
 enum Input {
     Request(Request),
     Event(Event),
@@ -177,7 +187,10 @@ impl Driver {
                     Command::Kill(member) => self.signal(member, &[Signal::KILL]),
                     Command::PollStatus(period) => self.probe.poll_every(period),
                     Command::Run(task) => self.spawn_task(task),
-                    Command::Reply(reply) => self.reply(reply),
+                    Command::Reply(reply) => {
+                        self.update_cluster_access(&reply);
+                        self.reply(reply);
+                    }
                     Command::Exit => return self.delete_unneeded_data(),
                 }
             }
@@ -187,61 +200,72 @@ impl Driver {
     /// Returns a tick if the supervisor's deadline has passed. Otherwise waits for an input until
     /// then, and returns its event, if it has one.
     fn next_event(&mut self, inbox: &Receiver<Input>, clock: &mut ActiveClock) -> Option<Event> {
-        let Some(wait) = self.supervisor.deadline().checked_sub(clock.now()) else {
-            let processes = self.processes.iter();
-            let suspended = processes.filter(|(_, process)| process.is_suspended());
-            return Some(Event::Tick(suspended.map(|(member, _)| *member).collect()));
+        let Some(time_left) = self.supervisor.deadline().checked_sub(clock.now()) else {
+            return Some(self.tick());
         };
-        let input = inbox.recv_timeout(wait).ok()?;
-        self.input_to_event(input, clock.now())
+        let input = inbox.recv_timeout(time_left).ok()?;
+        self.handle_input(input, clock.now())
     }
 
-    /// Converts an `input` from another thread into an event for the supervisor, which makes the
-    /// agent's decisions. An input that needs no decision is handled here, and yields `None`. `now`
-    /// is the time on the supervisor's clock.
-    fn input_to_event(&mut self, input: Input, now: Duration) -> Option<Event> {
+    /// Returns the event for an expired deadline, which lists the suspended members.
+    fn tick(&self) -> Event {
+        let processes = self.processes.iter();
+        let suspended = processes.filter(|(_, process)| process.is_suspended());
+        Event::Tick(suspended.map(|(member, _)| *member).collect())
+    }
+
+    /// Handles an `input` from another thread. Returns an event if the supervisor must make a
+    /// decision about it. `now` is the time on the supervisor's clock.
+    fn handle_input(&mut self, input: Input, now: Duration) -> Option<Event> {
         match input {
-            Input::Event(event) => return Some(event),
-            Input::Line(member, line) => return self.handle_line(member, line),
-            Input::Closed(member) => return self.reap(member),
+            Input::Event(event) => Some(event),
+            Input::Request(request) => self.handle_request(request),
+            Input::Line(member, line) => self.handle_line(member, line),
+            Input::Closed(member) => self.reap(member),
             Input::Status(requested_at, Ok(status)) => {
-                // A working station, as opposed to an observer, shows the daemon that the job is
-                // alive, even if no launcher is attached.
-                if status.stations.iter().any(|it| !it.observer) {
-                    self.liveness
-                        .has_seen_stations
-                        .store(true, Ordering::Relaxed);
-                }
+                self.liveness.record_stations(&status);
                 // Convert the time of the request to the supervisor's clock.
                 let age = requested_at.elapsed();
-                return Some(Event::Status(now.saturating_sub(age), status));
+                Some(Event::Status(now.saturating_sub(age), status))
             }
-            Input::Request(Request::Start { job, .. }) => {
-                // The agent already runs the job. A launcher repeats the request to announce that
-                // the job is *committed*, which means that its cluster has fully started.
-                return job.is_committed.then_some(Event::Committed);
+            // The probe repeats a failed status request.
+            Input::Status(_, Err(_)) => None,
+            Input::Notice(text) => {
+                self.reply(Reply::Notice(text));
+                None
             }
-            Input::Request(Request::Kill) => return Some(Event::Kill),
-            Input::Request(Request::Stop) => {
+        }
+    }
+
+    /// Handles a launcher's `request`. Returns an event if the supervisor must act on it.
+    fn handle_request(&mut self, request: Request) -> Option<Event> {
+        match request {
+            // The agent already runs the job. A launcher repeats the request to announce that the
+            // job is *committed*, which means that its cluster has fully started.
+            Request::Start { job, .. } => job.is_committed.then_some(Event::Committed),
+            Request::Kill => Some(Event::Kill),
+            Request::Stop => {
                 // The peak memory use can be read only while the processes still exist.
                 for (member, process) in &self.processes {
-                    (self.replies)(Reply::Memory(*member, process.peak_bytes().unwrap_or(0)));
+                    self.reply(Reply::Memory(*member, process.peak_bytes().unwrap_or(0)));
                 }
-                return Some(Event::Stop);
+                Some(Event::Stop)
             }
-            Input::Request(Request::Inject(pid, fault)) => {
+            Request::Inject(pid, fault) => {
                 if let Some(process) = self.processes.values_mut().find(|it| it.pid() == pid) {
                     process.inject(fault);
                 }
+                None
             }
-            // The job has finished at `commit`. `delete_unneeded_data` deletes the older
-            // checkpoints after the page servers have stopped.
-            Input::Request(Request::Shrink(commit)) => self.final_commit = Some(commit),
-            Input::Notice(text) => self.reply(Reply::Notice(text)),
-            // The daemon handles the other requests, and the probe repeats a failed status request.
-            Input::Request(_) | Input::Status(_, Err(_)) => {}
+            Request::Shrink(commit) => {
+                // The job has finished at `commit`. `delete_unneeded_data` deletes the older
+                // checkpoints after the page servers have stopped.
+                self.final_commit = Some(commit);
+                None
+            }
+            // The daemon handles the other requests.
+            _ => None,
         }
-        None
     }
 
     /// Sends the launchers a `line` of output from the process of `member` (a station or page
@@ -295,20 +319,28 @@ impl Driver {
         if let ExitCause::StopSignal(_) = cause {
             self.reply(Reply::Alert(member, Alert::Signaled));
         }
-        if process.fault == Some(Fault::LoseDisk)
-            && let Some(server) = self.supervisor.job().server(member)
-        {
-            let dir = self.site.dir_of(server);
-            let removed = std::fs::remove_dir_all(&dir);
-            let dir = dir.display();
-            self.reply(Reply::Notice(match removed {
-                Ok(()) => format!("simulating disk loss of {member}: deleted {dir}"),
-                Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
-            }));
+        if process.fault == Some(Fault::LoseDisk) {
+            self.simulate_disk_loss(member);
         }
         // The launcher adds the prefix again when it displays the message.
         let message = process.last_line.trim_start_matches("error: ");
         Some(Event::Exited(member, cause, message.to_owned()))
+    }
+
+    /// Deletes the directory of `member`, if it is a page server, and notifies the launchers.
+    fn simulate_disk_loss(&self, member: MemberId) {
+        let Some(server) = self.supervisor.job().server(member) else {
+            return;
+        };
+        let dir = self.site.dir_of(server);
+        let text = match std::fs::remove_dir_all(&dir) {
+            Ok(()) => format!(
+                "simulating disk loss of {member}: deleted {}",
+                dir.display()
+            ),
+            Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
+        };
+        self.reply(Reply::Notice(text));
     }
 
     /// Starts the process of `member` (a station or page server), and reports its pid to the
@@ -339,10 +371,14 @@ impl Driver {
         }
     }
 
-    /// Sends `reply` to the launchers. Two replies also need an action on this host first:
-    /// `Retired` (the host can no longer run stations) and `Layout` (the job's page servers may
-    /// have changed).
-    fn reply(&mut self, reply: Reply) {
+    /// Sends `reply` to the launchers.
+    fn reply(&self, reply: Reply) {
+        (self.replies)(reply);
+    }
+
+    /// Adapts the agent's session or the known page servers if the supervisor's `reply` announces
+    /// that this host can no longer run stations (`Retired`), or a new `Layout`.
+    fn update_cluster_access(&mut self, reply: &Reply) {
         match reply {
             // The other hosts take this host's stations over once its `agent_number` has left the
             // cluster, so rejoin under an arbitrary number (`None`). Ignore a failure, because the
@@ -352,7 +388,6 @@ impl Driver {
             Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
             _ => {}
         }
-        (self.replies)(reply);
     }
 
     /// Replaces the agent's session by one with the station number `number`, or with any.
@@ -396,7 +431,7 @@ impl Driver {
             {
                 let dir = dir.display();
                 let text = format!("cannot delete the old checkpoints in {dir}: {error}");
-                (self.replies)(Reply::Warning(text));
+                self.reply(Reply::Warning(text));
             }
         }
     }

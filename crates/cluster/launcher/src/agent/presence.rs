@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use plurix::Station;
+use plurix::{Incarnation, Station};
 
 use super::{Input, JobLiveness};
 use crate::checkpoint::has_work;
@@ -108,14 +108,7 @@ impl Session {
         let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
         let mut reported_layout = Vec::new();
         let mut reported_count = None;
-        // A station that the cluster has removed rejoins automatically, as a new incarnation and
-        // possibly under another number. Return in that case, so that the caller reports the lost
-        // session and joins under the right number.
-        let is_same_session = |station: &Station| {
-            self.number.is_none_or(|it| it == station.number())
-                && station.incarnation() == incarnation
-        };
-        while self.is_wanted() && is_same_session(station) {
+        while self.is_wanted() && self.is_same_session(station, incarnation) {
             let polled_at = Instant::now();
             // This transaction also refreshes the member list.
             let bytes = station.transaction(|tx| Ok(layout::read(tx)?.to_vec()))?;
@@ -130,16 +123,29 @@ impl Session {
                 (self.inputs)(Input::Event(Event::StationCount(reported_count)));
             }
 
-            // A daemon without a launcher asks whether any work is left, to decide when to exit.
-            let is_idle =
-                self.liveness.should_check_idle.load(Ordering::Relaxed) && !has_work(station)?;
-            self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
+            self.update_idle_flag(station)?;
 
             // Pause, for longer if polls are slow, to limit the load on a busy heap. Then wait for
             // the next change.
             sleep(pacer.pause_after(polled_at.elapsed()));
             station.wait_for_update(PERIOD_MAX)?;
         }
+        Ok(())
+    }
+
+    /// Returns whether `station` still has the required number, and its original `incarnation`. A
+    /// station that the cluster has removed rejoins automatically, possibly under another number.
+    /// [`rejoin_loop`](Self::rejoin_loop) must then report the lost session, and join again.
+    fn is_same_session(&self, station: &Station, incarnation: Incarnation) -> bool {
+        self.number.is_none_or(|it| it == station.number()) && station.incarnation() == incarnation
+    }
+
+    /// Records whether the cluster is out of work, if the daemon has asked. A daemon without a
+    /// launcher asks in order to decide when to exit.
+    fn update_idle_flag(&self, station: &mut Station) -> plurix::Result<()> {
+        let should_check = self.liveness.should_check_idle.load(Ordering::Relaxed);
+        let is_idle = should_check && !has_work(station)?;
+        self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
         Ok(())
     }
 }

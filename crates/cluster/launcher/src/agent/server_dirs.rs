@@ -36,9 +36,8 @@ const SHARDS: &str = "shards";
 /// If there are replicas but none is readable. Starting over would discard their progress.
 pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
     let mut replicas = Vec::new();
-    let mut unreadable = None;
-    // The standalone page server of a local run uses `dir` itself.
-    for name in server_dir_names(dir).chain([".".to_owned()]) {
+    let mut last_unreadable = None;
+    for name in candidate_dir_names(dir) {
         let path = dir.join(&name);
         if !path.join(IDENTITY_FILE).exists() {
             continue;
@@ -55,7 +54,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
                     has_shards: shard_files(&path).next().is_some(),
                 });
             }
-            Err(error) => unreadable = Some((path, error)),
+            Err(error) => last_unreadable = Some((path, error)),
         }
     }
 
@@ -64,7 +63,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
         newest.check_same_job(&replicas)?;
         return Ok(Some(newest.clone()));
     }
-    match unreadable {
+    match last_unreadable {
         Some((path, error)) => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
         }
@@ -74,7 +73,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
 
 /// Returns the names of the directories in `dir` that hold shards and that no page server is using.
 pub(crate) fn with_shards(dir: &Path) -> Vec<String> {
-    let names = server_dir_names(dir).chain([".".to_owned()]);
+    let names = candidate_dir_names(dir);
     let is_available =
         |path: &Path| shard_files(path).next().is_some() && lock_if_unused(path).is_some();
     names.filter(|it| is_available(&dir.join(it))).collect()
@@ -180,6 +179,12 @@ fn lock_if_unused(path: &Path) -> Option<File> {
     let directory = File::open(path).ok()?;
     flock(&directory, FlockOperation::NonBlockingLockExclusive).ok()?;
     Some(directory)
+}
+
+/// Iterates over the directories in which a page server may have left data. They include `dir`
+/// itself, as `.`, which the standalone page server of a local run uses.
+fn candidate_dir_names(dir: &Path) -> impl Iterator<Item = String> {
+    server_dir_names(dir).chain([".".to_owned()])
 }
 
 fn server_dir_names(dir: &Path) -> impl Iterator<Item = String> {

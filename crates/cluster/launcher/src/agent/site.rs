@@ -90,44 +90,37 @@ impl Site {
     /// Builds the `plurix` command line for `member`, which is a page server or a station. For a
     /// page server, first moves the checkpoint shards that it takes over into its directory.
     pub(super) fn command(&self, job: &Job, member: MemberId, mode: StartMode) -> Result<Command> {
-        // On an emulated network, a wrapper runs the executable in the member's network namespace,
-        // from where the page server is reached at its emulated address.
-        let wrapper = self.namespace_wrappers.get(member.number() as usize);
-        let (mut command, join_address) = if let Some(wrapper) = wrapper {
-            let mut wrapped = Command::new(wrapper.get_program());
-            wrapped.args(wrapper.get_args());
-            (wrapped, job.address())
-        } else {
-            (Command::new(&self.executable), self.cluster.address())
-        };
-
+        let (mut command, join_address) = self.base_command(job, member);
         if let Some(server) = job.server(member) {
             server_dirs::inherit_shards(&self.dir, server)?;
             command.arg("page-server");
             command.arg("--dir").arg(self.dir_of(server));
             add_user_arguments(&mut command, job, mode);
-            let is_store_only = job.stores.contains(server);
-            if is_store_only {
-                command.arg(format!("--listen={}", server.address));
-                command
-                    .arg("--store-only")
-                    .arg(format!("--join={join_address}"));
+            if job.stores.contains(server) {
+                add_store_only_arguments(&mut command, server, &join_address);
             } else {
                 self.add_network_arguments(&mut command, job, server, mode);
                 add_restore_and_backup_arguments(&mut command, job, server);
             }
         } else {
             command.arg("station");
-            command.arg(format!("--station={}", member.number()));
-            command.arg(format!("--join={join_address}"));
-            command.args(&job.settings.station_arguments);
-            // A resumed job's station waits until the launcher has written this id to the heap.
-            if let Some(resumption) = job.resumption() {
-                command.arg(format!("--resume-id={}", resumption.id));
-            }
+            add_station_arguments(&mut command, job, member, &join_address);
         }
         command.arg("--json").args(&self.credential_arguments);
         Ok(command)
+    }
+
+    /// Returns the command that runs the `plurix` executable for `member`, and the address at which
+    /// that process reaches the page servers.
+    fn base_command(&self, job: &Job, member: MemberId) -> (Command, Address) {
+        let Some(wrapper) = self.namespace_wrappers.get(member.number() as usize) else {
+            return (Command::new(&self.executable), self.cluster.address());
+        };
+        // On an emulated network, a wrapper runs the executable in the member's network namespace,
+        // from where the page server is reached at its emulated address.
+        let mut wrapped = Command::new(wrapper.get_program());
+        wrapped.args(wrapper.get_args());
+        (wrapped, job.address())
     }
 
     /// Adds the listen addresses and Raft peers of `server`, a page server that stores the heap.
@@ -164,6 +157,27 @@ impl Site {
             command.arg(listen).arg("--force-new-cluster");
         }
     }
+}
+
+fn add_station_arguments(
+    command: &mut Command,
+    job: &Job,
+    member: MemberId,
+    join_address: &Address,
+) {
+    command.arg(format!("--station={}", member.number()));
+    command.arg(format!("--join={join_address}"));
+    command.args(&job.settings.station_arguments);
+    // A resumed job's station waits until the launcher has written this id to the heap.
+    if let Some(resumption) = job.resumption() {
+        command.arg(format!("--resume-id={}", resumption.id));
+    }
+}
+
+fn add_store_only_arguments(command: &mut Command, server: &Server, join_address: &Address) {
+    command.arg(format!("--listen={}", server.address));
+    command.arg("--store-only");
+    command.arg(format!("--join={join_address}"));
 }
 
 /// Adds the user's general page server options to `command`. A seeding server runs standalone and

@@ -26,7 +26,8 @@ impl Daemon {
             // launcher can attach and collect the result. It is abandoned only once it has nothing
             // left to do, or cannot proceed.
             Some(hosted) if hosted.job.is_committed && hosted.job.dir.is_some() => {
-                hosted.update_busy_time(now, unattended);
+                hosted.request_idle_checks_if_unattended(unattended);
+                hosted.update_busy_time(now);
                 is_grace_over && hosted.is_finished_or_blocked(now)
             }
             // Any other job ends with its launcher.
@@ -41,18 +42,17 @@ impl Daemon {
 }
 
 impl HostedJob {
-    /// Tracks in `busy_at` when the job may last have had work, for `is_finished_or_blocked`. The
-    /// job counts as busy unless the agent has found no work in the heap. The agent is asked to
-    /// check only while `unattended`, the silence of all launchers, exceeds a failure timeout.
-    fn update_busy_time(&mut self, now: Duration, unattended: Duration) {
-        let liveness = &self.agent.liveness;
+    /// Has the agent check whether the heap holds any work, but only while all launchers have been
+    /// silent (`unattended`) for more than a failure timeout.
+    fn request_idle_checks_if_unattended(&self, unattended: Duration) {
         let should_check = unattended > self.job.settings.failure_timeout;
-        liveness
-            .should_check_idle
-            .store(should_check, Ordering::Relaxed);
+        let flag = &self.agent.liveness.should_check_idle;
+        flag.store(should_check, Ordering::Relaxed);
+    }
 
-        // The agent's latest answer, which is `false` while it does not check.
-        if !liveness.is_idle.load(Ordering::Relaxed) {
+    /// Counts the job as busy `now`, unless the agent has checked and found no work in the heap.
+    fn update_busy_time(&mut self, now: Duration) {
+        if !self.agent.liveness.is_idle.load(Ordering::Relaxed) {
             self.busy_at = now;
         }
     }

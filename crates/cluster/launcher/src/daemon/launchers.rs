@@ -52,9 +52,11 @@ impl Launchers {
         spawn("plurix-requests", move || {
             // Sending fails only if the daemon is exiting.
             for line in reader.split(b'\n').map_while(Result::ok) {
-                // A line that is not a request, such as an empty one, counts as a heartbeat.
-                let request = serde_json::from_slice(&line).ok();
-                let _ = inputs.send(Input::Received(id, request));
+                let _ = inputs.send(match serde_json::from_slice(&line) {
+                    Ok(request) => Input::Request(id, request),
+                    // Any other line, such as an empty one, still shows that the launcher is alive.
+                    Err(_) => Input::Heartbeat(id),
+                });
             }
             let _ = inputs.send(Input::Closed(id));
         })?;

@@ -51,8 +51,9 @@ const LONG_GRACE_TIMEOUTS: u32 = 30;
 
 enum Input {
     Connected(UnixStream),
-    /// A request or heartbeat from the launcher with this id.
-    Received(u64, Option<Request>),
+    /// A request from the launcher with this id.
+    Request(u64, Request),
+    Heartbeat(u64),
     /// The outcome of the `Reserve` request of the launcher with this id.
     Reserved(u64, Result<Lease>),
     Closed(u64),
@@ -205,8 +206,7 @@ impl Daemon {
     /// Ends the daemon: stops the job's processes on this host, releases the lease that reserves
     /// the data directory, and delivers the agent's last replies to the connected launchers.
     fn shut_down(mut self, inbox: &Receiver<Input>) {
-        self.stop_job();
-        self.lease = None;
+        self.stop_job_and_release_lease();
         for input in inbox.try_iter() {
             if let Input::Agent(_, reply) = input {
                 self.launchers.broadcast(&reply);
@@ -247,43 +247,51 @@ impl Daemon {
         }
     }
 
-    /// Executes the next step, if one is due, in handling a stop signal (such as SIGTERM) on this
-    /// host: reports the signal to the launchers, takes a checkpoint in the background, and finally
-    /// exits if the daemon itself was signaled (`is_leaving`). If only one of the job's processes
-    /// was, forgets the signal and continues. `StopSignal::poll` decides which step is due.
+    /// Executes the next reaction to a stop signal (such as SIGTERM) on this host, if one is due.
+    /// [`StopSignal::poll`] decides which, and describes their sequence.
     fn poll_stop_signal(&mut self, now: Duration) -> io::Result<Next> {
+        let job_state = self.job_state();
         let Some(signal) = &mut self.stop_signal else {
             return Ok(Next::Continue);
         };
-        // Only a job that has fully started can take a checkpoint.
-        let started_job = self.hosted.as_ref().filter(|it| it.job.is_committed);
-        let job_state = if self.launchers.is_any_stopping_job() {
-            JobState::LauncherStopsIt
-        } else if started_job.is_some() {
-            JobState::Running
-        } else {
-            JobState::NotStarted
-        };
-
         match signal.poll(now, job_state) {
             None => {}
             Some(Reaction::Report { is_leaving }) => {
                 self.launchers.broadcast(&Reply::Signaled { is_leaving })
             }
-            Some(Reaction::Checkpoint) => {
-                if let Some(hosted) = started_job {
-                    let cluster = hosted.cluster.clone();
-                    // `handle` receives the result, and marks the checkpoint as ended.
-                    let send_result = sink(&self.inputs, Input::Checkpointed);
-                    spawn("plurix-preempt", move || {
-                        send_result(checkpoint::take_if_running(&cluster))
-                    })?;
-                }
-            }
+            Some(Reaction::Checkpoint) => self.spawn_checkpoint()?,
             Some(Reaction::Continue) => self.stop_signal = None,
             Some(Reaction::Exit) => return Ok(Next::Exit),
         }
         Ok(Next::Continue)
+    }
+
+    fn job_state(&self) -> JobState {
+        if self.launchers.is_any_stopping_job() {
+            JobState::LauncherStopsIt
+        } else if self.committed_job().is_some() {
+            JobState::Running
+        } else {
+            JobState::NotStarted
+        }
+    }
+
+    /// Returns this host's part of the job, if the job has fully started. Only then can it take a
+    /// checkpoint, or a launcher attach to it.
+    fn committed_job(&self) -> Option<&HostedJob> {
+        self.hosted.as_ref().filter(|it| it.job.is_committed)
+    }
+
+    /// Takes a checkpoint in the background. The result arrives as `Input::Checkpointed`.
+    fn spawn_checkpoint(&self) -> io::Result<()> {
+        let Some(hosted) = self.committed_job() else {
+            return Ok(());
+        };
+        let cluster = hosted.cluster.clone();
+        let send_result = sink(&self.inputs, Input::Checkpointed);
+        spawn("plurix-preempt", move || {
+            send_result(checkpoint::take_if_running(&cluster))
+        })
     }
 
     /// Handles a `reply` of the agent that runs the job `job_id`, unless the daemon no longer hosts
@@ -294,10 +302,7 @@ impl Daemon {
             return Next::Continue;
         };
         if matches!(reply, Reply::Alert(_, Alert::Signaled)) {
-            // Keep any existing state, because several processes may report the same signal.
-            if self.stop_signal.is_none() {
-                self.stop_signal = Some(StopSignal::default());
-            }
+            self.begin_handling_stop_signal();
             return Next::Continue;
         }
 
@@ -313,32 +318,34 @@ impl Daemon {
     fn handle(&mut self, input: Input) -> Result<Next> {
         match input {
             Input::Connected(stream) => self.attach(stream)?,
-            Input::Received(launcher_id, request) => {
+            Input::Request(launcher_id, request) => {
                 self.launchers.mark_seen(launcher_id, self.clock.now());
-                // A message without a request is a heartbeat.
-                if let Some(request) = request {
-                    return self.execute(launcher_id, request);
-                }
+                return self.execute(launcher_id, request);
+            }
+            Input::Heartbeat(launcher_id) => {
+                self.launchers.mark_seen(launcher_id, self.clock.now())
             }
             Input::Reserved(launcher_id, result) => self.finish_reservation(launcher_id, result)?,
-            Input::Agent(id, reply) => return Ok(self.handle_agent_reply(id, &reply)),
+            Input::Agent(job_id, reply) => return Ok(self.handle_agent_reply(job_id, &reply)),
             Input::Checkpointed(result) => {
                 if let Err(error) = result {
                     let text = format!("there is no checkpoint after the stop signal: {error}");
                     self.launchers.broadcast(&Reply::Warning(text));
                 }
-                self.current_stop_signal().has_checkpoint_ended = true;
+                self.stop_signal
+                    .get_or_insert_default()
+                    .has_checkpoint_ended = true;
             }
             Input::Closed(launcher_id) => self.launchers.disconnect(launcher_id),
             // The daemon itself was signaled, so it leaves the job after a checkpoint.
-            Input::StopSignal => self.current_stop_signal().is_leaving = true,
+            Input::StopSignal => self.begin_handling_stop_signal().is_leaving = true,
         }
         Ok(Next::Continue)
     }
 
-    /// Returns the state of the stop signal that is being handled. Creates that state if necessary,
-    /// which makes `poll_stop_signal` act on it.
-    fn current_stop_signal(&mut self) -> &mut StopSignal {
+    /// Makes `poll_stop_signal` react to a stop signal, and returns that signal's state. Keeps any
+    /// existing state, because several processes may report the same signal.
+    fn begin_handling_stop_signal(&mut self) -> &mut StopSignal {
         self.stop_signal.get_or_insert_default()
     }
 
@@ -348,11 +355,8 @@ impl Daemon {
         let now = self.clock.now();
         let launcher_id = self.launchers.add(stream, self.inputs.clone(), now)?;
 
-        // A launcher can attach only to a committed job, which is one that has fully started.
-        let job = self.hosted.as_ref().map(|it| &it.job);
-        let job = job.filter(|job| job.is_committed).cloned();
-        self.launchers
-            .reply(launcher_id, Reply::Hello(job.map(Box::new)));
+        let job = self.committed_job().map(|it| Box::new(it.job.clone()));
+        self.launchers.reply(launcher_id, Reply::Hello(job));
         // Repeat the agent's latest list of its stations, which this launcher has missed.
         if let Some(hosted) = &self.hosted
             && let Some(stations) = &hosted.stations_reply
@@ -395,7 +399,7 @@ impl Daemon {
                 let check = check_resume(&origin, &checkpoint);
                 self.launchers.reply(launcher_id, Reply::Resumed(check));
             }
-            Request::Start { job, host } => self.start(launcher_id, job, host)?,
+            Request::Start { job, host } => self.start_or_commit_job(launcher_id, job, host)?,
             // The agent deletes a finished job's old checkpoints.
             Request::Shrink(_) => {
                 if let Some(hosted) = &self.hosted {
@@ -442,25 +446,25 @@ impl Daemon {
     /// replaces any other job. A launcher sends the request twice: first to start the processes,
     /// and then with `is_committed` once the whole cluster has formed. Only the second is
     /// confirmed. A launcher repeats the request on reconnecting.
-    fn start(&mut self, launcher_id: u64, job: Box<Job>, host: usize) -> Result<()> {
+    fn start_or_commit_job(&mut self, launcher_id: u64, job: Box<Job>, host: usize) -> Result<()> {
         // Hold the lease before any process uses the directory. `job.lease` is the id of the run.
         if let Some(dir) = &job.dir {
             self.ensure_lease(launcher_id, Path::new(dir), job.lease)?;
         }
-        // Keep the job if it already runs here. It is put back into `self.hosted` below.
-        let mut hosted = match self.hosted.take_if(|it| it.job.id == job.id) {
-            Some(hosted) => hosted,
-            None => self.replace_job(&job, host)?,
+        let hosted = match self.hosted.take_if(|it| it.job.id == job.id) {
+            Some(already_running) => self.hosted.insert(already_running),
+            None => {
+                let started = self.replace_job(&job, host)?;
+                self.hosted.insert(started)
+            }
         };
 
         if job.is_committed {
             hosted.commit(job, host);
             self.launchers.reply(launcher_id, Reply::Committed);
         }
-
-        let stored = self.hosted.insert(hosted);
         // The launcher may have missed the report that this host cannot run stations.
-        if let Some(retired) = stored.retirement_reply.clone() {
+        if let Some(retired) = hosted.retirement_reply.clone() {
             self.launchers.reply(launcher_id, retired);
         }
         Ok(())
@@ -487,6 +491,7 @@ impl Daemon {
         })
     }
 
+    /// Marks the lease as ending, so that other runs wait for it, and stops the job's processes.
     fn stop_job(&mut self) {
         if let Some(held) = &self.lease {
             held.lease.set_state(LeaseState::Ending);

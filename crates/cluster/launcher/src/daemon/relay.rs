@@ -29,21 +29,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time that the relay waits for its daemon to exit after the connection has closed.
 const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// A connection to a daemon that has begun to send its greeting.
+struct Connection {
+    stream: UnixStream,
+    /// The first byte of the greeting, which has already been read from `stream`.
+    greeting_start: u8,
+    /// The daemon's process, if this relay has started it.
+    started_daemon: Option<Child>,
+}
+
 /// Runs the relay, which a launcher starts on a host through `ssh` or `srun`. It copies bytes
 /// between its standard streams and the socket of the host's daemon `name`, and starts that daemon
 /// with the given `lifetime` if necessary.
 pub fn relay(name: &str, lifetime: Lifetime) -> Result<()> {
-    let mut started_daemon = None;
-    let mut stream = connect(name, lifetime, &mut started_daemon)?;
-
-    // Slurm may signal only this process, and kills the rest of the step when it exits. So survive
-    // stop signals, and pass each one to the daemon on a separate connection.
-    let address = stream.peer_addr()?;
-    signals::on_signals(signals::stop_signals(), move |_| {
-        // The daemon may already have exited.
-        let _ = UnixStream::connect_addr(&address)
-            .and_then(|mut it| writeln!(it, "{}", serde_json::json!(Request::Signal)));
-    })?;
+    let Connection {
+        mut stream,
+        greeting_start,
+        mut started_daemon,
+    } = connect(name, lifetime)?;
+    // The newline separates the greeting from anything that the host's login scripts have printed.
+    io::stdout().write_all(&[b'\n', greeting_start])?;
+    forward_stop_signals(stream.peer_addr()?)?;
 
     // Copy in both directions. An error means the same as the end of the input: one side has left.
     let mut upstream = stream.try_clone()?;
@@ -59,6 +65,17 @@ pub fn relay(name: &str, lifetime: Lifetime) -> Result<()> {
         reap(daemon, lifetime)?;
     }
     Ok(())
+}
+
+/// Makes this process survive stop signals, and pass each one to the daemon at `address` on a
+/// separate connection. Slurm may signal only this process, and kills the rest of the job step when
+/// it exits.
+fn forward_stop_signals(address: SocketAddr) -> Result<()> {
+    signals::on_signals(signals::stop_signals(), move |_| {
+        // The daemon may already have exited.
+        let _ = UnixStream::connect_addr(&address)
+            .and_then(|mut it| writeln!(it, "{}", serde_json::json!(Request::Signal)));
+    })
 }
 
 /// Waits for the exit of the `daemon` that this process has started. Over SSH, waits only briefly,
@@ -88,43 +105,51 @@ fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Connects to the daemon `name` at its abstract Unix socket. If no daemon runs, starts one, and
-/// stores its process in `started`. Retries until a daemon sends the first byte of its greeting,
-/// because a daemon that is shutting down may accept a connection but never serve it. That byte is
-/// passed on to standard output, and the caller copies the rest.
-fn connect(name: &str, lifetime: Lifetime, started: &mut Option<Child>) -> Result<UnixStream> {
+/// Connects to the daemon `name` at its abstract Unix socket, and starts that daemon if none runs.
+/// Retries until a daemon begins its greeting, because one that is shutting down may accept a
+/// connection but never serve it.
+fn connect(name: &str, lifetime: Lifetime) -> Result<Connection> {
     let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let mut started_daemon: Option<Child> = None;
     while Instant::now() < deadline {
         // Binding succeeds only if no daemon runs.
         if let Ok(listener) = UnixListener::bind_addr(&address) {
             // If an earlier iteration has started a daemon, the free socket shows that it has died.
-            if let Some(daemon) = started {
+            if let Some(daemon) = &mut started_daemon {
                 bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
             }
-            *started = Some(start_daemon(name, lifetime, listener)?);
+            started_daemon = Some(start_daemon(name, lifetime, listener)?);
         }
 
-        // Connect to the new or existing daemon, and wait for its greeting.
         if let Ok(mut stream) = UnixStream::connect_addr(&address) {
             ensure!(
                 is_same_user(&stream),
                 Hosts: "another user owns the socket @{socket}"
             );
-            stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-            let mut first = [0];
-            if stream.read_exact(&mut first).is_ok() {
-                stream.set_read_timeout(None)?;
-                // Forward the consumed byte. The newline separates the greeting from anything that
-                // the host's login scripts have printed.
-                io::stdout().write_all(&[b'\n', first[0]])?;
-                return Ok(stream);
+            if let Some(greeting_start) = await_first_byte(&mut stream)? {
+                return Ok(Connection {
+                    stream,
+                    greeting_start,
+                    started_daemon,
+                });
             }
         }
         std::thread::sleep(RETRY_DELAY);
     }
     bail!(Hosts: "the agent at the socket @{socket} does not respond; kill its process")
+}
+
+/// Reads one byte. Returns `None` if the connection fails, or stays silent for `CONNECT_TIMEOUT`.
+fn await_first_byte(stream: &mut UnixStream) -> io::Result<Option<u8>> {
+    stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    let mut byte = [0];
+    if stream.read_exact(&mut byte).is_err() {
+        return Ok(None);
+    }
+    stream.set_read_timeout(None)?;
+    Ok(Some(byte[0]))
 }
 
 /// Starts the daemon `name` as a child process that accepts connections on `listener`.

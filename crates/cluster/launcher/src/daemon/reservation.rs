@@ -70,10 +70,8 @@ impl Daemon {
         let lease = match self.lease.take_if(|held| held.lease.run == run) {
             Some(held) => held.lease,
             None => {
-                // Release any other run's job and lease first, because they would block the new
-                // lease.
-                self.stop_job();
-                self.lease = None;
+                // Another run's job and lease would block the new lease.
+                self.stop_job_and_release_lease();
                 Lease::acquire(dir, run, |text| {
                     self.launchers.reply(launcher_id, Reply::Notice(text))
                 })?
@@ -83,33 +81,39 @@ impl Daemon {
         Ok(())
     }
 
-    /// Updates the lease, the file that reserves the data directory for this daemon's job. Releases
-    /// it if no job or launcher uses it. Stops the job and releases the lease if a new run waits
-    /// for the directory and the launcher that holds the lease is gone. Otherwise refreshes the
-    /// state that other runs read from the lease.
+    /// Releases the lease (the file that reserves the data directory) if it is in the way of a new
+    /// run, or unused. Otherwise refreshes the state that other runs read from it.
     pub(super) fn update_lease(&mut self, now: Duration) {
+        let silence = self.silence_of_lease_user(now);
         let is_new_run_waiting = self.pending_reservations > 0;
+        let is_launcher_gone = silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT;
+        if is_new_run_waiting && is_launcher_gone {
+            self.stop_job_and_release_lease();
+            return;
+        }
+
         let Some(held) = &self.lease else {
-            // Without a lease, this host's job has no right to the directory that the run awaits.
-            if is_new_run_waiting {
-                self.stop_job();
-            }
             return;
         };
-
-        let launcher = self.launchers.get(held.launcher_id);
-        // A launcher that has disconnected counts as silent forever.
-        let silence = launcher.map_or(Duration::MAX, |it| now - it.last_seen);
-        let is_launcher_gone = silence >= SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT;
-        let is_unused = self.hosted.is_none() && launcher.is_none();
-        if is_new_run_waiting && is_launcher_gone {
-            self.stop_job();
-            self.lease = None;
-        } else if is_unused {
-            self.lease = None;
-        } else {
+        let is_used = self.hosted.is_some() || self.launchers.get(held.launcher_id).is_some();
+        if is_used {
             held.lease.set_state(self.lease_state(now, silence));
+        } else {
+            self.lease = None;
         }
+    }
+
+    /// Returns for how long the launcher that last used the lease has been silent. That is
+    /// `Duration::MAX` if it has disconnected, or if there is no lease.
+    fn silence_of_lease_user(&self, now: Duration) -> Duration {
+        let held = self.lease.as_ref();
+        let launcher = held.and_then(|it| self.launchers.get(it.launcher_id));
+        launcher.map_or(Duration::MAX, |it| now - it.last_seen)
+    }
+
+    pub(super) fn stop_job_and_release_lease(&mut self) {
+        self.stop_job();
+        self.lease = None;
     }
 
     /// Returns the state that other runs should read from this daemon's lease on the data

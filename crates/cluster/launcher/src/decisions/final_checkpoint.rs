@@ -71,19 +71,11 @@ impl FinalCheckpoint {
     }
 
     /// Handles a request to stop the run, and returns whether it newly calls for a final
-    /// checkpoint. A job that cannot be resumed, or has finished its work, stops without one. A
-    /// Ctrl-C that follows an earlier signal abandons the checkpoint. Other signals never do,
-    /// because schedulers and shells repeat them.
+    /// checkpoint. A job that cannot be resumed, or has finished its work, stops without one.
     pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
-        let is_signal_to_launcher = matches!(cause, StopCause::Interrupt | StopCause::Signal);
-        if is_signal_to_launcher {
-            let first_signal_at = *self.signaled_at.get_or_insert(now);
-            // A SIGINT right after the first signal is a duplicate, such as `timeout(1)` sends.
-            if *cause == StopCause::Interrupt && now - first_signal_at > DUPLICATE_WINDOW {
-                self.abandon(CheckpointError::Interrupted);
-            }
+        if matches!(cause, StopCause::Interrupt | StopCause::Signal) {
+            self.on_signal_to_launcher(now, cause);
         }
-
         if self.wanted_since.is_some() {
             // An earlier request has already called for the checkpoint.
             return false;
@@ -97,6 +89,15 @@ impl FinalCheckpoint {
         true
     }
 
+    /// Records the time of the first signal, and abandons the checkpoint on a later Ctrl-C. Other
+    /// signals never abandon it, because schedulers and shells repeat them.
+    fn on_signal_to_launcher(&mut self, now: Duration, cause: &StopCause) {
+        let first_signal_at = *self.signaled_at.get_or_insert(now);
+        if *cause == StopCause::Interrupt && now - first_signal_at > DUPLICATE_WINDOW {
+            self.abandon(CheckpointError::Interrupted);
+        }
+    }
+
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.
     pub(crate) fn take_request(&mut self, now: Duration) -> Option<Duration> {
         let since = self.wanted_since?;
@@ -107,13 +108,17 @@ impl FinalCheckpoint {
         Some(now - since)
     }
 
-    /// Returns whether the final checkpoint has ended. Gives it up if the setup takes too long.
-    pub(crate) fn should_stop(&mut self, now: Duration) -> bool {
+    /// Abandons a checkpoint that has waited for the program's setup for `START_TIMEOUT`.
+    pub(crate) fn abandon_if_setup_is_overdue(&mut self, now: Duration) {
         if self.program_stage == Stage::Setup
             && self.wanted_since.is_some_and(|it| now - it > START_TIMEOUT)
         {
             self.abandon(CheckpointError::NotStarted);
         }
+    }
+
+    /// Whether the checkpoint is stored or abandoned, so that the run can stop.
+    pub(crate) fn has_ended(&self) -> bool {
         self.result.is_some()
     }
 
@@ -144,7 +149,8 @@ mod tests {
         run.program_stage = Stage::Work;
         let requests = [950, 960].map(|now| run.take_request(ms(now)));
         assert_eq!(requests, [Some(ms(950)), None]);
-        assert!(!run.should_stop(ms(960)));
+        run.abandon_if_setup_is_overdue(ms(960));
+        assert!(!run.has_ended());
         run.on_stop(ms(999), &StopCause::Interrupt);
         let result = run.result.unwrap();
         assert!(matches!(result, Err(CheckpointError::Interrupted)));

@@ -54,37 +54,44 @@ impl StopSignal {
     pub(crate) fn poll(&mut self, now: Duration, job: JobState) -> Option<Reaction> {
         // The first call counts as the time of the signal.
         let elapsed = now - *self.since.get_or_insert(now);
-        let is_leaving = self.is_leaving;
 
-        // If only another process was signaled, give the signal time to reach the agent too.
-        let is_report_due = is_leaving || elapsed >= REPORT_AFTER;
-        // Report once, and again if the agent itself is signaled after the first report.
-        let is_unreported = self.reported_is_leaving != Some(is_leaving);
-        if is_report_due && is_unreported {
+        if self.is_report_due(elapsed) {
+            let is_leaving = self.is_leaving;
             self.reported_is_leaving = Some(is_leaving);
             return Some(Reaction::Report { is_leaving });
         }
-
-        // Give a launcher time to answer that it takes the checkpoint.
-        let may_launcher_still_answer = elapsed < CHECKPOINT_AFTER;
-        if job == JobState::LauncherStopsIt || may_launcher_still_answer {
+        if elapsed < CHECKPOINT_AFTER {
+            // A launcher may still answer that it takes the checkpoint.
             return None;
         }
 
-        // The last step, after the checkpoint below has ended or has proved impossible.
-        let has_waited_for_job_in_vain = job == JobState::NotStarted && elapsed > START_TIMEOUT;
-        if self.has_checkpoint_ended || has_waited_for_job_in_vain {
-            return Some(if is_leaving {
-                Reaction::Exit
-            } else {
-                Reaction::Continue
-            });
+        match job {
+            JobState::LauncherStopsIt => None,
+            _ if self.has_checkpoint_ended => Some(self.final_reaction()),
+            JobState::Running if self.is_checkpoint_requested => None,
+            JobState::Running => {
+                self.is_checkpoint_requested = true;
+                Some(Reaction::Checkpoint)
+            }
+            JobState::NotStarted if elapsed > START_TIMEOUT => Some(self.final_reaction()),
+            JobState::NotStarted => None,
         }
+    }
 
-        if job == JobState::Running && !self.is_checkpoint_requested {
-            self.is_checkpoint_requested = true;
-            return Some(Reaction::Checkpoint);
+    /// The signal is reported once, and again if it reaches the agent itself after that report.
+    fn is_report_due(&self, elapsed: Duration) -> bool {
+        if self.reported_is_leaving == Some(self.is_leaving) {
+            return false;
         }
-        None
+        // If only another process was signaled, give the signal time to reach the agent too.
+        self.is_leaving || elapsed >= REPORT_AFTER
+    }
+
+    fn final_reaction(&self) -> Reaction {
+        if self.is_leaving {
+            Reaction::Exit
+        } else {
+            Reaction::Continue
+        }
     }
 }

@@ -171,6 +171,15 @@ enum Phase {
     Stopping(Shutdown),
 }
 
+/// The two stages in which a local job starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LocalStartup {
+    /// Only the voters start.
+    AwaitingVoters,
+    /// The other members start, which commits the job.
+    VotersReady,
+}
+
 /// Decides which members of a job run on one host.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
@@ -288,41 +297,55 @@ impl Supervisor {
         });
     }
 
-    /// Starts this host's processes that are not running and whose restart delay has passed: its
-    /// page servers and, in a local job, its stations. On several hosts, `Stations::on_status`
-    /// starts the stations instead, because only the cluster's status shows where they belong.
+    /// Starts the wanted members that are not running and whose restart delay has passed. Then
+    /// reports the resulting changes, and adapts the rate of status requests.
     fn start_due(&mut self) {
+        let startup = self.local_startup();
+        let wanted = self.wanted_members(startup);
         let cx = &mut self.cx;
-        let members = &mut self.members;
-        // A local job starts in two stages: first its voters, and once those are ready, its other
-        // members. The second stage commits the job.
-        let is_local_startup = cx.job.is_local && !cx.job.is_committed;
-        let voters = &cx.job.servers;
-        let awaits_voters =
-            is_local_startup && !voters.iter().all(|it| members.is_ready(it.member));
-        let completes_startup = is_local_startup && !awaits_voters;
-
-        let mut wanted = servers_on(cx.host, voters);
-        if !awaits_voters {
-            wanted.extend(servers_on(cx.host, &cx.job.stores));
-        }
-        if completes_startup {
-            wanted.extend(cx.job.stations().map(MemberId::Station));
-        } else if cx.job.is_local {
-            // These are the stations still supervised, including the failed ones. Restart those
-            // without awaiting a status, because no other host can have taken them over.
-            wanted.extend(members.stations());
-        }
         for member in wanted {
-            members.start_if_due(member, cx);
+            self.members.start_if_due(member, cx);
         }
 
-        if completes_startup {
+        if startup == Some(LocalStartup::VotersReady) {
             cx.job.is_committed = true;
             cx.reply(Reply::Committed);
         }
-        self.stations.report_if_changed(members, cx);
+        self.stations.report_if_changed(&self.members, cx);
         self.stations.update_poll_period(cx);
+    }
+
+    /// Returns the stage of the start-up, if the job is local and still starting.
+    fn local_startup(&self) -> Option<LocalStartup> {
+        let job = &self.cx.job;
+        if !job.is_local || job.is_committed {
+            return None;
+        }
+        let mut voters = job.servers.iter();
+        Some(if voters.all(|it| self.members.is_ready(it.member)) {
+            LocalStartup::VotersReady
+        } else {
+            LocalStartup::AwaitingVoters
+        })
+    }
+
+    /// Returns the members that should have a process now: this host's page servers and, in a local
+    /// job, its stations. On several hosts, `Stations::on_status` starts the stations instead,
+    /// because only the cluster's status shows where they belong.
+    fn wanted_members(&self, startup: Option<LocalStartup>) -> Vec<MemberId> {
+        let job = &self.cx.job;
+        let mut wanted = servers_on(self.cx.host, &job.servers);
+        if startup != Some(LocalStartup::AwaitingVoters) {
+            wanted.extend(servers_on(self.cx.host, &job.stores));
+        }
+        if startup == Some(LocalStartup::VotersReady) {
+            wanted.extend(job.stations().map(MemberId::Station));
+        } else if job.is_local {
+            // Restart failed stations without awaiting a status, because no other host can have
+            // taken them over.
+            wanted.extend(self.members.supervised_stations());
+        }
+        wanted
     }
 
     /// Advances the shutdown of this host, and is called after each event. Stops the stations
@@ -340,6 +363,7 @@ impl Supervisor {
         };
         if next.is_empty() {
             cx.commands.push(Command::Exit);
+            return;
         }
         let grace = match shutdown {
             Shutdown::Graceful => grace,
@@ -353,31 +377,41 @@ impl Supervisor {
     /// Handles the exit of the process of `member` (a station or page server), whose last output
     /// was `message`. The exit is a failure unless the supervisor has stopped a healthy process.
     fn on_exit(&mut self, member: MemberId, cause: ExitCause, message: String) {
-        let cx = &mut self.cx;
-        let process = self.members.on_exit(member);
-        self.stations.on_exit(process.stop_reason, cx.now);
+        let process = self.members.take_process(member);
+        self.stations.on_exit(process.stop_reason, self.cx.now);
 
         let is_host_stopping = matches!(self.phase, Phase::Stopping(_));
-        if is_host_stopping || process.stop_reason == Some(StopReason::Shutdown) {
-            self.members.stop_supervising(member);
-            cx.reply(Reply::Member(member, Report::Stopped));
-            // A page server writes its final backup while it exits, but only if it was ready.
-            if member.is_server() && process.ready_at.is_some() {
-                report_unclean_exit(&cause, message, cx);
-            } else {
-                report_missing_backup_if(|it| it == member, cx);
-            }
-            return;
-        }
-
         match process.stop_reason {
+            _ if is_host_stopping => self.on_final_exit(member, &process, &cause, message),
+            Some(StopReason::Shutdown) => self.on_final_exit(member, &process, &cause, message),
             None => self.on_failure(member, &process, cause, message),
             Some(StopReason::Unresponsive) => {
                 self.on_failure(member, &process, ExitCause::Unresponsive, message)
             }
-            // A station's handover, or a page server's new role. This only forgets the member's
-            // restart state, so `start_due` still starts the page server again.
-            Some(_) => self.members.stop_supervising(member),
+            // This only forgets the member's restart state, so `start_due` still starts a page
+            // server again, in its new role.
+            Some(StopReason::Handover | StopReason::NewRole) => {
+                self.members.stop_supervising(member)
+            }
+        }
+    }
+
+    /// Reports that `member` has stopped for good, and whether its final backup may be missing.
+    fn on_final_exit(
+        &mut self,
+        member: MemberId,
+        process: &restarts::Process,
+        cause: &ExitCause,
+        message: String,
+    ) {
+        let cx = &mut self.cx;
+        self.members.stop_supervising(member);
+        cx.reply(Reply::Member(member, Report::Stopped));
+        // A page server writes its final backup while it exits, but only if it was ready.
+        if member.is_server() && process.ready_at.is_some() {
+            report_unclean_exit(cause, message, cx);
+        } else {
+            report_missing_backup_if(|it| it == member, cx);
         }
     }
 

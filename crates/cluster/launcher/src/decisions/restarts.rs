@@ -67,6 +67,19 @@ struct RestartState {
     slow_failures: Restarts,
 }
 
+impl RestartState {
+    /// Resets the counts of failures after a process has run correctly for `healthy_time`. Quick
+    /// failures recur within seconds, so a short run resets them. Slow ones need a long run.
+    fn forget_old_failures(&mut self, healthy_time: Duration) {
+        if healthy_time >= PROGRESS_AFTER {
+            self.quick_failures = Restarts::default();
+        }
+        if healthy_time >= STABLE_AFTER {
+            self.slow_failures = Restarts::default();
+        }
+    }
+}
+
 /// The members that this host is responsible for.
 #[derive(Debug, Default)]
 pub(super) struct MemberTable {
@@ -81,7 +94,7 @@ impl MemberTable {
     }
 
     /// Returns the stations that run or wait for their restart.
-    pub(super) fn stations(&self) -> Vec<MemberId> {
+    pub(super) fn supervised_stations(&self) -> Vec<MemberId> {
         let members = self.restart_states.keys().copied();
         members.filter(|it| !it.is_server()).collect()
     }
@@ -104,14 +117,20 @@ impl MemberTable {
         pending.fold(self.tick_at, Duration::min)
     }
 
+    /// Starts a process for `member` if it [is due](Self::is_due), and supervises it from then on.
     pub(super) fn start_if_due(&mut self, member: MemberId, cx: &mut Context) {
-        if self.is_due(member, cx.now) {
-            let process = self.processes.entry(member).or_default();
-            process.started_at = cx.now;
-            process.known_servers = cx.job.servers.iter().map(|it| it.address.clone()).collect();
-            self.restart_states.entry(member).or_default();
-            cx.commands.push(Command::Start(member));
+        if !self.is_due(member, cx.now) {
+            return;
         }
+        let process = Process {
+            started_at: cx.now,
+            known_servers: cx.job.servers.iter().map(|it| it.address.clone()).collect(),
+            ..Process::default()
+        };
+        self.processes.insert(member, process);
+        // A restarted member keeps its count of failures.
+        self.restart_states.entry(member).or_default();
+        cx.commands.push(Command::Start(member));
     }
 
     /// Asks the process of `member`, if it has one, to exit. `on_tick` kills the process if it is
@@ -157,7 +176,8 @@ impl MemberTable {
         }
     }
 
-    pub(super) fn on_exit(&mut self, member: MemberId) -> Process {
+    /// Removes and returns the record of the process of `member`, which has exited.
+    pub(super) fn take_process(&mut self, member: MemberId) -> Process {
         let process = self.processes.remove(&member);
         process.expect("each process exits once")
     }
@@ -178,17 +198,10 @@ impl MemberTable {
         }
         let cause = classify_exit(member, process, exit, &reason, cx)?;
         let state = self.restart_states.entry(member).or_default();
-
-        // Failures are counted in two series. Quick ones recur within seconds, so a short healthy
-        // run resets their count. Slow ones recur only after a while, so only a long run does.
-        let healthy_time = process.healthy_time(member, cx.now);
-        // A kill by fault injection must never end the job, so it also resets the quick ones.
-        let is_excused = *exit == ExitCause::Injected || cx.simulates_bug(Mutant::ForgetFailures);
-        if healthy_time >= PROGRESS_AFTER || is_excused {
+        state.forget_old_failures(process.healthy_time(member, cx.now));
+        // A kill by fault injection must never end the job.
+        if *exit == ExitCause::Injected || cx.simulates_bug(Mutant::ForgetFailures) {
             state.quick_failures = Restarts::default();
-        }
-        if healthy_time >= STABLE_AFTER {
-            state.slow_failures = Restarts::default();
         }
 
         let was_ready_server = member.is_server() && process.ready_at.is_some();
@@ -201,32 +214,35 @@ impl MemberTable {
         };
 
         let lifetime = cx.now - process.started_at;
-        // `fail` returns `None` instead of a delay once the member has failed too often.
-        let delay = failures.fail(cause, lifetime);
-        let count = failures.count();
-        let delay = delay.ok_or_else(|| match cause {
-            Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
-            _ => Failure::CrashLoop(member, count, reason),
-        })?;
+        let Some(delay) = failures.fail(cause, lifetime) else {
+            // The member has failed too often.
+            let count = failures.count();
+            return Err(match cause {
+                Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
+                _ => Failure::CrashLoop(member, count, reason),
+            });
+        };
         state.start_at = cx.now + delay;
         Ok(())
     }
 
     /// Kills this host's station processes that the cluster has declared failed and dropped from
     /// its `status`, unless they rejoin within `REJOIN_GRACE`. They are restarted after their exit.
-    /// Returns whether any station is currently dropped. `requested_at` is the time of the status.
+    /// `requested_at` is the time of the status.
     pub(super) fn kill_dropped_stations(
         &mut self,
         requested_at: Duration,
         status: &Status,
         cx: &mut Context,
-    ) -> bool {
+    ) {
         for (member, process) in &mut self.processes {
             // A status that was requested before a station joined cannot list it, so it proves
             // nothing.
             let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
                 || cx.simulates_bug(Mutant::TrustStaleStatus);
-            if member.is_server() || !has_joined || is_listed(status, member.number()) {
+            let is_dropped =
+                !member.is_server() && has_joined && !is_listed(status, member.number());
+            if !is_dropped {
                 process.dropped_at = None;
                 continue;
             }
@@ -235,6 +251,10 @@ impl MemberTable {
                 process.kill_as_unresponsive(*member, "was declared failed by the cluster", cx);
             }
         }
+    }
+
+    /// Whether the latest status lacked a station that has joined from this host.
+    pub(super) fn has_dropped_station(&self) -> bool {
         self.processes.values().any(|it| it.dropped_at.is_some())
     }
 
@@ -245,23 +265,16 @@ impl MemberTable {
         self.tick_at = cx.now + TICK;
         // A scheduler suspends all processes of a job, which is not a failure.
         let is_job_suspended = suspended.len() > 1 && suspended.len() == self.processes.len();
-        let timeout = cx.job.settings.failure_timeout;
         for (member, process) in &mut self.processes {
-            if process.kill_at.take_if(|at| *at <= cx.now).is_some() {
-                cx.commands.push(Command::Kill(*member));
-            }
+            process.kill_if_grace_is_over(*member, cx);
 
+            let is_stuck = suspended.contains(member) && !is_job_suspended;
             // A station that has joined is left to the cluster's failure detector.
             let is_joined_station = !member.is_server() && process.ready_at.is_some();
-            if is_job_suspended || is_joined_station || !suspended.contains(member) {
+            if is_stuck && !is_joined_station {
+                process.on_suspended(*member, cx);
+            } else {
                 process.suspended_at = None;
-                continue;
-            }
-            let suspended_at = *process.suspended_at.get_or_insert(cx.now);
-            if cx.now - suspended_at >= timeout {
-                let timeout = format_duration(timeout);
-                let problem = format!("has been stopped for more than {timeout}");
-                process.kill_as_unresponsive(*member, &problem, cx);
             }
         }
     }
@@ -312,6 +325,25 @@ impl Process {
             return Duration::ZERO;
         }
         now - self.started_at
+    }
+
+    fn kill_if_grace_is_over(&mut self, member: MemberId, cx: &mut Context) {
+        if self.kill_at.take_if(|at| *at <= cx.now).is_some() {
+            cx.commands.push(Command::Kill(member));
+        }
+    }
+
+    /// Records that the process is suspended, and kills it once that has lasted a failure timeout.
+    fn on_suspended(&mut self, member: MemberId, cx: &mut Context) {
+        let timeout = cx.job.settings.failure_timeout;
+        let suspended_at = *self.suspended_at.get_or_insert(cx.now);
+        if cx.now - suspended_at >= timeout {
+            let problem = format!(
+                "has been stopped for more than {}",
+                format_duration(timeout)
+            );
+            self.kill_as_unresponsive(member, &problem, cx);
+        }
     }
 
     fn kill_as_unresponsive(&mut self, member: MemberId, problem: &str, cx: &mut Context) {

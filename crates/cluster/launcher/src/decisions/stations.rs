@@ -107,7 +107,7 @@ impl Stations {
     pub(super) fn retire(&mut self, members: &mut MemberTable, cx: &mut Context) {
         self.is_retired = true;
         self.moved_at = None;
-        for member in members.stations() {
+        for member in members.supervised_stations() {
             members.stop(member, StopReason::Shutdown, Duration::ZERO, cx);
             members.stop_supervising(member);
         }
@@ -118,7 +118,7 @@ impl Stations {
         let list = StationList {
             revision: cx.job.revision,
             numbers: members
-                .stations()
+                .supervised_stations()
                 .into_iter()
                 .map(MemberId::number)
                 .collect(),
@@ -172,34 +172,31 @@ impl Stations {
         members: &mut MemberTable,
         cx: &mut Context,
     ) {
-        let is_any_dropped = members.kill_dropped_stations(requested_at, status, cx);
+        members.kill_dropped_stations(requested_at, status, cx);
         // The job is settled if no station is missing or has to move.
-        let mut is_settled = !is_any_dropped;
+        let mut is_settled = !members.has_dropped_station();
         if !cx.job.is_local && !self.is_retired {
             is_settled &= self.follow_placement(requested_at, status, members, cx);
         }
-
-        // A local job that `shrinks_on_failure` normally continues without its failed stations. But
-        // a team cannot shrink before it has formed, so start the missing stations while it waits
-        // for them.
-        if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
-            for number in cx.job.stations() {
-                members.start_if_due(MemberId::Station(number), cx);
-            }
-        }
-
-        // While stations were moving, the others may have taken over their workers. Spread the
-        // workers evenly again, once a status from after the move shows all stations.
-        let is_move_complete = is_settled && self.moved_at.is_some_and(|at| requested_at > at);
-        if is_move_complete && !self.is_rebalancing {
-            self.moved_at = None;
-            self.is_rebalancing = true;
-            cx.commands.push(Command::Run(Task::Rebalance));
+        complete_forming_team(status, members, cx);
+        if is_settled {
+            self.rebalance_after_move(requested_at, cx);
         }
 
         // `update_poll_period` polls less often while this count is set and still current.
         let count = status.stations.iter().filter(|it| !it.observer).count();
         self.settled_count = (is_settled && self.moved_at.is_none()).then_some(count);
+    }
+
+    /// Has the workers spread evenly again, because other stations may have taken over those of a
+    /// station that was moving. The caller has a settled status, requested at `requested_at`.
+    fn rebalance_after_move(&mut self, requested_at: Duration, cx: &mut Context) {
+        let is_status_after_move = self.moved_at.is_some_and(|at| requested_at > at);
+        if is_status_after_move && !self.is_rebalancing {
+            self.moved_at = None;
+            self.is_rebalancing = true;
+            cx.commands.push(Command::Run(Task::Rebalance));
+        }
     }
 
     /// In a job on several hosts, transfers this host's stations that belong elsewhere, and starts
@@ -213,12 +210,14 @@ impl Stations {
         cx: &mut Context,
     ) -> bool {
         let intended_hosts = self.intended_hosts(requested_at, status, cx);
-        let is_moving = self.hand_over(&intended_hosts, status, members, cx);
+        let moves = stations_to_move(&intended_hosts, status, members, cx);
+        let is_moving = !moves.is_empty();
+        self.hand_over(moves, members, cx);
         start_missing(&intended_hosts, requested_at, status, members, cx);
 
         let are_all_connected = cx.job.stations().all(|it| is_connected(status, it));
         let are_own_ready = members
-            .stations()
+            .supervised_stations()
             .into_iter()
             .all(|it| members.is_ready(it));
         !is_moving && are_all_connected && are_own_ready
@@ -243,45 +242,37 @@ impl Stations {
 
     /// Advances the handover of this host's stations that must move: first requests a checkpoint,
     /// so that no work is lost, and stops the stations in a later call, after it has committed.
-    /// Their new hosts then find them missing and start them. `intended_hosts` has one entry per
-    /// station. Returns whether any station still has to move.
+    /// Their new hosts then find them missing and start them. `moves` has each station's next host.
     fn hand_over(
         &mut self,
-        intended_hosts: &[usize],
-        status: &Status,
+        mut moves: Vec<(MemberId, usize)>,
         members: &mut MemberTable,
         cx: &mut Context,
-    ) -> bool {
-        let to_move = stations_to_move(intended_hosts, status, members, cx);
-        let is_moving = !to_move.is_empty();
+    ) {
         // A station that an earlier call has stopped needs no further action until it exits.
-        let to_stop: Vec<_> = to_move
-            .into_iter()
-            .filter(|(member, _)| members.processes[member].stop_reason.is_none())
-            .collect();
+        moves.retain(|(member, _)| members.processes[member].stop_reason.is_none());
 
         // A job that commits all its work to the heap needs no checkpoint.
         let needs_checkpoint = cx.job.settings.recovery != Recovery::Heap
             && !cx.simulates_bug(Mutant::MoveWithoutCheckpoint);
         if needs_checkpoint && self.checkpoint != Checkpoint::Committed {
-            // First stage: request the checkpoint once, and wait for it.
-            if self.checkpoint == Checkpoint::None && !to_stop.is_empty() {
+            if self.checkpoint == Checkpoint::None && !moves.is_empty() {
                 self.checkpoint = Checkpoint::Requested;
                 cx.commands.push(Command::Run(Task::Checkpoint));
             }
-        } else {
-            // Second stage: stop the stations. The next handover needs a new checkpoint.
-            self.checkpoint = Checkpoint::None;
-            for (member, host) in to_stop {
-                // A station that only needs new page server addresses restarts on this host.
-                if host != cx.host {
-                    let text = format!("moving {member} to host {}", cx.job.hosts[host]);
-                    cx.reply(Reply::Notice(text));
-                }
-                members.stop(member, StopReason::Handover, STATION_GRACE, cx);
-            }
+            return;
         }
-        is_moving
+
+        // The next handover needs a new checkpoint.
+        self.checkpoint = Checkpoint::None;
+        for (member, next_host) in moves {
+            // A station that only needs new page server addresses restarts on this host.
+            if next_host != cx.host {
+                let text = format!("moving {member} to host {}", cx.job.hosts[next_host]);
+                cx.reply(Reply::Notice(text));
+            }
+            members.stop(member, StopReason::Handover, STATION_GRACE, cx);
+        }
     }
 }
 
@@ -313,6 +304,16 @@ fn stations_to_move(
     to_move
 }
 
+/// Starts the missing stations while a team waits for them. A local job that `shrinks_on_failure`
+/// normally continues without its failed stations, but a team cannot shrink before it has formed.
+fn complete_forming_team(status: &Status, members: &mut MemberTable, cx: &mut Context) {
+    if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
+        for number in cx.job.stations() {
+            members.start_if_due(MemberId::Station(number), cx);
+        }
+    }
+}
+
 /// Whether a station reports that its team is waiting for further stations.
 fn is_team_incomplete(status: &Status) -> bool {
     let connected = status.stations.iter().filter(|it| it.connected);
@@ -331,7 +332,7 @@ fn start_missing(
     members: &mut MemberTable,
     cx: &mut Context,
 ) {
-    let supervised_here = members.stations();
+    let supervised_here = members.supervised_stations();
     for (number, host) in (1..).zip(intended_hosts) {
         let member = MemberId::Station(number);
         // Skip a station that already runs here, or whose restart delay had not yet passed.

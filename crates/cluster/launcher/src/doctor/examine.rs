@@ -36,28 +36,16 @@ pub(crate) struct Findings {
 /// limits, runs small test jobs, and measures the connections to the other hosts' `endpoints`.
 pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
     let start = SystemTime::now();
-    // The probe enters namespaces and installs filters, so it needs a process of its own.
-    let mut command = Command::new(OWN_EXECUTABLE);
-    command.arg0("plurix").args(["doctor", "--probe"]);
-    let probe = command.stdin(Stdio::null()).output()?;
-    let mut checks = serde_json::from_slice(&probe.stdout).unwrap_or_else(|_| {
-        let text = format!(
-            "the test process has failed ({}); run 'plurix doctor --probe' there to see why",
-            probe.status
-        );
-        vec![Check::new("kernel", Status::Failed, text)]
-    });
-
+    let mut checks = probe_in_child_process()?;
     checks.extend(limits());
     checks.push(Check::of("team", &test_jobs::team()));
+
     let mut checkpoint = None;
     // Only x86-64 can checkpoint unmodified executables.
     if cfg!(target_arch = "x86_64") {
-        // Keep the checkpoint only if this host can resume from it.
-        let restored = test_jobs::checkpoint().and_then(|it| test_jobs::resume(&it).map(|()| it));
-        checks.push(Check::of("checkpoint and restore", &restored));
-        // The launcher later has other hosts resume from this checkpoint.
-        checkpoint = restored.ok();
+        let verified = take_and_verify_checkpoint();
+        checks.push(Check::of("checkpoint and restore", &verified));
+        checkpoint = verified.ok();
         // Running threads on two stations depends on the checks above, so it would only repeat
         // their failure.
         if checks.iter().all(|it| it.status != Status::Failed) {
@@ -72,6 +60,28 @@ pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
         round_trips: round_trips(endpoints)?,
         times: [start, SystemTime::now()],
     })
+}
+
+/// Runs [`probe`] in a process of its own, because it enters namespaces and installs filters.
+fn probe_in_child_process() -> std::io::Result<Vec<Check>> {
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0("plurix").args(["doctor", "--probe"]);
+    let output = command.stdin(Stdio::null()).output()?;
+    Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+        let text = format!(
+            "the test process has failed ({}); run 'plurix doctor --probe' there to see why",
+            output.status
+        );
+        vec![Check::new("kernel", Status::Failed, text)]
+    }))
+}
+
+/// Returns a checkpoint of the test program, if this host can resume from it. The launcher later
+/// has other hosts resume from it too.
+fn take_and_verify_checkpoint() -> crate::Result<Vec<u8>> {
+    let checkpoint = test_jobs::checkpoint()?;
+    test_jobs::resume(&checkpoint)?;
+    Ok(checkpoint)
 }
 
 /// Checks that this host can resume from a `checkpoint` of the host `origin`.

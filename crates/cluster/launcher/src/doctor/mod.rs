@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 use crate::hosts::Hosts;
-use crate::hosts::addresses::{PORTS, round_trips};
-use crate::hosts::connections::{Connections, FinalBackup, Host, State};
+use crate::hosts::addresses::{Endpoint, PORTS, round_trips};
+use crate::hosts::connections::{Connections, Host, State};
 use crate::job::mixed_cpus::{Cpu, missing, most_portable};
 use crate::protocol::{Reply, Request};
 
@@ -87,21 +87,23 @@ fn wait(
     is_pending: impl Fn(&Host) -> bool,
 ) -> Result<Vec<Option<SystemTime>>> {
     let start = remote.clock.now();
-    let mut ended_at = vec![None; remote.hosts.len()];
-    while ended_at.contains(&None) {
+    let mut end_times: Vec<Option<SystemTime>> = vec![None; remote.hosts.len()];
+    while end_times.contains(&None) {
         // `poll` limits its wait to a fraction of a second, so `timeout` is checked regularly.
         remote.poll(Duration::MAX)?;
         let is_late = remote.clock.now() - start > timeout;
-        for (host, time) in remote.hosts.iter_mut().zip(&mut ended_at) {
-            if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
-                time.get_or_insert_with(SystemTime::now);
-            } else if is_late {
-                // The next iteration sees the state `Excluded`, and ends the wait for this host.
+        for (host, ended_at) in remote.hosts.iter_mut().zip(&mut end_times) {
+            let is_reachable = !matches!(host.state, State::Closed | State::Excluded);
+            let is_awaited = is_reachable && is_pending(host);
+            if is_awaited && is_late {
+                // The next iteration finds this host unreachable, and ends the wait for it.
                 host.exclude("it does not respond".to_owned());
+            } else if !is_awaited && ended_at.is_none() {
+                *ended_at = Some(SystemTime::now());
             }
         }
     }
-    Ok(ended_at)
+    Ok(end_times)
 }
 
 /// Sends `request` to all reachable hosts, and waits for their answers. Returns, for each host,
@@ -131,10 +133,8 @@ pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
     let (dir, failure_timeout) = (None, Duration::ZERO);
     let mut remote = Connections::new(hosts, dir, failure_timeout)?;
     remote.connect()?;
-    // Have `shut_down` stop the agents, instead of only disconnecting from them.
-    remote.may_stop_job = true;
     let reports = ask_hosts(&mut remote);
-    remote.shut_down(FinalBackup::None, |_, _| {});
+    remote.stop_agents();
     reports
 }
 
@@ -143,25 +143,13 @@ pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
 /// checks that compare hosts: CPU extensions, clocks, and resuming another host's checkpoint.
 fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
-
-    // Have each host open a port for the connection tests.
-    ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
-    let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
-        Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
-        _ => None,
-    });
-    // The names and ports of the hosts that have answered.
-    let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
+    let (peers, endpoints) = open_test_ports(remote)?;
     let round_trips_from_here = round_trips(&endpoints)?;
 
     // Have each host examine itself, and its connections to those ports.
     let asked_at = SystemTime::now();
     let answered_at = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
-    // One entry for each of `remote.hosts`, which is `None` if that host has not answered.
-    let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
-        Some(Reply::Examined(findings)) => Some(findings),
-        _ => None,
-    }));
+    let all_findings = Vec::from_iter(remote.hosts.iter_mut().map(take_findings));
 
     // A job starts its program on the CPU from which it can move to the most other hosts.
     let cpus = Vec::from_iter(all_findings.iter().flatten().map(|it| &it.cpu));
@@ -191,6 +179,25 @@ fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
         HostReport { host, checks }
     };
     Ok(remote.hosts.iter().enumerate().map(report).collect())
+}
+
+/// Has each host open a port for the connection tests. Returns the names and the endpoints of the
+/// hosts that have answered, in the same order.
+fn open_test_ports(remote: &mut Connections) -> Result<(Vec<String>, Vec<Endpoint>)> {
+    ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
+    let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
+        Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
+        _ => None,
+    });
+    Ok(prepared.unzip())
+}
+
+/// Takes the host's answer to `Request::Examine`, if there is one.
+fn take_findings(host: &mut Host) -> Option<Findings> {
+    match host.answer.take() {
+        Some(Reply::Examined(findings)) => Some(findings),
+        _ => None,
+    }
 }
 
 /// Returns a check of the TCP connection from `host` to each of the `peers`, which are host names.
@@ -259,19 +266,25 @@ fn resume_between_kinds(
         let can_resume =
             |other: &&Kind<'_>| other.host != source.host && other.cpu.is_superset(source.cpu);
         for target in kinds.iter().filter(can_resume).map(|kind| kind.host) {
-            let origin = remote.hosts[source.host].name.clone();
-            let name = remote.hosts[target].name.clone();
-            let checkpoint = source.checkpoint.to_vec();
-            remote.hosts[target].send(Request::Resume { origin, checkpoint });
-            let is_pending = |it: &Host| it.name == name && it.answer.is_none();
-            wait(remote, JOBS_TIMEOUT, is_pending)?;
-            checks[target].extend(match remote.hosts[target].answer.take() {
-                Some(Reply::Resumed(check)) => vec![check],
-                _ => unreachable_host(&remote.hosts[target]).checks,
-            });
+            checks[target].extend(resume_on(remote, target, source)?);
         }
     }
     Ok(checks)
+}
+
+/// Has host number `target` resume from the checkpoint of `source`, and returns the verdict.
+fn resume_on(remote: &mut Connections, target: usize, source: &Kind<'_>) -> Result<Vec<Check>> {
+    let origin = remote.hosts[source.host].name.clone();
+    let checkpoint = source.checkpoint.to_vec();
+    remote.hosts[target].send(Request::Resume { origin, checkpoint });
+
+    let target_name = remote.hosts[target].name.clone();
+    let is_pending = |it: &Host| it.name == target_name && it.answer.is_none();
+    wait(remote, JOBS_TIMEOUT, is_pending)?;
+    Ok(match remote.hosts[target].answer.take() {
+        Some(Reply::Resumed(check)) => vec![check],
+        _ => unreachable_host(&remote.hosts[target]).checks,
+    })
 }
 
 /// Returns the report for a host whose agent did not start or answer.

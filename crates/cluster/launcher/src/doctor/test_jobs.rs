@@ -30,6 +30,14 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout tolerates a busy host. A resumed job may wait that long for its previous worker.
 const RUN: &str = "run --quiet --failure-timeout 5s";
 
+/// How a command is expected to end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Success,
+    /// The job is preempted as soon as the test program has created the file `ready`.
+    Preemption,
+}
+
 /// A private directory. Commands run in its subdirectory `work`, which has the test program.
 struct Workspace(TempDir);
 
@@ -50,32 +58,38 @@ impl Workspace {
         builder.permissions(private.clone());
         let workspace = Self(builder.tempdir_in(parent)?);
         let program = workspace.path("test-program");
-        // The empty name yields the working directory itself.
-        fs::create_dir(workspace.path(""))?;
+        fs::create_dir(workspace.work_dir())?;
         fs::write(&program, TEST_PROGRAM)?;
         fs::set_permissions(&program, private)?;
         access(&program, Access::EXEC_OK)?;
         Ok(workspace)
     }
 
+    fn work_dir(&self) -> PathBuf {
+        self.0.path().join("work")
+    }
+
     fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join("work").join(name)
+        self.work_dir().join(name)
     }
 
     /// Runs `plurix` with `arguments` in this workspace. Fails with the last lines of its standard
-    /// error unless it exits with `expected_code`. If that code is `EXIT_PREEMPTED`, preempts the
-    /// job once the test program has created the file `ready`.
-    fn run(&self, arguments: &str, expected_code: u8) -> Result<()> {
+    /// error unless it has the expected `ending`.
+    fn run(&self, arguments: &str, ending: Ending) -> Result<()> {
         let mut log = tempfile::tempfile_in(&self.0)?;
         let mut command = Command::new(OWN_EXECUTABLE);
         command.arg0("plurix").args(arguments.split(' '));
         // Clear the environment, because Slurm's variables would spread the job over other hosts.
         command.env_clear().env("TMPDIR", std::env::temp_dir());
-        command.current_dir(self.path("")).stdin(Stdio::null());
+        command.current_dir(self.work_dir()).stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
         let mut child = command.spawn()?;
 
-        let outcome = match self.await_exit(&mut child, expected_code)? {
+        let expected_code = match ending {
+            Ending::Success => 0,
+            Ending::Preemption => EXIT_PREEMPTED,
+        };
+        let outcome = match self.await_exit(&mut child, ending)? {
             Some(status) if status.code() == Some(expected_code.into()) => return Ok(()),
             Some(status) => status.to_string(),
             None => "timed out".to_owned(),
@@ -88,11 +102,11 @@ impl Workspace {
         bail!(Hosts: "a test job has failed ({outcome}): {last}")
     }
 
-    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. If
-    /// `expected_code` is `EXIT_PREEMPTED`, sends one SIGTERM once the file `ready` exists.
-    fn await_exit(&self, child: &mut Child, expected_code: u8) -> Result<Option<ExitStatus>> {
+    /// Waits for the exit of `child`, or kills it after `TIMEOUT` and returns `None`. Meanwhile
+    /// preempts the job if `ending` calls for that.
+    fn await_exit(&self, child: &mut Child, ending: Ending) -> Result<Option<ExitStatus>> {
         let start = Instant::now();
-        let mut is_preemption_pending = expected_code == EXIT_PREEMPTED;
+        let mut is_preemption_pending = ending == Ending::Preemption;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Some(status));
@@ -114,16 +128,16 @@ impl Workspace {
 
 /// Runs a team whose stations exchange pages, and which verifies its result.
 pub(super) fn team() -> Result<()> {
-    Workspace::new()?.run("test-team", 0)
+    Workspace::new()?.run("test-team", Ending::Success)
 }
 
 /// Runs the test program with its threads on two stations, and checkpoints and restores it.
 pub(super) fn distribute() -> Result<()> {
     let line = format!("{RUN} --stations 2 --always-distribute --dir ../heap ./test-program");
     let workspace = Workspace::new()?;
-    workspace.run(&line, EXIT_PREEMPTED)?;
+    workspace.run(&line, Ending::Preemption)?;
     File::create(workspace.path("resumed"))?;
-    workspace.run(&line, 0)
+    workspace.run(&line, Ending::Success)
 }
 
 /// The objects of a backup: their paths relative to its location, and their contents.
@@ -135,27 +149,30 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let workspace = Workspace::new()?;
     let backup_options = "--backup-to ../backup --server-option backup-keep=1";
     let line = format!("{RUN} --dir ../heap {backup_options} ./test-program");
-    workspace.run(&line, EXIT_PREEMPTED)?;
+    workspace.run(&line, Ending::Preemption)?;
 
-    // Collect all files below the backup directory, with their relative paths.
-    let backup_dir = workspace.path("../backup");
+    let objects = read_objects(&workspace.path("../backup"))?;
+    let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
+    let mut bytes = Vec::new();
+    GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads all files below `backup_dir`.
+fn read_objects(backup_dir: &Path) -> std::io::Result<Objects> {
     let mut objects = Objects::new();
-    let mut pending = vec![backup_dir.clone()];
+    let mut pending = vec![backup_dir.to_owned()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             for entry in fs::read_dir(path)? {
                 pending.push(entry?.path());
             }
         } else {
-            let name = path.strip_prefix(&backup_dir).unwrap_or(&path);
+            let name = path.strip_prefix(backup_dir).unwrap_or(&path);
             objects.push((name.to_owned(), fs::read(&path)?.into()));
         }
     }
-
-    let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
-    let mut bytes = Vec::new();
-    GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    Ok(objects)
 }
 
 /// Unpacks the backup that [`checkpoint`] has returned, possibly on another host, and resumes the
@@ -174,11 +191,14 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
         fs::write(path, bytes)?;
     }
 
-    workspace.run("restore --from ../backup --dir ../heap", 0)?;
+    workspace.run("restore --from ../backup --dir ../heap", Ending::Success)?;
     // The program created `ready` before its checkpoint, but in another workspace.
     File::create(workspace.path("ready"))?;
     // This lets the program finish. A program that started over would fail on finding `resumed`,
     // so a success proves that it has resumed.
     File::create(workspace.path("resumed"))?;
-    workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
+    workspace.run(
+        &format!("{RUN} --dir ../heap ./test-program"),
+        Ending::Success,
+    )
 }

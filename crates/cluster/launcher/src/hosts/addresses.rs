@@ -118,13 +118,18 @@ pub(crate) fn local_addresses() -> Vec<IpAddr> {
     let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
     addresses.extend(parse_if_inet6(&read("/proc/net/if_inet6")));
     addresses.push(Ipv4Addr::LOCALHOST.into());
-    // The variable has the form `CLIENT_IP CLIENT_PORT SERVER_IP SERVER_PORT`.
-    let ssh = std::env::var("SSH_CONNECTION").unwrap_or_default();
-    let ssh: Option<IpAddr> = ssh.split(' ').nth(2).and_then(|it| it.parse().ok());
+    let ssh_address = ssh_server_address();
     // `false` sorts before `true`.
-    addresses.sort_by_key(|it| (it.is_loopback(), Some(*it) != ssh, *it));
+    addresses.sort_by_key(|it| (it.is_loopback(), Some(*it) != ssh_address, *it));
     addresses.dedup();
     addresses
+}
+
+/// Returns the address at which SSH has connected to this host, if it has.
+fn ssh_server_address() -> Option<IpAddr> {
+    // The variable has the form `CLIENT_IP CLIENT_PORT SERVER_IP SERVER_PORT`.
+    let connection = std::env::var("SSH_CONNECTION").ok()?;
+    connection.split(' ').nth(2)?.parse().ok()
 }
 
 /// Returns this host's IPv4 addresses from `text`, the contents of `/proc/net/fib_trie`. In that
@@ -146,9 +151,11 @@ fn parse_fib_trie(text: &str) -> Vec<IpAddr> {
 /// Returns the IPv6 addresses of global scope in `text`, the contents of `/proc/net/if_inet6`.
 fn parse_if_inet6(text: &str) -> impl Iterator<Item = IpAddr> {
     text.lines().filter_map(|line| {
+        // A line has the form `ADDRESS INTERFACE_INDEX PREFIX_LENGTH SCOPE FLAGS INTERFACE`.
         let mut fields = line.split_whitespace();
         let address = u128::from_str_radix(fields.next()?, 16).ok()?;
-        (fields.nth(2)? == "00").then(|| Ipv6Addr::from(address).into())
+        let has_global_scope = fields.nth(2)? == "00";
+        has_global_scope.then(|| Ipv6Addr::from(address).into())
     })
 }
 
@@ -201,16 +208,20 @@ pub(crate) fn reach(endpoints: &[Endpoint], search: Search) -> io::Result<Vec<Ve
 pub(crate) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Duration>>> {
     let measure = |(endpoint, reached): (&Endpoint, Vec<IpAddr>)| {
         let address = endpoint.addresses.iter().find(|it| reached.contains(it))?;
-        let address = SocketAddr::new(*address, endpoint.port);
-        let connect = |_| {
-            let start = Instant::now();
-            let stream = TcpStream::connect_timeout(&address, REACH_TIMEOUT);
-            stream.ok().map(|_| start.elapsed())
-        };
-        (0..ROUND_TRIP_SAMPLES).map_while(connect).min()
+        fastest_connect(SocketAddr::new(*address, endpoint.port))
     };
     let reached = reach(endpoints, Search::Quick)?;
     Ok(endpoints.iter().zip(reached).map(measure).collect())
+}
+
+/// Returns the shortest time of several TCP connects to `address`. Stops at the first failure.
+fn fastest_connect(address: SocketAddr) -> Option<Duration> {
+    let time_connect = |_| {
+        let start = Instant::now();
+        let stream = TcpStream::connect_timeout(&address, REACH_TIMEOUT);
+        stream.ok().map(|_| start.elapsed())
+    };
+    (0..ROUND_TRIP_SAMPLES).map_while(time_connect).min()
 }
 
 /// Connects to a [`Responder`], and returns its token.

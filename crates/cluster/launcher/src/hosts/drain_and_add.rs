@@ -18,22 +18,22 @@
 //! gives it the next *revision*. `Admin::wait` calls a closure with each new status of the cluster.
 //! The closure describes what is still awaited, or returns `None` to end the wait.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
 use plurix::Status;
 
 use super::Hosts;
-use super::addresses::{Search, choose_addresses, reach};
-use super::connections::{Connections, FinalBackup, Host, State};
+use super::addresses::{Search, reach};
+use super::connections::{Connections, Host, State};
 use crate::admin::{Admin, MembershipChange, Report};
 use crate::cluster::{Cluster, is_connected};
 use crate::config::Recovery;
 use crate::error::{Result, bail, ensure};
 use crate::job::placement::{Availability, place, rehome};
 use crate::job::{HostState, Job, Server, agent_number};
-use crate::protocol::{Reply, Request, StationList};
+use crate::protocol::{Reply, Request};
 
 /// Deadline for an agent's answer, and for any sign of life while it starts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,8 +79,7 @@ fn with_job<T>(
     let mut remote = Connections::new(hosts, Some(dir), ANSWER_TIMEOUT / 2)?;
     remote.connect()?;
     let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
-    // `remote.may_stop_job` is false, so this only disconnects.
-    remote.shut_down(FinalBackup::None, |_, _| {});
+    remote.disconnect();
     result
 }
 
@@ -148,7 +147,7 @@ impl Resize<'_> {
     fn promote_replacement_voter(&mut self, leaving: usize, status: &Status) -> Result<()> {
         self.job.update(&mut self.admin.station, |job| {
             let is_spare = |other| other != leaving && is_connected(status, agent_number(other));
-            job.promote_store(Some(leaving), is_spare);
+            job.promote_store_if_needed(Some(leaving), is_spare);
             Ok(())
         })?;
         self.await_servers(Some(leaving))
@@ -228,7 +227,7 @@ impl Resize<'_> {
         self.remote.hosts[TARGET_CONNECTION].send(Request::Start { job, host });
         let remote = &mut *self.remote;
         self.admin.wait(|_, status| {
-            check_connections(remote)?;
+            poll_connections(remote)?;
             let is_pending = !is_connected(status, agent_number(host));
             Ok(is_pending.then(|| format!("the agent on host {name} to join the cluster")))
         })
@@ -283,13 +282,11 @@ impl Resize<'_> {
         };
         let reached_from_here = reach(&endpoints, Search::Quick)?;
 
-        // `choose_addresses` returns the best address that this machine reaches, if there is one.
-        // It only prefers those that `via` reaches too, so check that here.
-        let server_count = 1;
-        let from_hosts = [reached_from_via.as_slice()];
-        match choose_addresses(&endpoints, &reached_from_here, &from_hosts, server_count)[..] {
-            [(_, ip)] if reached_from_via[0].contains(&ip) => Ok(SocketAddr::new(ip, port)),
-            _ => bail!(
+        let is_reached_by_both =
+            |ip: &&IpAddr| reached_from_here[0].contains(ip) && reached_from_via[0].contains(ip);
+        match endpoints[0].addresses.iter().find(is_reached_by_both) {
+            Some(ip) => Ok(SocketAddr::new(*ip, port)),
+            None => bail!(
                 Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \
                  {port} of {:?}; check its firewall",
                 self.remote.hosts[via].name,
@@ -311,7 +308,7 @@ impl Resize<'_> {
         let remote = &mut *self.remote;
         let job = &self.job;
         self.admin.wait(|admin, status| {
-            check_connections(remote)?;
+            poll_connections(remote)?;
             let is_awaited = |server: &&Server| {
                 Some(server.host) != leaving
                     && job.states[server.host] == HostState::Active
@@ -319,17 +316,16 @@ impl Resize<'_> {
             };
 
             // `job.servers` lists only the voters. A new voter is a member before it votes.
-            for voter in job.servers.iter().filter(is_awaited) {
-                if !voter.votes(status) {
-                    if !voter.is_member(status) {
-                        // After a failure, the next iteration repeats the request.
-                        let _ = admin
-                            .cluster
-                            .change_servers(&voter.endpoint(), MembershipChange::Add);
-                    }
-                    let name = &job.hosts[voter.host];
-                    return Ok(Some(format!("the page server on host {name} to vote")));
+            let mut voters = job.servers.iter().filter(is_awaited);
+            if let Some(pending) = voters.find(|it| !it.votes(status)) {
+                if !pending.is_member(status) {
+                    // After a failure, the next status leads to the same request.
+                    let _ = admin
+                        .cluster
+                        .change_servers(&pending.endpoint(), MembershipChange::Add);
                 }
+                let name = &job.hosts[pending.host];
+                return Ok(Some(format!("the page server on host {name} to vote")));
             }
 
             // Both voters and store-only servers have a shard store.
@@ -351,31 +347,32 @@ impl Resize<'_> {
             _ => "the stations to move",
         };
         self.admin.wait(|_, status| {
-            check_connections(remote)?;
-            let host = &remote.hosts[TARGET_CONNECTION];
-            // The caller has already marked the host as active (added) or as draining.
-            let state = job.host_index(&host.name).map(|it| job.states[it]);
-            let is_being_added = state == Some(HostState::Active);
-
-            // Whether the list of stations that the host's agent has reported is the final one.
-            let is_final = |reported: &StationList| {
-                // The agent has not applied the layout with this command's change yet.
-                if reported.revision < job.revision {
-                    return false;
-                }
-                if is_being_added {
-                    expected.iter().all(|it| reported.numbers.contains(it))
-                } else {
-                    // A handover lasts until the station has resumed its work on another host.
-                    let has_none = reported.numbers.is_empty() && !reported.is_handing_over;
-                    has_none && expected.is_empty()
-                }
-            };
-            let is_done = host.stations.as_ref().is_some_and(is_final)
+            poll_connections(remote)?;
+            let is_done = has_final_stations(&remote.hosts[TARGET_CONNECTION], job, expected)
                 && job.stations().all(|it| is_connected(status, it));
             Ok((!is_done).then(|| awaited.to_owned()))
         })
     }
+}
+
+/// Whether the agent on `host` reports that its stations have moved. If `job` lists the host as
+/// active, it has been added and must run all `expected` stations. Otherwise it must run none.
+fn has_final_stations(host: &Host, job: &Job, expected: &[u32]) -> bool {
+    let Some(reported) = &host.stations else {
+        return false;
+    };
+    if reported.revision < job.revision {
+        // The agent has not applied the layout with this command's change yet.
+        return false;
+    }
+    let state = job.host_index(&host.name).map(|it| job.states[it]);
+    if state == Some(HostState::Active) {
+        return expected.iter().all(|it| reported.numbers.contains(it));
+    }
+    // A handover lasts until the station has resumed its work on another host.
+    let is_vacated = reported.numbers.is_empty() && !reported.is_handing_over;
+    // Stations are expected only if another command has begun to drain the added host.
+    is_vacated && expected.is_empty()
 }
 
 /// Waits until the agents on all `remote` hosts have answered, and returns the job that the last
@@ -415,7 +412,7 @@ fn await_value<T>(
     let mut deadline = remote.clock.now() + ANSWER_TIMEOUT;
     loop {
         // Report an error only after `take`, because an agent may answer and then exit.
-        let polled = check_connections(remote);
+        let polled = poll_connections(remote);
         let host = &mut remote.hosts[index];
         if let Some(taken) = take(host) {
             return Ok(taken);
@@ -437,7 +434,7 @@ fn await_value<T>(
 }
 
 /// Handles the agents' messages, and fails if a connection is lost.
-fn check_connections(remote: &mut Connections) -> Result<()> {
+fn poll_connections(remote: &mut Connections) -> Result<()> {
     remote.poll(Duration::ZERO)?;
     remote.pending.clear();
     let mut hosts = remote.hosts.iter();

@@ -70,16 +70,17 @@ impl Hosts {
             (1..=STATIONS_MAX).contains(&count),
             Usage: "{count} hosts are listed; expected 1 to {STATIONS_MAX}"
         );
-        let mut names = Vec::new();
+        let mut names: Vec<String> = Vec::new();
         let mut slots = Vec::new();
         for name in listed {
             // A leading hyphen would make the name an option of the remote shell.
             if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
                 bail!(Usage: "invalid host '{name}': expected a name like node1 or user@node1");
             }
-            let known = names.iter().position(|other| *other == name);
-            slots.push(known.unwrap_or(names.len()));
-            if known.is_none() {
+            if let Some(index) = names.iter().position(|other| *other == name) {
+                slots.push(index);
+            } else {
+                slots.push(names.len());
                 names.push(name);
             }
         }

@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -102,24 +102,32 @@ pub fn executable_identity() -> io::Result<String> {
 /// The script is one `{ ... }` command, so `sh` has read all of it before the copy is sent.
 pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
     let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
-    // The result has the form `{ installed='PATH' bytes=SIZE ... BODY }`, where the variables are
-    // the parameters of `bootstrap.sh`. `installed` is this executable's path, where the host may
-    // have the same file. The path is in single quotes, so each quote within it must be escaped.
-    let mut script = b"{ installed='".to_vec();
-    for byte in std::env::current_exe()?.as_os_str().as_bytes() {
-        match byte {
-            b'\'' => script.extend(b"'\\''"),
-            byte => script.push(*byte),
-        }
-    }
-
-    // The script prints `copy` to ask for the executable, and then reads `bytes` bytes.
+    // The host may have the same executable at the same path.
+    let installed = shell_quote(std::env::current_exe()?.as_os_str().as_bytes());
     let body = include_str!("bootstrap.sh");
+
+    // The variables are the parameters of `body`. It prints `copy` to ask for the executable, and
+    // then reads `bytes` bytes. The path is not formatted, because it need not be UTF-8.
+    let mut script = b"{ installed=".to_vec();
+    script.extend(installed);
     let rest = format!(
-        "' bytes={bytes} identity={identity} arguments='{arguments}' copy='{COPY}'\n{body}}}\n"
+        " bytes={bytes} identity={identity} arguments='{arguments}' copy='{COPY}'\n{body}}}\n"
     );
     script.extend(rest.as_bytes());
     Ok(script)
+}
+
+/// Returns `text` as a single-quoted word for `sh`.
+fn shell_quote(text: &[u8]) -> Vec<u8> {
+    let mut quoted = vec![b'\''];
+    for byte in text {
+        match byte {
+            b'\'' => quoted.extend(b"'\\''"),
+            byte => quoted.push(*byte),
+        }
+    }
+    quoted.push(b'\'');
+    quoted
 }
 
 pub(crate) enum LinkEvent {
@@ -158,13 +166,7 @@ impl Link {
             unreachable!("all three are piped");
         };
 
-        // Collect the shell's standard error, whose last lines explain why it has ended.
-        let (error_lines, last_errors) = channel();
-        spawn("plurix-link-errors", move || {
-            for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
-                let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
-            }
-        })?;
+        let error_lines = spawn_error_reader(errors)?;
 
         #[cfg(target_arch = "x86_64")]
         let srun_pid = (*shell == Shell::Slurm).then(|| child.id());
@@ -179,7 +181,7 @@ impl Link {
                 events(event);
             };
             let result = bootstrap_and_forward(input, output, &script, &emit);
-            emit(LinkEvent::Closed(explain_end(result, &last_errors)));
+            emit(LinkEvent::Closed(explain_end(result, &error_lines)));
         })?;
         Ok(Self { process: child })
     }
@@ -214,16 +216,34 @@ fn shield_from_stop_signals(srun_pid: u32) {
     });
 }
 
-/// Explains why a remote shell has ended, from the `result` of the link or the shell's last
-/// `errors`.
-fn explain_end(result: io::Result<()>, errors: &Receiver<String>) -> String {
-    let lines = std::iter::from_fn(|| errors.recv_timeout(LAST_ERROR_WAIT).ok());
-    let lines = Vec::from_iter(lines.take(ERROR_LINES_MAX).filter(|line| !line.is_empty()));
-    match result {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => error.to_string(),
-        _ if lines.is_empty() => "the remote shell has ended".to_owned(),
-        _ => lines[lines.len().saturating_sub(ERROR_LINES_SHOWN)..].join("; "),
+/// Starts a thread that reads a remote shell's standard error, and returns a channel of its lines.
+fn spawn_error_reader(errors: ChildStderr) -> io::Result<Receiver<String>> {
+    let (sender, receiver) = channel();
+    spawn("plurix-link-errors", move || {
+        for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
+            let _ = sender.send(String::from_utf8_lossy(&line).trim().to_owned());
+        }
+    })?;
+    Ok(receiver)
+}
+
+/// Explains why a remote shell has ended, from the `result` of the link or else from the shell's
+/// last `error_lines`.
+fn explain_end(result: io::Result<()>, error_lines: &Receiver<String>) -> String {
+    let received = std::iter::from_fn(|| error_lines.recv_timeout(LAST_ERROR_WAIT).ok());
+    let lines = Vec::from_iter(received.take(ERROR_LINES_MAX).filter(|it| !it.is_empty()));
+
+    // A broken pipe shows only that the shell has exited, and not why.
+    if let Err(error) = result
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        return error.to_string();
     }
+    if lines.is_empty() {
+        return "the remote shell has ended".to_owned();
+    }
+    let first_shown = lines.len().saturating_sub(ERROR_LINES_SHOWN);
+    lines[first_shown..].join("; ")
 }
 
 /// Talks to a remote shell through its `input` and `output`: sends the `script` that starts the

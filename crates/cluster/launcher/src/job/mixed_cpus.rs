@@ -41,8 +41,12 @@ impl Job {
         if cpus.iter().all(|it| *it == cpus[start_host]) {
             return None;
         }
+        self.start_on(start_host);
+        self.takeover_warning(cpus, start_host)
+    }
 
-        // Put the first station on that host, and have the program start on the first station.
+    /// Puts the first station on `start_host`, and has the program start on that station.
+    fn start_on(&mut self, start_host: usize) {
         // `homes` has the host of each station. A swap preserves the number of stations per host.
         match self.homes.iter().position(|it| *it == start_host) {
             Some(station) => self.homes.swap(0, station),
@@ -50,17 +54,24 @@ impl Job {
         }
         let arguments = &mut self.settings.station_arguments;
         arguments.push("--prefer-first-station".into());
+    }
 
-        // List the hosts that lack extensions of the start host, and so cannot take over.
+    /// Returns a warning that lists the hosts that cannot take over the program, because their
+    /// `cpus` lack extensions of `start_host`. Returns `None` if all hosts can take over.
+    fn takeover_warning(&self, cpus: &[&Cpu], start_host: usize) -> Option<String> {
         let describe = |(host, cpu): (_, &&Cpu)| {
             let extensions = missing(cpus[start_host], cpu)?;
             Some(format!("{host} lacks {extensions}"))
         };
         let lacking = Vec::from_iter(self.hosts.iter().zip(cpus).filter_map(describe));
-        let subject = match lacking.len() {
-            0 => return None,
-            count if count + 1 == cpus.len() => "no other host",
-            _ => "not every host",
+        if lacking.is_empty() {
+            return None;
+        }
+        let other_hosts = cpus.len() - 1;
+        let subject = if lacking.len() == other_hosts {
+            "no other host"
+        } else {
+            "not every host"
         };
         Some(format!(
             "{subject} can take over the program from {}, because the CPUs differ ({}); use hosts \

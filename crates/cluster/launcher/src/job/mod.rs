@@ -17,7 +17,7 @@ use self::placement::Availability;
 use crate::cluster::{Cluster, role};
 use crate::config::Settings;
 use crate::error::Result;
-use crate::member::MemberId;
+use crate::member::{MemberId, STANDALONE_SERVER};
 use crate::resume_gate::Resumption;
 use keys::JobKeys;
 pub(crate) use layout::{HostState, Layout};
@@ -92,6 +92,10 @@ impl Server {
         (self.address.parse()).unwrap_or_else(|_| Address::Unix(self.address.clone().into()))
     }
 
+    fn is_standalone(&self) -> bool {
+        self.member == MemberId::Server(STANDALONE_SERVER)
+    }
+
     /// Whether the server is in the Raft membership.
     pub(crate) fn is_member(&self, status: &Status) -> bool {
         role(status, &self.address).is_some()
@@ -99,14 +103,13 @@ impl Server {
 
     pub(crate) fn votes(&self, status: &Status) -> bool {
         let role = role(status, &self.address);
-        self.member == MemberId::Server(0)
-            || matches!(role, Some(RaftRole::Leader | RaftRole::Voter))
+        self.is_standalone() || matches!(role, Some(RaftRole::Leader | RaftRole::Voter))
     }
 
     /// Whether the server's shard store reports to the leader.
     pub(crate) fn stores_shards(&self, status: &Status) -> bool {
         // The store of a standalone leader has the empty address.
-        let is_standalone = self.member == MemberId::Server(0);
+        let is_standalone = self.is_standalone();
         let address = if is_standalone { "" } else { &self.address };
         status.shards.stores.iter().any(|it| it.address == address)
     }

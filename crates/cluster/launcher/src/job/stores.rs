@@ -35,19 +35,21 @@ impl Job {
     /// regardless of `count`, because it may have the last copy of a shard.
     pub(crate) fn plan_stores(&mut self, candidates: &[Candidate<'_>], count: usize) {
         for candidate in candidates {
-            // The old directories that the page servers chosen so far can access.
-            let servers = self.all_servers();
-            let covered = BTreeSet::from_iter(servers.flat_map(|it| shard_dirs(it, candidates)));
-            let has_uncovered_dir = candidate
-                .shard_dirs
-                .iter()
-                .any(|dir| !covered.contains(dir));
-            let is_needed = self.all_servers().count() < count || has_uncovered_dir;
+            let is_needed =
+                self.all_servers().count() < count || self.has_uncovered_dir(candidate, candidates);
             if is_needed && self.server_on(candidate.host).is_none() {
                 self.add_store(candidate.host, candidate.address);
             }
         }
         self.assign_shard_dirs(candidates);
+    }
+
+    /// Whether `candidate` can access a directory with shards that none of the job's page servers
+    /// can access so far.
+    fn has_uncovered_dir(&self, candidate: &Candidate<'_>, all: &[Candidate<'_>]) -> bool {
+        let covered = BTreeSet::from_iter(self.all_servers().flat_map(|it| shard_dirs(it, all)));
+        let mut dirs = candidate.shard_dirs.iter();
+        dirs.any(|dir| !covered.contains(dir))
     }
 
     /// Assigns each directory in which an earlier run has left checkpoint shards to one page
@@ -104,33 +106,41 @@ impl Job {
         self.stores.retain(|it| it.host != host);
         self.add_store(host, address);
 
-        // If the job lacks a voter, this moves the new server to `self.servers`. A former voter of
-        // `host` does not count as a voter here.
+        // A former voter of `host` no longer counts, now that the host has a store-only server.
         let leaving_host = None;
-        self.promote_store(leaving_host, |candidate| candidate == host);
+        self.promote_store_if_needed(leaving_host, |candidate| candidate == host);
 
         // Remove that former voter. Its address distinguishes it from the new server.
         let is_former = |it: &Server| it.host == host && it.address != address.to_string();
         self.servers.retain(|it| !is_former(it));
     }
 
+    /// Whether fewer than `voter_count` voters remain on active hosts other than `leaving`.
+    fn lacks_voter(&self, leaving: Option<usize>) -> bool {
+        // A voter's entry is outdated if its host has since been given a new store-only server.
+        let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
+        let stays = |it: &&Server| {
+            self.is_on_active_host(it) && !is_replaced(it) && Some(it.host) != leaving
+        };
+        self.servers.iter().filter(stays).count() < self.voter_count
+    }
+
+    fn is_on_active_host(&self, server: &Server) -> bool {
+        self.states[server.host] == HostState::Active
+    }
+
     /// Keeps the number of Raft voters at `voter_count`, not counting the voter on the host
     /// `leaving`. If one is missing, turns the store-only page server of an active host that
     /// satisfies `is_eligible_host` into a voter. Does nothing if there is no such server.
-    pub(crate) fn promote_store(
+    pub(crate) fn promote_store_if_needed(
         &mut self,
         leaving: Option<usize>,
         is_eligible_host: impl Fn(usize) -> bool,
     ) {
-        let is_active = |it: &Server| self.states[it.host] == HostState::Active;
-        // A voter's entry is outdated if its host has since been given a new store-only server.
-        let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
-        let stays = |it: &&Server| is_active(it) && !is_replaced(it) && Some(it.host) != leaving;
-        let remaining_voters = self.servers.iter().filter(stays).count();
-        if remaining_voters >= self.voter_count {
+        if !self.lacks_voter(leaving) {
             return;
         }
-        let can_be_promoted = |it: &Server| is_active(it) && is_eligible_host(it.host);
+        let can_be_promoted = |it: &Server| self.is_on_active_host(it) && is_eligible_host(it.host);
         let Some(spare) = self.stores.iter().position(can_be_promoted) else {
             return;
         };
@@ -147,11 +157,14 @@ impl Job {
     /// Swaps the roles of the voter on the host `lost` and the store-only server on `spare`. The
     /// former gets a new directory, so that a later promotion does not use its outdated replica.
     pub(crate) fn replace_voter(&mut self, lost: usize, spare: usize) {
-        self.promote_store(Some(lost), |it| it == spare);
-        let unique = self.id.wrapping_add(self.revision + 1) as u32;
+        self.promote_store_if_needed(Some(lost), |it| it == spare);
+
+        let unique_suffix = self.id.wrapping_add(self.revision + 1) as u32;
         for mut server in self.servers.extract_if(.., |it| it.host == lost) {
-            let name = format!("store-{lost}-{unique:08x}");
-            server.inherited = vec![std::mem::replace(&mut server.name, name)];
+            // The demoted server takes over the shards from its old directory.
+            let new_dir = format!("store-{lost}-{unique_suffix:08x}");
+            let old_dir = std::mem::replace(&mut server.name, new_dir);
+            server.inherited = vec![old_dir];
             self.stores.push(server);
         }
     }

@@ -17,7 +17,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 
 use plurix::net::Secret;
-use plurix::private;
+use plurix::{TemporaryDir, private};
 use plurix_netns::{Lan, Link};
 
 use crate::agent::site::Site;
@@ -27,11 +27,14 @@ use crate::error::{Context, Error, Result};
 use crate::event::View;
 use crate::job::keys::temporary_dir;
 use crate::job::{Job, Server};
+use crate::member::STANDALONE_SERVER;
 use crate::random;
 use run_dir::RunDir;
 pub use run_dir::SERVERS_MAX;
 
 const EMULATED_PORT: u16 = 7700;
+/// The index of this machine among the job's hosts.
+const ONLY_HOST: usize = 0;
 
 /// The resources of a local run, which must outlive its agent.
 pub(crate) struct Local {
@@ -49,7 +52,7 @@ impl Local {
     }
 
     pub(crate) fn directory(&self) -> std::io::Result<std::path::PathBuf> {
-        std::path::absolute(&self.dir.heap)
+        std::path::absolute(&self.dir.path)
     }
 
     /// Plans a run on this machine. Returns the job, with all page servers and stations on host 0,
@@ -60,25 +63,19 @@ impl Local {
         let one_unnamed_host = vec![String::new()];
         let mut job = Job::new(random(), one_unnamed_host, config.settings.clone());
         job.is_local = true;
-        job.is_resumed = self.dir.has_files();
+        job.is_resumed = self.dir.may_hold_earlier_run();
         job.dir = config.dir.clone().map(Into::into);
         // The host of each station.
-        job.homes = vec![0; config.stations as usize];
-        self.dir.check_layout()?;
-        self.dir.record_layout()?;
+        job.homes = vec![ONLY_HOST; config.stations as usize];
+        self.dir.check_can_resume()?;
+        self.dir.record_peers()?;
+        job.servers = self.voting_servers(config.page_servers);
 
-        // A standalone page server has the number 0, and uses the data directory itself.
-        let server = |number, name| Server::new(number, 0, self.dir.address(number), name);
-        job.servers = match config.page_servers {
-            1 => vec![server(0, String::new())],
-            count => Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}")))),
-        };
-        // The addresses of all replicated page servers, or else that of the standalone one.
-        let address = self.dir.addresses().unwrap_or_else(|| self.dir.address(0));
-
+        let address = (self.dir.replicated_addresses())
+            .unwrap_or_else(|| self.dir.address(STANDALONE_SERVER));
         let mut site = Site {
             executable: std::env::current_exe().context("cannot locate the plurix executable")?,
-            dir: self.dir.heap.clone(),
+            dir: self.dir.path.clone(),
             cluster: Cluster::new(address, config.credentials.clone()),
             credential_arguments: Vec::new(),
             namespace_wrappers: Vec::new(),
@@ -91,6 +88,18 @@ impl Local {
         }
         Ok((job, site))
     }
+
+    /// Describes `count` page servers. A standalone one uses the data directory itself, and
+    /// replicated ones each use a subdirectory.
+    fn voting_servers(&self, count: u32) -> Vec<Server> {
+        let server = |number, subdirectory| {
+            Server::new(number, ONLY_HOST, self.dir.address(number), subdirectory)
+        };
+        if count == 1 {
+            return vec![server(STANDALONE_SERVER, String::new())];
+        }
+        Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}"))))
+    }
 }
 
 /// Changes a local `job` and its `site` (the environment of its processes) to run on the emulated
@@ -100,7 +109,7 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
     // Holds the stores' directories and the secret. `site` keeps it until the run ends.
     let runtime = temporary_dir()?;
 
-    // Page server `number` listens in namespace `number`. All run on host 0, this machine.
+    // Page server `number` listens in namespace `number`.
     let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
     job.servers[0].address = address(0).to_string();
     for number in 1..servers {
@@ -108,11 +117,23 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
         let parent = std::path::absolute(runtime.path())?;
         let dir = format!("{}/{number}", parent.display());
         job.stores
-            .push(Server::new(number, 0, address(number), dir));
+            .push(Server::new(number, ONLY_HOST, address(number), dir));
     }
 
-    // The processes authenticate with a shared secret, over unencrypted connections. No process
-    // outside the namespaces can reach their ports, so the secret need not be strong.
+    use_shared_secret(site, &runtime)?;
+
+    // For each namespace, the command that runs the executable in it.
+    site.namespace_wrappers =
+        Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
+    let open_key_files = Vec::new();
+    site._runtime = Some((runtime, open_key_files));
+    Ok(())
+}
+
+/// Has the processes of `site` authenticate with a new shared secret, over unencrypted connections.
+/// The secret is stored in `runtime`. It need not be strong, because no process outside the
+/// namespaces can reach their ports.
+fn use_shared_secret(site: &mut Site, runtime: &TemporaryDir) -> Result<()> {
     let file = runtime.path().join("secret");
     let text = format!("{:016x}{:016x}", random(), random());
     private::create(&file)?.write_all(text.as_bytes())?;
@@ -123,12 +144,6 @@ fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()
         "--secret-file".into(),
         file.into(),
     ];
-
-    // For each namespace, the command that runs the executable in it.
-    site.namespace_wrappers =
-        Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
-    let open_key_files = Vec::new();
-    site._runtime = Some((runtime, open_key_files));
     Ok(())
 }
 

@@ -3,7 +3,6 @@
 //! A *page server* stores the job's heap. A run has either one *standalone* server, number 0, which
 //! uses the data directory itself, or several *replicated* ones, which are numbered from 1 and each
 //! have a subdirectory. The *peers* are the replicated servers that the previous run has recorded.
-//! The field `heap` is the path of the data directory.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -17,6 +16,7 @@ use crate::directory_lease::Lease;
 use crate::error::{Context, Result, bail, ensure};
 use crate::event::{Level, View};
 use crate::job::keys::temporary_dir;
+use crate::member::STANDALONE_SERVER;
 
 /// Maximum value of `--page-servers`.
 pub const SERVERS_MAX: u32 = 9;
@@ -28,7 +28,7 @@ const PEERS: plurix::envelope::Format = plurix::envelope::Format::new("peer list
 #[derive(Debug)]
 pub(super) struct RunDir {
     /// Path of the data directory. Replicated page servers each use a subdirectory.
-    pub(super) heap: PathBuf,
+    pub(super) path: PathBuf,
     /// Listen address of a standalone page server.
     listen: Address,
     server_count: u32,
@@ -43,7 +43,7 @@ impl RunDir {
     /// runs out of that directory. Otherwise creates a temporary one. Dropping the result releases
     /// the lease, or deletes the temporary directory.
     pub(super) fn reserve(config: &Config, view: &View<'_>) -> Result<Self> {
-        let (heap, lease, temporary) = if let Some(dir) = &config.dir {
+        let (path, lease, temporary) = if let Some(dir) = &config.dir {
             let lease = Lease::acquire(dir, crate::random(), |it| view.print(Level::Warnings, it))?;
             (dir.clone(), Some(lease), None)
         } else {
@@ -51,8 +51,8 @@ impl RunDir {
             (temporary.heap(), None, Some(temporary))
         };
         Ok(Self {
-            listen: (config.listen.clone()).unwrap_or_else(|| Address::in_directory(&heap)),
-            heap,
+            listen: (config.listen.clone()).unwrap_or_else(|| Address::in_directory(&path)),
+            path,
             server_count: config.page_servers,
             is_persistent: lease.is_some(),
             _lease: lease,
@@ -61,8 +61,8 @@ impl RunDir {
     }
 
     /// Returns whether the data directory may hold the heap of an earlier run.
-    pub(super) fn has_files(&self) -> bool {
-        let entries = std::fs::read_dir(&self.heap).into_iter().flatten();
+    pub(super) fn may_hold_earlier_run(&self) -> bool {
+        let entries = std::fs::read_dir(&self.path).into_iter().flatten();
         let mut names = entries.flatten().map(|it| it.file_name());
         self.is_persistent && names.any(|it| !is_launcher_file(&it.to_string_lossy()))
     }
@@ -70,28 +70,27 @@ impl RunDir {
     /// Fails if the data directory holds a run with another arrangement of page servers than this
     /// run has, and names the option with which to resume it. The run would otherwise start over,
     /// miss parts of its checkpoint, or never have a leader.
-    pub(super) fn check_layout(&self) -> Result<()> {
+    pub(super) fn check_can_resume(&self) -> Result<()> {
         let peers = self.recorded_peers()?;
-        // The highest number of a page server that has left data.
-        let last_server = (0..=SERVERS_MAX).rfind(|it| self.has_data(*it));
+        let highest_with_data = (0..=SERVERS_MAX).rfind(|it| self.has_data(*it));
 
         if self.holds_run_on_hosts() {
             return self.fail_needing_option("--hosts");
         }
-        match last_server {
-            // No page server has left any data.
+        match highest_with_data {
             None => Ok(()),
-            // The earlier run had a standalone page server, so this run must too.
-            Some(0) if self.server_count > 1 => self.fail_needing_option("--page-servers 1"),
-            Some(0) => Ok(()),
-            Some(last) => self.check_replicated_layout(last, &peers),
+            Some(STANDALONE_SERVER) if self.server_count > 1 => {
+                self.fail_needing_option("--page-servers 1")
+            }
+            Some(STANDALONE_SERVER) => Ok(()),
+            Some(last) => self.check_can_resume_replicated(last, &peers),
         }
     }
 
     /// Fails unless this run can resume an earlier run with replicated page servers. `last` is the
     /// highest number of a server that has left data. `peers` are the addresses that the earlier
     /// run has recorded, and are empty if there is no record.
-    fn check_replicated_layout(&self, last: u32, peers: &[Address]) -> Result<()> {
+    fn check_can_resume_replicated(&self, last: u32, peers: &[Address]) -> Result<()> {
         if peers.len() == self.server_count as usize {
             // The number of servers matches, but some may have lost their data.
             let (intact, lost): (Vec<_>, Vec<_>) =
@@ -117,7 +116,7 @@ impl RunDir {
 
     /// Fails with the message that the run in the data directory can be resumed only with `option`.
     fn fail_needing_option(&self, option: &str) -> Result<()> {
-        let dir = self.heap.display();
+        let dir = self.path.display();
         bail!(
             Directory: "{dir} holds a run with {option}; resume it with {option}, or use a new \
              --dir"
@@ -127,7 +126,7 @@ impl RunDir {
     /// Whether the data directory is from a run on several hosts, whose page server directories are
     /// named `server-N-ID` and `store-N-ID`.
     fn holds_run_on_hosts(&self) -> bool {
-        crate::file_names(&self.heap).any(|name| {
+        crate::file_names(&self.path).any(|name| {
             let parts = Vec::from_iter(name.split('-'));
             matches!(parts[..], ["server" | "store", _, _])
         })
@@ -137,7 +136,7 @@ impl RunDir {
     /// the data directory. The list is empty if there is no such record, as for a standalone
     /// server.
     fn recorded_peers(&self) -> Result<Vec<Address>> {
-        let bytes = std::fs::read(self.heap.join(PEERS_FILE)).unwrap_or_default();
+        let bytes = std::fs::read(self.path.join(PEERS_FILE)).unwrap_or_default();
         if bytes.is_empty() {
             return Ok(Vec::new());
         }
@@ -158,7 +157,7 @@ impl RunDir {
             // Either no server has lost its data, or none has any data to resume from.
             return Ok(());
         };
-        let dir = self.heap.display();
+        let dir = self.path.display();
         let survivor_dir = self.dir(*first_intact);
         let survivor = survivor_dir.display();
         ensure!(
@@ -181,39 +180,39 @@ impl RunDir {
         Ok(())
     }
 
-    /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout)
-    /// in the next run. Does nothing for a temporary directory or a standalone server.
-    pub(super) fn record_layout(&self) -> Result<()> {
+    /// Records the addresses of replicated page servers for [`Self::check_can_resume`] in the next
+    /// run. Does nothing for a temporary directory or a standalone server.
+    pub(super) fn record_peers(&self) -> Result<()> {
         if !self.is_persistent {
             return Ok(());
         }
-        let Some(peers) = self.addresses() else {
+        let Some(peers) = self.replicated_addresses() else {
             return Ok(());
         };
-        let path = self.heap.join(PEERS_FILE);
+        let path = self.path.join(PEERS_FILE);
         private::create(&path)
             .and_then(|mut file| file.write_all(&PEERS.wrap(peers.to_string().as_bytes())))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Returns the data directory of a page server. Number 0 is the standalone server.
+    /// Returns the data directory of a page server.
     pub(super) fn dir(&self, server: u32) -> PathBuf {
         match server {
-            0 => self.heap.clone(),
-            number => self.heap.join(format!("server-{number}")),
+            STANDALONE_SERVER => self.path.clone(),
+            number => self.path.join(format!("server-{number}")),
         }
     }
 
-    /// Returns the listen address of a page server. Number 0 is the standalone server.
+    /// Returns the listen address of a page server.
     pub(super) fn address(&self, server: u32) -> Address {
         match server {
-            0 => self.listen.clone(),
+            STANDALONE_SERVER => self.listen.clone(),
             number => Address::in_directory(&self.dir(number)),
         }
     }
 
     /// Returns the addresses of all page servers, or `None` if there is only one.
-    pub(super) fn addresses(&self) -> Option<Address> {
+    pub(super) fn replicated_addresses(&self) -> Option<Address> {
         let all = (1..=self.server_count).map(|number| self.address(number));
         (self.server_count > 1).then(|| Address::Any(all.collect()))
     }

@@ -38,9 +38,6 @@ impl Cache {
 
     /// Starts to evict the pages of the 64-page block `number`, to free memory, and returns the
     /// size in bytes of those that will leave. `time` is the current Lamport time.
-    ///
-    /// Read-only copies are dropped. Owned pages must not be lost, so they move to a node that has
-    /// a copy, or else to `target`. This only queues the messages and requests for that.
     fn evict_block(&mut self, number: u64, target: Option<NodeId>, time: u64) -> usize {
         let Some(block) = self.blocks.by_number.get_mut(&number) else {
             return 0;
@@ -49,6 +46,19 @@ impl Cache {
         // Make the block look recently received, so that the next eviction chooses other blocks
         // even if this one has not left yet.
         block.supplied_at = time;
+
+        let dropped = self.evict_copies(number);
+        let moved = self.evict_owned_pages(number, target);
+        let leaving = Pages {
+            block: number,
+            mask: dropped | moved,
+        };
+        leaving.bytes()
+    }
+
+    /// Starts to drop the read-only copies in the block `number`, and returns their mask.
+    fn evict_copies(&mut self, number: u64) -> u64 {
+        let block = &self.blocks.by_number[&number];
         let pages = |mask| Pages {
             block: number,
             mask,
@@ -56,7 +66,6 @@ impl Cache {
 
         // The cache that has supplied a copy (its source) tracks that copy, so the copy is dropped
         // by asking the source to invalidate it.
-        let dropped = block.valid & !block.owned;
         for source in &block.sources {
             let copies = source.mask & !block.owned;
             if copies != 0 {
@@ -64,6 +73,17 @@ impl Cache {
                     .push_back((source.node, Message::Evict(pages(copies))));
             }
         }
+        block.valid & !block.owned
+    }
+
+    /// Starts to move the owned pages of the block `number`, which must not be lost, to a node that
+    /// has a copy, or else to `target`. Returns the mask of the pages that will move.
+    fn evict_owned_pages(&mut self, number: u64, target: Option<NodeId>) -> u64 {
+        let block = &self.blocks.by_number[&number];
+        let pages = |mask| Pages {
+            block: number,
+            mask,
+        };
 
         // Each candidate is a node, with the mask of the pages that it can take over. Nodes that
         // have copies come first, because they need no contents.
@@ -83,7 +103,7 @@ impl Cache {
                 moved |= for_node;
             }
         }
-        pages(dropped | moved).bytes()
+        moved
     }
 
     /// Starts to move the owned ones among `pages` to `node`.

@@ -99,8 +99,7 @@ impl Cache {
         self.waits.by_thread.remove(&fault.thread);
 
         // The page may have been mapped since the fault was raised.
-        let is_mapped = self.permits(fault.address, fault.access);
-        if is_mapped {
+        if self.is_mapped(fault.address, fault.access) {
             return Ok(());
         }
         // The address range of the program's mapping around the fault, which limits prefetching.
@@ -108,7 +107,8 @@ impl Cache {
 
         // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
         let group = self.track_sweep_and_group(fault, &mapping);
-        let predicted_faults = self.train_predictors(fault, group, now);
+        let computing_time = self.waits.on_fault(now);
+        let predicted_faults = self.train_predictors(fault, group, computing_time);
 
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
@@ -146,20 +146,22 @@ impl Cache {
         let is_on_its_way = block.on_their_way(self.phase) & page.mask != 0;
 
         if is_only_write_protected {
-            // The node owns the page, and has protected it to notice the write. A request to itself
-            // lifts that protection, after saving the page for a checkpoint in progress. To save
-            // faults, it includes the block's other such pages.
-            let others = block.needlessly_protected() & Pages::within(page.block, mapping).mask;
-            self.request(
-                page.with(group.mask | others),
-                Claim::Write,
-                NO_OPTIONAL_PAGES,
-            );
+            self.request_unprotection(page, group, mapping);
         } else if !is_on_its_way {
             self.update_contention(fault, now);
             self.update_thrashing(page);
             self.fetch(fault, group, mapping, now);
         }
+    }
+
+    /// Handles a write fault on a `page` that this node owns, and has protected only to notice the
+    /// write. A request to itself lifts that protection, after saving the page for a checkpoint in
+    /// progress. To save faults, it includes `group` and the block's other such pages in `mapping`.
+    fn request_unprotection(&mut self, page: Pages, group: Pages, mapping: &Range<u64>) {
+        let in_mapping = Pages::within(page.block, mapping).mask;
+        let others = self.blocks.of(page).needlessly_protected() & in_mapping;
+        let pages = page.with(group.mask | others);
+        self.request(pages, Claim::Write, NO_OPTIONAL_PAGES);
     }
 
     /// Requests those `pages` that are neither present, on their way, nor contended.
@@ -181,21 +183,18 @@ impl Cache {
 
     /// Learns from `fault` if it is the first use of a page since another node took that page.
     /// `group` has the faulting page and the neighbors that are fetched with it.
+    /// `computing_time` is how long the threads have computed before the fault.
     ///
     /// Returns the faults that followed this one last time, so that their pages can be prefetched.
     fn train_predictors(
         &mut self,
         fault: Fault,
         group: Pages,
-        now: Micros,
+        computing_time: Micros,
     ) -> Vec<(Pages, Access)> {
         let page = Pages::at(fault.address);
         let access = fault.access;
         let phase = self.phase;
-
-        // The time for which the threads have computed before this fault. The call also restarts
-        // that measurement if no thread waits, so it must precede the early returns.
-        let computing_time = self.waits.on_fault(now);
 
         let was_lost = self.blocks.of(page).history.lost_and_unused(access) & page.mask != 0;
         if !was_lost {
@@ -312,8 +311,21 @@ impl Cache {
             self.request(page, access.into(), NO_OPTIONAL_PAGES);
             return;
         }
+        self.request_with_prefetching(fault, group, mapping, access, optional);
+    }
 
-        // Send one request per block.
+    /// Requests `access` to the page of `fault`, its neighbors in `group`, and the pages in
+    /// `mapping` that the prefetchers predict, with one request per block. The mask `optional` has
+    /// further pages of the faulting block, which the owner adds only if that is cheap.
+    fn request_with_prefetching(
+        &mut self,
+        fault: Fault,
+        group: Pages,
+        mapping: &Range<u64>,
+        access: Access,
+        optional: u64,
+    ) {
+        let page = Pages::at(fault.address);
         let wanted = self.predict_wanted_pages(fault, group, access);
         for (index, pages) in wanted.into_iter().enumerate() {
             let in_mapping = Pages::within(pages.block, mapping).mask;
@@ -467,17 +479,22 @@ impl Cache {
         block.map(frames, pages.with(mappable), access)?;
 
         for fault in ended_waits {
-            let page = Pages::at(fault.address);
-            if fault.access <= access {
-                // The access suffices (`Read < Write`). Retain the page briefly, so that the thread
-                // can repeat its instruction before another node takes the page.
-                self.hold_windows.open(fault.thread, page, access);
-            } else {
-                // Only a copy has arrived, but the thread writes.
-                self.waits.by_thread.insert(fault.thread, fault);
-                self.request(page, Claim::Write, NO_OPTIONAL_PAGES);
-            }
+            self.resume_or_keep_waiting(fault, access);
         }
         Ok(())
+    }
+
+    /// Lets the thread of `fault` resume, now that its page has arrived with `access`. If only a
+    /// copy has arrived but the thread writes, makes it wait again, for a new request.
+    fn resume_or_keep_waiting(&mut self, fault: Fault, access: Access) {
+        let page = Pages::at(fault.address);
+        if fault.access <= access {
+            // The access suffices (`Read < Write`). Retain the page briefly, so that the thread
+            // can repeat its instruction before another node takes the page.
+            self.hold_windows.open(fault.thread, page, access);
+        } else {
+            self.waits.by_thread.insert(fault.thread, fault);
+            self.request(page, Claim::Write, NO_OPTIONAL_PAGES);
+        }
     }
 }

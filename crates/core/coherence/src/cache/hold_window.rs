@@ -19,12 +19,14 @@ pub(super) struct HoldWindows(BTreeMap<ThreadId, Window>);
 struct Window {
     page: Pages,
     access: Access,
+    /// `None` until the window is first checked for expiry. It starts only then, so the time that
+    /// the cache needs to map pages does not shorten it.
     end: Option<Micros>,
 }
 
 impl Window {
-    /// Returns the end of the window, which starts at the first call.
-    fn end(&mut self, now: Micros) -> Micros {
+    /// Starts the window at `now` unless it is already running, and returns its end.
+    fn start_and_get_end(&mut self, now: Micros) -> Micros {
         *self.end.get_or_insert(now + LENGTH[self.access])
     }
 }
@@ -34,16 +36,12 @@ impl HoldWindows {
     /// the thread can repeat its faulting instruction before another node takes the page. This
     /// replaces the thread's previous window.
     pub(super) fn open(&mut self, thread: ThreadId, page: Pages, access: Access) {
-        self.0.insert(
-            thread,
-            Window {
-                page,
-                access,
-                // The window starts when it is first checked for expiry, so the time that the
-                // cache needs to map pages until then does not shorten it.
-                end: None,
-            },
-        );
+        let window = Window {
+            page,
+            access,
+            end: None,
+        };
+        self.0.insert(thread, window);
     }
 
     /// Ends the window of `thread`, which has faulted again.
@@ -53,8 +51,9 @@ impl HoldWindows {
 
     /// Ends the windows that are over, or all of them if the threads are idle.
     pub(super) fn expire(&mut self, node_state: NodeState, now: Micros) {
-        self.0
-            .retain(|_, window| window.end(now) > now && node_state != NodeState::Idle);
+        self.0.retain(|_, window| {
+            window.start_and_get_end(now) > now && node_state != NodeState::Idle
+        });
     }
 
     /// Returns the mask of those `pages` that a window retains.
@@ -66,6 +65,9 @@ impl HoldWindows {
 
     /// Returns when the first window ends.
     pub(super) fn deadline(&mut self, now: Micros) -> Option<Micros> {
-        self.0.values_mut().map(|window| window.end(now)).min()
+        self.0
+            .values_mut()
+            .map(|window| window.start_and_get_end(now))
+            .min()
     }
 }

@@ -28,11 +28,12 @@ pub(super) struct Migratory {
     migratory_by_block: BTreeMap<u64, u64>,
     /// The page and the time of the latest read fault.
     last_read: Option<(Pages, Micros)>,
-    /// Number of consecutive read faults that were followed by a write, and of further ones for
-    /// which this is assumed, whatever their page.
+    /// Number of consecutive read faults that were followed by a write.
     upgrade_streak: u64,
+    /// Number of further read faults for which a write is assumed, whatever their page.
     guesses_left: u64,
     /// The pages that are writable due to a prediction, by address, with their initial checksums.
+    /// A checksum is `None` until the page arrives.
     predicted_writes: BTreeMap<u64, Option<u64>>,
 }
 
@@ -77,30 +78,30 @@ impl Migratory {
 
     /// Returns the access to request for a read fault on `page`. It is a write if a write will
     /// probably follow, which saves a second round trip.
-    ///
-    /// That is assumed for a *migratory* page, whose read was followed by a write before. After a
-    /// streak of such pages, it is also guessed for a few others (`guesses_left`).
     fn predict_for_read(&mut self, page: Pages, now: Micros) -> Access {
-        let is_migratory = self
-            .migratory_by_block
-            .get(&page.block)
-            .is_some_and(|mask| mask & page.mask != 0);
-        if !is_migratory {
-            if self.guesses_left == 0 {
-                // Remember the read, so that a write fault soon after it marks the page as
-                // migratory.
-                self.last_read = Some((page, now));
-                return Access::Read;
-            }
-            // Spend a guess, and treat the page like a migratory one.
-            self.guesses_left -= 1;
+        if self.is_migratory(page) || self.try_spend_guess() {
+            self.predicted_writes.insert(page.start(), None);
+            Access::Write
+        } else {
+            // A write fault soon after this read will mark the page as migratory.
+            self.last_read = Some((page, now));
+            Access::Read
         }
+    }
 
-        // The page's checksum is filled in when it arrives. It later shows whether the page was
-        // really written.
-        let initial_checksum = None;
-        self.predicted_writes.insert(page.start(), initial_checksum);
-        Access::Write
+    fn is_migratory(&self, page: Pages) -> bool {
+        self.migratory_by_block
+            .get(&page.block)
+            .is_some_and(|mask| mask & page.mask != 0)
+    }
+
+    /// Uses up one of the guesses that a streak of upgrades has earned, if any is left.
+    fn try_spend_guess(&mut self) -> bool {
+        if self.guesses_left == 0 {
+            return false;
+        }
+        self.guesses_left -= 1;
+        true
     }
 
     /// Stores the checksums of the arriving pages for which a write was predicted.
@@ -124,7 +125,6 @@ impl Migratory {
             let leaving =
                 Vec::from_iter(self.predicted_writes.extract_if(range.clone(), |_, _| true));
             for (address, initial_checksum) in leaving {
-                // `None` means that no contents have arrived since the prediction.
                 let is_unchanged =
                     initial_checksum == Some(checksum_at(bytes, address - range.start));
                 if is_unchanged {

@@ -209,7 +209,7 @@ impl Cache {
 
     /// Returns whether the threads can access `address`, and see its latest contents.
     #[must_use]
-    pub fn permits(&self, address: u64, access: Access) -> bool {
+    pub fn is_mapped(&self, address: u64, access: Access) -> bool {
         let page = Pages::at(address);
         let block = self.blocks.by_number.get(&page.block);
         block.is_some_and(|it| it.mapped(access) & page.mask != 0)
@@ -244,9 +244,11 @@ impl Cache {
     /// `None` means that they do not take part in the barrier.
     pub fn set_arrived(&mut self, phase: Option<Phase>) {
         self.arrived_phase = phase;
-        // The requests that have waited for this phase can now be served.
+
+        // Queue the requests that were set aside for this phase. Without a barrier, none waits.
+        let is_due = |key: &EarlyKey| phase.is_none_or(|arrived| key.phase <= arrived);
         while let Some(first) = self.early_requests.first_entry()
-            && phase.is_none_or(|it| it >= first.key().phase)
+            && is_due(first.key())
         {
             self.queue.push(first.remove());
         }
@@ -328,31 +330,22 @@ impl Cache {
     ) -> Result<(), F::Error> {
         self.relay.on_supply(supply.pages);
         self.learn_popularity_from(supply);
-
-        // Some read faults have asked for write access. A checksum later shows if that was needed.
         self.migratory.record_checksums(&supply.contents);
-        self.count_supply(supply);
-
-        // Mark the pages as valid, and buffer their contents until they are mapped below. When
-        // memory runs out, the blocks with the oldest `supplied_at` are evicted first.
-        let pages = supply.pages;
-        let logical_time = self.clock.tick();
-        let block = self.blocks.of(pages);
-        block.accept(sender, supply);
-        block.supplied_at = logical_time;
+        self.accept_supply(sender, supply);
 
         // If this node has relayed copies of a page before becoming its owner, it cannot write that
         // page yet. A write request to itself invalidates those copies. In a supply for reading,
         // all pages are usable, so nothing is requested.
-        let usable = pages.mask & block.permitted(supply.access);
+        let pages = supply.pages;
+        let usable = pages.mask & self.blocks.of(pages).permitted(supply.access);
         let still_shared = pages.with(pages.mask & !usable);
         self.request(still_shared, Claim::Write, NO_OPTIONAL_PAGES);
         self.map_and_wake(frames, pages.with(usable), supply.access, now)
     }
 
-    /// Updates the counters for the pages that arrive in `supply`. Call this before the pages are
-    /// marked valid, or none would count as gained.
-    fn count_supply(&mut self, supply: &Supply) {
+    /// Counts the pages of `supply`, marks them as valid, and buffers their contents until they are
+    /// mapped.
+    fn accept_supply(&mut self, sender: NodeId, supply: &Supply) {
         if supply.ownership.is_some() {
             // The sender has counted this transfer as +1. A checkpoint waits until the counts of
             // all caches add up to zero, so that no page is in transit.
@@ -360,12 +353,16 @@ impl Cache {
         }
         let block = self.blocks.of(supply.pages);
         let gained = supply.pages.mask & !block.valid;
+        self.gained_pages += i64::from(gained.count_ones());
 
         // A lost page is *pushed* if it returns without a fault, through a request made in advance
         // for a phase. Such requests are not recorded in `requested`.
         let pushed = supply.contents.pages.mask & block.ever_lost & !block.requested;
-        self.gained_pages += i64::from(gained.count_ones());
         self.pushed_pages += u64::from(pushed.count_ones());
+
+        block.accept(sender, supply);
+        // When memory runs out, the blocks that were supplied longest ago are evicted first.
+        block.supplied_at = self.clock.tick();
     }
 
     /// Does the cache's pending work: requests the pages that callers want to pin here, serves

@@ -30,6 +30,24 @@ struct Pin {
     missing: VecDeque<(Pages, Claim)>,
 }
 
+impl Pin {
+    fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+}
+
+/// Returns the mask of the pages of `block` to which a pin with `masks` denies another cache
+/// `access`. A pin keeps only the pages that it has already acquired. Like a read-write lock, it
+/// admits other readers to the pages that it only reads.
+fn conflicting_pages(masks: ByAccess<u64>, block: &Block, access: Access) -> u64 {
+    let held_for_writing = masks.write & block.permitted(Access::Write);
+    let held_for_reading = masks.read & !masks.write & block.valid;
+    match access {
+        Access::Read => held_for_writing,
+        Access::Write => held_for_writing | held_for_reading,
+    }
+}
+
 /// The pins of a cache, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Pins(BTreeMap<PinId, Pin>);
@@ -50,19 +68,12 @@ impl Pins {
             if let Some(masks) = pin.masks.get(&pages.block)
                 && filter(*id)
             {
-                // A pin keeps only the pages that it has already acquired. Like a read-write lock,
-                // it admits other readers to the pages that it only reads.
-                let held_for_writing = masks.write & block.permitted(Access::Write);
-                let held_for_reading = masks.read & !masks.write & block.valid;
-                denied |= match access {
-                    Access::Read => held_for_writing,
-                    Access::Write => held_for_writing | held_for_reading,
-                };
+                denied |= conflicting_pages(*masks, block, access);
             }
 
             // Pins acquire their pages one after another, oldest first, so that they cannot
             // deadlock. The pins after the oldest incomplete one therefore retain nothing yet.
-            if !pin.missing.is_empty() {
+            if !pin.is_complete() {
                 break;
             }
         }
@@ -75,7 +86,7 @@ impl Pins {
     }
 
     fn oldest_incomplete(&mut self) -> Option<(PinId, &mut Pin)> {
-        let (id, pin) = self.0.iter_mut().find(|(_, pin)| !pin.missing.is_empty())?;
+        let (id, pin) = self.0.iter_mut().find(|(_, pin)| !pin.is_complete())?;
         Some((*id, pin))
     }
 }
@@ -111,7 +122,7 @@ impl Cache {
     /// Returns whether all pages of a pin have arrived.
     #[must_use]
     pub fn is_pinned(&self, id: PinId) -> bool {
-        self.pins.0.get(&id).is_some_and(|it| it.missing.is_empty())
+        self.pins.0.get(&id).is_some_and(Pin::is_complete)
     }
 
     /// Returns whether the pin `id` delays another cache, because it retains a page that a queued

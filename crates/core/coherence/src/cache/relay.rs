@@ -96,11 +96,9 @@ impl Cache {
     /// This is called both at the requester and at the owner. It also marks the owned pages of the
     /// block as popular if enough nodes have copies of them.
     pub(super) fn redirect_to_relay(&mut self, request: Request) -> Request {
-        let requester = request.requester;
-
         // The root of the tree has no parent to ask. Nor has `MEMORY`, the original process's
         // address space, which acts as a cache outside the tree.
-        let Some(relay) = relay_of(requester) else {
+        let Some(relay) = relay_of(request.requester) else {
             return request;
         };
         // Only copies can be relayed, and a parent does not redirect its child to itself.
@@ -108,17 +106,8 @@ impl Cache {
             return request;
         }
 
-        let popular = self.mark_and_get_popular(request.pages);
-        let block = self.blocks.of(request.pages);
-        let is_at_requester = requester == self.id;
-        let redirected = if is_at_requester {
-            // The requester asks its parent instead of the owner, unless it is the owner itself.
-            popular & !block.owned
-        } else {
-            // The owner redirects the pages of which it has not given the requester a copy yet.
-            let already_copied = block.copies(|node| node == requester);
-            popular & block.owned & !already_copied
-        };
+        self.mark_widely_copied_as_popular(request.pages);
+        let redirected = self.pages_to_redirect(request);
         if redirected != 0 {
             self.messages
                 .push_back((relay, Message::Relay(request.with(redirected))));
@@ -127,21 +116,37 @@ impl Cache {
     }
 
     /// Marks the owned pages in the block of `pages` as popular if enough nodes have copies of
-    /// them. Returns the mask of those `pages` that are popular in the current period. That can
-    /// include pages of other owners, which were marked when a relay supplied them.
-    fn mark_and_get_popular(&mut self, pages: Pages) -> u64 {
-        let period = self.barriers / POPULAR_BARRIERS;
+    /// them. Pages of other owners are marked when a relay supplies them.
+    fn mark_widely_copied_as_popular(&mut self, pages: Pages) {
+        let period = self.popularity_period();
         let block = self.blocks.of(pages);
         let newly_popular = block.owned & block.widely_copied();
         block.popular.insert(period, newly_popular);
-        pages.mask & block.popular.get(period)
+    }
+
+    /// Returns the mask of the pages of a read `request` that the requester's parent should supply.
+    fn pages_to_redirect(&self, request: Request) -> u64 {
+        let block = &self.blocks.by_number[&request.pages.block];
+        let popular = request.pages.mask & block.popular.get(self.popularity_period());
+        if request.requester == self.id {
+            // The requester asks its parent instead of the owner, unless it is the owner itself.
+            popular & !block.owned
+        } else {
+            // The owner redirects the pages of which it has not given the requester a copy yet.
+            let already_copied = block.copies(|node| node == request.requester);
+            popular & block.owned & !already_copied
+        }
+    }
+
+    /// Returns the number of the current period. A page's mark as popular expires with its period.
+    fn popularity_period(&self) -> u64 {
+        self.barriers / POPULAR_BARRIERS
     }
 
     /// Updates which of the pages that arrive in `supply` count as *popular* (widely read).
     pub(super) fn learn_popularity_from(&mut self, supply: &Supply) {
         let pages = supply.pages;
-
-        let period = self.barriers / POPULAR_BARRIERS;
+        let period = self.popularity_period();
         let popular = &mut self.blocks.of(pages).popular;
         if supply.ownership.is_some() {
             // As the new owner, this node judges popularity by the copies that it hands out.
@@ -162,40 +167,44 @@ impl Cache {
         send_budget: &mut usize,
     ) -> Result<bool, F::Error> {
         let mut is_holding_back = false;
-        for ChildRequest {
-            request,
-            requested_for_child,
-        } in std::mem::take(&mut self.relay.requests)
-        {
+        for child in std::mem::take(&mut self.relay.requests) {
+            let request = child.request;
+
             // The pages that this node owns are served like those of any other request.
             let owned = request.pages.mask & self.blocks.of(request.pages).owned;
             self.route_request(request.with(owned));
-            let mut unserved = request.pages.mask & !owned;
+            let unowned = request.pages.mask & !owned;
 
             // Pass on the copies that this node has, except those that are being invalidated.
             let block = self.blocks.of(request.pages);
             let relayable = block.valid & !block.owned & !block.invalidating();
-            if unserved & relayable != 0 {
-                if *send_budget == 0 {
-                    is_holding_back = true;
-                } else {
-                    let to_send = (unserved | request.optional) & relayable;
-                    let sent_bytes = self.relay_to_child(frames, request.with(to_send))?;
-                    *send_budget = send_budget.saturating_sub(sent_bytes);
-                    unserved &= !relayable;
-                }
-            }
+            let unserved = if unowned & relayable == 0 {
+                unowned
+            } else if *send_budget == 0 {
+                is_holding_back = true;
+                unowned
+            } else {
+                let to_send = (unowned | request.optional) & relayable;
+                let sent_bytes = self.relay_to_child(frames, request.with(to_send))?;
+                *send_budget = send_budget.saturating_sub(sent_bytes);
+                unowned & !relayable
+            };
 
-            // Request the copies that this node lacks, and queue the unserved part again.
-            self.fetch_for_child(request.with(unserved), requested_for_child);
+            let missing = self.fetch_for_child(request.with(unserved), child.requested_for_child);
+            if unserved != 0 {
+                self.relay.requests.push(ChildRequest {
+                    request: request.with(unserved),
+                    requested_for_child: child.requested_for_child | missing,
+                });
+            }
         }
         Ok(is_holding_back)
     }
 
     /// Requests this node's own copies of the pages in a child's `request`, so that it can pass
-    /// them on, and queues that request until they arrive. The mask `requested_for_child` has the
-    /// pages that earlier calls for this request have left on their way here.
-    fn fetch_for_child(&mut self, request: Request, requested_for_child: u64) {
+    /// them on. The mask `requested_for_child` has the pages that earlier calls for this request
+    /// have left on their way here. Returns the mask of the request's pages that this node lacks.
+    fn fetch_for_child(&mut self, request: Request, requested_for_child: u64) -> u64 {
         let block = self.blocks.of(request.pages);
         let missing = request.pages.mask & !block.valid;
         let optional = request.optional & !block.valid;
@@ -211,14 +220,7 @@ impl Cache {
             optional,
             ..request.with(missing & !coming)
         });
-
-        // A request without pages has been served completely.
-        if request.pages.mask != 0 {
-            self.relay.requests.push(ChildRequest {
-                request,
-                requested_for_child: requested_for_child | missing,
-            });
-        }
+        missing
     }
 
     /// Relays this node's own read-only copies of the pages of `request` to the requester, which is

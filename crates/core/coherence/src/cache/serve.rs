@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use plurix_wire::mutant::{self, Mutant};
 
 use super::{Cache, EarlyKey, Frames};
-use crate::{Access, Claim, Message, Micros, NodeId, Request};
+use crate::{Access, Claim, Message, Micros, NodeId, Pages, Request};
 
 impl Cache {
     /// Routes a `request` of this or another cache. The part for pages that this cache owns is
@@ -24,14 +24,15 @@ impl Cache {
     ///
     /// A request for a future phase is a prediction. It is set aside until this node's threads have
     /// arrived at that phase.
-    pub(super) fn route_request(&mut self, mut request: Request) {
-        if request.requester == self.id {
-            // Widely read pages are requested from this node's parent in the tree of nodes instead
-            // of their owner. Continue with the other pages.
-            request = self.redirect_to_relay(request);
-        }
-        let request = self.forward_unowned(request);
-        if request.pages.mask == 0 {
+    pub(super) fn route_request(&mut self, request: Request) {
+        // This node asks its parent in the tree of nodes for widely read pages, and not the owner.
+        let for_owners = if request.requester == self.id {
+            self.redirect_to_relay(request)
+        } else {
+            request
+        };
+        let for_this_cache = self.forward_unowned(for_owners);
+        if for_this_cache.pages.mask == 0 {
             return;
         }
 
@@ -40,19 +41,25 @@ impl Cache {
             .arrived_phase
             .is_some_and(|arrived| request.phase > arrived);
         if is_for_future_phase {
-            let key = EarlyKey {
-                phase: request.phase,
-                block: request.pages.block,
-                requester: request.requester,
-                claim: request.claim,
-            };
-
-            // Merge it with similar requests, so that their pages are sent in one message.
-            let merged = self.early_requests.entry(key).or_insert(request);
-            merged.pages.mask |= request.pages.mask;
+            self.set_aside_until_its_phase(for_this_cache);
         } else {
-            self.queue.push(request);
+            self.queue.push(for_this_cache);
         }
+    }
+
+    /// Stores `request` until the threads arrive at its phase. It is merged with similar requests,
+    /// so that their pages are sent in one message.
+    fn set_aside_until_its_phase(&mut self, request: Request) {
+        let key = EarlyKey {
+            phase: request.phase,
+            block: request.pages.block,
+            requester: request.requester,
+            claim: request.claim,
+        };
+        self.early_requests
+            .entry(key)
+            .and_modify(|similar| similar.pages.mask |= request.pages.mask)
+            .or_insert(request);
     }
 
     /// Forwards the part of `request` for pages that this cache does not own to their probable
@@ -82,10 +89,10 @@ impl Cache {
         let pages = request.pages;
         let access = Access::from(request.claim);
 
-        // A time slice keeps all pages from the requests made after it began (`age` and `slice_age`
-        // are Lamport timestamps, so greater is later). Otherwise, only the pages that have just
-        // arrived for a thread (in a hold window) are in use.
-        let is_deferred = self.is_slice_deferring(now) && request.age > self.slice_age;
+        // A time slice keeps all pages from the requests made after it began. Otherwise, only the
+        // pages that have just arrived for a thread (in a hold window) are in use.
+        let is_younger_than_slice = request.age > self.slice_age;
+        let is_deferred = self.is_slice_deferring(now) && is_younger_than_slice;
         let in_use = if is_deferred {
             pages.mask
         } else {
@@ -242,7 +249,7 @@ impl Cache {
         } else {
             // A writer gets only the pages of which no other node has a copy. This also starts to
             // invalidate the copies of the rest.
-            self.make_exclusive(frames, allowed, reserved)?
+            self.prepare_for_write(frames, allowed, reserved)?
         };
         if ready.pages.mask == 0 {
             return Ok(0);
@@ -259,52 +266,51 @@ impl Cache {
         Ok(ready.pages.mask)
     }
 
-    /// Starts to invalidate other nodes' copies of the owned pages of a write `request`, because a
-    /// writer needs the only copy. Returns the part of the request that can be served already.
-    ///
-    /// The pages that wait for an invalidation are added to the mask `reserved`, so that later
-    /// requests do not overtake this one. The other pages are about to change, so they are first
-    /// saved for a checkpoint in progress.
-    fn make_exclusive<F: Frames>(
+    /// Prepares the owned pages of a write `request` for being changed, and returns the part of the
+    /// request that can be served already. The pages that must wait for an invalidation are added
+    /// to the mask `reserved`, so that later requests do not overtake this one.
+    fn prepare_for_write<F: Frames>(
         &mut self,
         frames: &mut F,
-        mut request: Request,
+        request: Request,
         reserved: &mut u64,
     ) -> Result<Request, F::Error> {
+        let exclusive = self.invalidate_for_writer(request, reserved);
+
+        // A checkpoint's snapshot must copy its pages before they change. If its buffer is full,
+        // those pages (`unsaved`) must wait.
+        let block = self.blocks.of(exclusive);
+        let unsaved = self.snapshot.save_before_change(block, frames, exclusive)?;
+        Ok(request.with(exclusive.mask & !unsaved))
+    }
+
+    /// Starts to invalidate other nodes' copies of the pages of a write `request`, and adds the
+    /// pages that wait for that to the mask `reserved`. Returns the pages that have no such copies.
+    fn invalidate_for_writer(&mut self, request: Request, reserved: &mut u64) -> Pages {
         let is_ahead_of_barrier = self.is_ahead_of_barrier(request);
-        let requester = request.requester;
+        let is_other_node = |node: NodeId| node != request.requester;
         let block = self.blocks.of(request.pages);
-        let already_invalidating = block.invalidating();
 
         // A deliberate bug that only mutation tests enable: forget the copies instead of
         // invalidating them.
         if !is_ahead_of_barrier && mutant::triggers(Mutant::SkipInvalidation) {
             block
                 .holders
-                .retain(|holder| holder.node == requester || holder.invalidating != 0);
+                .retain(|holder| holder.node == request.requester || holder.invalidating != 0);
         }
 
-        let other_copies = block.copies(|node| node != requester);
-        if is_ahead_of_barrier {
-            // The request is for the next phase, but slower nodes may still use their copies in
-            // the current one. Leave those pages for later, without invalidating or reserving them.
-            request.pages.mask &= !other_copies;
-        }
+        // Ahead of a barrier, slower nodes may still use their copies in the current phase. Those
+        // pages are left for later, without being invalidated or reserved.
+        let other_copies = block.copies(is_other_node);
+        let postponed = if is_ahead_of_barrier { other_copies } else { 0 };
+        let due = request.pages.mask & !postponed;
 
         // A page stays shared until each holder has confirmed its invalidation. That includes the
         // requester, if an earlier request has begun to invalidate its copy.
-        self.invalidate_copies(request, |node| node != requester);
-        let still_shared = request.pages.mask & (other_copies | already_invalidating);
+        let still_shared = due & (other_copies | block.invalidating());
+        self.invalidate_copies(request.with(due), is_other_node);
         *reserved |= still_shared;
-
-        // A checkpoint's snapshot must copy its pages before they change. If its buffer is full,
-        // those pages (`unsaved`) must wait.
-        let exclusive = request.with(request.pages.mask & !still_shared);
-        let block = self.blocks.of(exclusive.pages);
-        let unsaved = self
-            .snapshot
-            .save_before_change(block, frames, exclusive.pages)?;
-        Ok(exclusive.with(exclusive.pages.mask & !unsaved))
+        request.pages.with(due & !still_shared)
     }
 
     /// Returns whether `request` was made in advance for a phase at whose barrier this node has

@@ -13,7 +13,7 @@
 use plurix_wire::mutant::{self, Mutant};
 
 use super::block::Block;
-use super::{Cache, Frames, Invalidation, Outdated};
+use super::{Cache, Frames, Invalidation, NO_OPTIONAL_PAGES, Outdated};
 use crate::{Access, Claim, Contents, MEMORY, Message, Micros, Pages, Phase, Request, Supply};
 
 /// Maximum time for which a node reads a page that it has given up.
@@ -21,11 +21,22 @@ const INVALIDATION_DELAY: Micros = 1000;
 
 /// The answer to a request, as masks of pages.
 struct Answer {
-    /// The pages of which the requester gets copies, and those of which it becomes the owner.
+    /// The pages of which the requester gets read-only copies.
     copied: u64,
+    /// The pages of which the requester becomes the owner.
     moved: u64,
-    /// The pages whose contents the requester needs.
-    lacking: u64,
+    /// The pages whose contents are sent along, because the requester needs them.
+    with_contents: u64,
+}
+
+/// What a [`Supply`] gives its receiver.
+#[derive(Clone, Copy)]
+enum Grant {
+    Copies,
+    /// `modified` is the mask of the pages that may have changed since the last checkpoint.
+    Ownership {
+        modified: u64,
+    },
 }
 
 /// The contents of pages that the threads can no longer write, and their state before.
@@ -51,58 +62,62 @@ impl Cache {
         if request.pages.mask == 0 {
             return Ok(0);
         }
-        let answer = self.choose_answer(frames, request, now);
-
-        // Only the contents of the pages that the requester is `lacking` are sent.
+        let Answer {
+            copied,
+            moved,
+            with_contents,
+        } = self.choose_answer(frames, request, now);
         let mut size = 0;
-        if answer.copied != 0 {
-            size += self.supply_copies(frames, request.with(answer.copied), answer.lacking)?;
+        if copied != 0 {
+            size += self.supply_copies(frames, request.with(copied), with_contents)?;
         }
-        if answer.moved != 0 {
-            size +=
-                self.supply_ownership(frames, request.with(answer.moved), answer.lacking, now)?;
+        if moved != 0 {
+            size += self.supply_ownership(frames, request.with(moved), with_contents, now)?;
         }
         Ok(size)
     }
 
-    /// Decides which owned pages to send for `request` as read-only copies (`copied`), and which
-    /// with their ownership (`moved`). `lacking` is the mask of the pages whose contents must be
-    /// sent along, because the requester has no copy.
+    /// Decides which owned pages to send for `request` as read-only copies, and which with their
+    /// ownership.
     fn choose_answer(&self, frames: &impl Frames, request: Request, now: Micros) -> Answer {
         let block = &self.blocks.by_number[&request.pages.block];
 
         // The requested pages, and those that the requester would like to prefetch and can get.
         let granted_optional = self.grantable_optional(request, now);
         let offered = request.pages.with(request.pages.mask | granted_optional);
-
-        // Pages that this cache has no use for, such as the anonymous memory of the original
-        // process, move even to a reader, unless they are pinned or another cache has a copy.
-        let pinned = self.pins.denied(block, offered, Access::Write, |_| true);
-        // Writing is permitted exactly for the owned pages of which no other cache has a copy.
-        let without_copies = block.permitted(Access::Write);
-        let unneeded = frames.unneeded(offered) & without_copies & !pinned;
-
+        let unneeded = self.unneeded_here(frames, offered);
         let lacking = !block.copies(|node| node == request.requester);
         match request.claim {
             // A reader gets copies of the offered pages that do not move, unless it has them.
             Claim::Read => Answer {
                 copied: offered.mask & !unneeded & lacking,
                 moved: unneeded,
-                lacking,
+                with_contents: lacking,
             },
             // A writer gets optional pages only if they are unneeded here.
             Claim::Write => Answer {
                 copied: 0,
                 moved: request.pages.mask | unneeded,
-                lacking,
+                with_contents: lacking,
             },
             // The requester replaces the contents, as after `mmap`, so none are sent.
             Claim::Discard => Answer {
                 copied: 0,
                 moved: request.pages.mask | unneeded,
-                lacking: 0,
+                with_contents: 0,
             },
         }
+    }
+
+    /// Returns the mask of those `pages` whose ownership moves even to a reader. They are of no use
+    /// to this cache, like the anonymous memory of the original process, and are neither pinned nor
+    /// shared with another cache.
+    fn unneeded_here(&self, frames: &impl Frames, pages: Pages) -> u64 {
+        let block = &self.blocks.by_number[&pages.block];
+        let pinned = self.pins.denied(block, pages, Access::Write, |_| true);
+        // Writing is permitted exactly for the owned pages of which no other cache has a copy.
+        let without_copies = block.permitted(Access::Write);
+        frames.unneeded(pages) & without_copies & !pinned
     }
 
     /// Returns the mask of the pages in `request.optional`, which the requester would like to
@@ -116,17 +131,17 @@ impl Cache {
     }
 
     /// Sends read-only copies of the owned pages of `request` to the requester, and write-protects
-    /// the pages here. Only the contents of the pages in the mask `lacking` are sent. Returns their
-    /// size in bytes.
+    /// the pages here. Only the contents of the pages in the mask `with_contents` are sent. Returns
+    /// their size in bytes.
     fn supply_copies<F: Frames>(
         &mut self,
         frames: &mut F,
         request: Request,
-        lacking: u64,
+        with_contents: u64,
     ) -> Result<usize, F::Error> {
         let pages = request.pages;
         let block = self.blocks.of(pages);
-        let protected = protect_and_read(block, frames, pages, lacking)?;
+        let protected = protect_and_read(block, frames, pages, with_contents)?;
 
         // Record the copies, so that they are invalidated before the next write.
         block.add_copies(request.requester, pages.mask);
@@ -137,8 +152,7 @@ impl Cache {
         let newly_mapped = pages.mask & !protected.was_mapped;
         block.history.set_used(newly_mapped, Access::Read);
 
-        let ownership = None;
-        let size = self.send_supply(request, ownership, protected.contents);
+        let size = self.send_supply(request, Grant::Copies, protected.contents);
 
         // The threads have lost write access. Request it for when they will probably need it again.
         self.on_loss(request.with(protected.was_writable), Access::Write);
@@ -146,18 +160,17 @@ impl Cache {
     }
 
     /// Makes the requester the owner of the pages of `request`, and evicts them here. Only the
-    /// contents of the pages in the mask `lacking` are sent, because the requester does not need
-    /// the others. Returns the size of those contents in bytes.
+    /// contents of the pages in the mask `with_contents` are sent. Returns their size in bytes.
     fn supply_ownership<F: Frames>(
         &mut self,
         frames: &mut F,
         request: Request,
-        lacking: u64,
+        with_contents: u64,
         now: Micros,
     ) -> Result<usize, F::Error> {
         let pages = request.pages;
         let block = self.blocks.of(pages);
-        let protected = protect_and_read(block, frames, pages, lacking)?;
+        let protected = protect_and_read(block, frames, pages, with_contents)?;
 
         // The new owner must know which pages have changed since the last checkpoint. The process's
         // own memory does not track writes, so all of its pages count as modified.
@@ -176,7 +189,7 @@ impl Cache {
         // The receiver counts this transfer as -1. A checkpoint waits until the counts of all
         // caches add up to zero, so that no page is in transit.
         self.snapshot.in_transit += 1;
-        let size = self.send_supply(request, Some(modified), protected.contents);
+        let size = self.send_supply(request, Grant::Ownership { modified }, protected.contents);
         self.invalidate_locally(frames, pages.with(lost), now)?;
 
         // The threads have lost even read access to the pages that were mapped. Request those for
@@ -187,15 +200,7 @@ impl Cache {
 
     /// Queues the [`Supply`] message that answers `request`, and returns the size of its `contents`
     /// in bytes.
-    ///
-    /// `ownership` is `None` for read-only copies. If the requester becomes the owner, it is the
-    /// mask of the pages that have been modified since the last checkpoint.
-    fn send_supply(
-        &mut self,
-        request: Request,
-        ownership: Option<u64>,
-        contents: Contents,
-    ) -> usize {
+    fn send_supply(&mut self, request: Request, grant: Grant, contents: Contents) -> usize {
         // Some pages were fetched for writing after a mere read fault, because a write was
         // predicted. Their outgoing contents show the predictor whether that write has happened.
         self.migratory.verify_predictions(&contents);
@@ -207,6 +212,10 @@ impl Cache {
             Access::Read
         } else {
             request.claim.into()
+        };
+        let ownership = match grant {
+            Grant::Copies => None,
+            Grant::Ownership { modified } => Some(modified),
         };
         let supply = Supply {
             pages: request.pages,
@@ -312,7 +321,7 @@ impl Cache {
             self.route_request(Request {
                 requester: self.id,
                 pages: pages.with(prediction.mask),
-                optional: 0,
+                optional: NO_OPTIONAL_PAGES,
                 claim: prediction.access.into(),
                 phase: prediction.phase,
                 // The oldest timestamp keeps a busy owner from deferring the request.

@@ -26,16 +26,16 @@ impl Cache {
         self.arrived_phase.is_some() && self.phase_faults > EXACT_FAULTS
     }
 
-    /// Returns whether another node has faulted on `block` in this phase. The two nodes' parts of
+    /// Returns whether another node has faulted on a block in this phase. The two nodes' parts of
     /// it may then be interleaved.
-    fn has_other_node_faulted_on(&self, block: u64) -> bool {
-        // A loss that no advance request (`pushed_away`) explains is attributed to a fault.
-        let taken =
-            |it: &Block| it.lost_since_barrier.get(self.barriers) & !it.pushed_away.get(self.phase);
-        self.blocks
-            .by_number
-            .get(&block)
-            .is_some_and(|it| taken(it) != 0)
+    fn has_other_node_faulted_on(&self, block_number: u64) -> bool {
+        let Some(block) = self.blocks.by_number.get(&block_number) else {
+            return false;
+        };
+        // A loss that no advance request explains is attributed to a fault.
+        let lost = block.lost_since_barrier.get(self.barriers);
+        let requested_in_advance = block.pushed_away.get(self.phase);
+        lost & !requested_in_advance != 0
     }
 
     /// Records `fault`, and returns the pages to fetch for it, which are in its 64-page block and
@@ -53,8 +53,12 @@ impl Cache {
             return page;
         };
 
+        // While faults are few, each page faults on its own, so that its use is observed.
+        if !self.has_many_faults() {
+            return page;
+        }
         // If another node works in the same block, a group could include that node's pages.
-        if !self.has_many_faults() || self.has_other_node_faulted_on(page.block) {
+        if self.has_other_node_faulted_on(page.block) {
             return page;
         }
         let block = &self.blocks.by_number[&page.block];
@@ -97,8 +101,7 @@ impl Cache {
 }
 
 /// Returns the mask of the pages of `block` that a `sweep` over memory will probably need after its
-/// fault on `page` (a mask with one bit): those ahead of `page` that were lost to another
-/// node along with it, or that, like it, are about to be written for the first time.
+/// fault on `page` (a mask with one bit): those ahead of `page` that are similar to it.
 fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -> u64 {
     // The history tests its predictions with a few pages. Those must fault one by one, because
     // only a fault shows that a page is really used.
@@ -107,29 +110,34 @@ fn companions_in_sweep(block: &Block, page: u64, access: Access, sweep: Sweep) -
         return 0;
     }
 
-    // The pages that other nodes took between the same two barriers as `page`, if they took it.
-    let lost_together = block.history.lost_together_with(page, access);
+    let similar = similar_pages(block, page, access, sweep);
+    // Contended pages bounce between nodes, so they are fetched only on demand.
+    pages_ahead(page, sweep) & similar & !block.contended & !under_test
+}
 
-    // The pages that are in the same situation as `page`.
+/// Returns the mask of the pages of `block` that are in the same situation as `page`: other nodes
+/// have taken them in the same phase, or they are also about to be written for the first time.
+fn similar_pages(block: &Block, page: u64, access: Access, sweep: Sweep) -> u64 {
+    if let Some(lost_together) = block.history.lost_together_with(page, access) {
+        return lost_together;
+    }
+    // A fault in the block below is weak evidence of a sweep, which suffices only for a lost page.
+    if matches!(sweep, Sweep::EnteringFromBelow) {
+        return 0;
+    }
     let never_written = !block.ever_writable;
     let is_first_write = access == Access::Write && never_written & page != 0;
-    // A fault in the block below is weak evidence of a sweep, which suffices only for a lost page.
-    let has_faulted_in_block = !matches!(sweep, Sweep::EnteringFromBelow);
-    let similar = match lost_together {
-        Some(pages) => pages,
-        None if is_first_write && has_faulted_in_block => never_written,
-        None => return 0,
-    };
+    if is_first_write { never_written } else { 0 }
+}
 
+/// Returns the mask of the pages of a block that `sweep` has yet to pass when it faults on `page`.
+fn pages_ahead(page: u64, sweep: Sweep) -> u64 {
     // Subtracting one from a single bit sets all bits below it.
     let lower_pages = page - 1;
-    let ahead = match sweep {
+    match sweep {
         Sweep::Descending => lower_pages,
         Sweep::Ascending => !lower_pages,
         // This is the block's first fault, so the whole block is ahead.
         Sweep::EnteringFromBelow => ALL_PAGES,
-    };
-
-    // Contended pages bounce between nodes, so they are fetched only on demand.
-    ahead & similar & !block.contended & !under_test
+    }
 }

@@ -75,12 +75,12 @@ impl Thrashing {
     /// `now` on. The ratio of the two times reveals thrashing.
     pub(super) fn observe(&mut self, node_state: NodeState, now: Micros) {
         let elapsed = now - self.observed_at;
-        let spent = self.split_elapsed(elapsed);
+        let spent = self.account_for(elapsed);
         self.clock.wasted += spent.wasted;
         self.clock.useful += spent.useful;
         self.update_buckets(spent);
 
-        // `split_elapsed` needs this to recognize the beginning of an idle period.
+        // `account_for` needs this to recognize the beginning of an idle period.
         self.time_in_state = if node_state == self.node_state {
             self.time_in_state + elapsed
         } else {
@@ -93,7 +93,7 @@ impl Thrashing {
     /// Splits the time that has `elapsed` since the last observation into time *wasted* on page
     /// transfers and *useful* time, which is free of transfers. Some time counts as neither. Time
     /// spent running also uses up the `remaining_switch_cost`.
-    fn split_elapsed(&mut self, elapsed: Micros) -> Clock {
+    fn account_for(&mut self, elapsed: Micros) -> Clock {
         let mut spent = Clock::default();
         match self.node_state {
             // Such a long wait is due to another node that defers requests, and not to transfers.
@@ -172,10 +172,15 @@ impl Thrashing {
     /// which the node defers other nodes' requests. Returns whether a slice has begun.
     pub(super) fn on_refault(&mut self) -> bool {
         self.is_refault = true;
-        if self.slice.is_some() || self.score < THRESHOLD {
-            return false;
+        let should_begin_slice = self.slice.is_none() && self.score >= THRESHOLD;
+        if should_begin_slice {
+            self.begin_slice();
         }
+        should_begin_slice
+    }
 
+    /// Begins a time slice, and chooses its length.
+    fn begin_slice(&mut self) {
         // Estimate what the transfers of one slice cost, from the time wasted since the previous
         // slice began. A higher earlier estimate decays by half per slice.
         let wasted_since_previous_start = self.clock.wasted - self.clock_at_slice_start.wasted;
@@ -188,7 +193,6 @@ impl Thrashing {
         let time_since_barrier = self.clock.total() - self.clock_at_barrier.total();
         let length = ideal_length.min(self.pressure).min(time_since_barrier);
         self.slice = Some(length.max(SLICE_MIN));
-        true
     }
 
     /// Records a barrier, which ends a slice.

@@ -30,8 +30,6 @@ const RULES_MAX: usize = 64;
 /// The early uses of a rule that check it, and the interval between later checks.
 const CHECKS: [u64; 2] = [4, 32];
 const CHECK_INTERVAL: u64 = 256;
-/// The distance that has no rule, because pages are pushed only at barriers.
-const UNPREDICTED: Phase = 0;
 
 /// The barriers at which the node's threads have recently arrived, oldest first.
 #[derive(Debug, Default)]
@@ -43,7 +41,9 @@ impl Arrivals {
         let mut sites = self.0.back().map_or([0; CONTEXT], |(_, sites)| *sites);
         sites.rotate_right(1);
         sites[0] = site;
-        self.0.drain(..self.0.len().saturating_sub(CONTEXT));
+
+        let excess = self.0.len().saturating_sub(CONTEXT);
+        self.0.drain(..excess);
         self.0.push_back((phase, sites));
     }
 
@@ -85,10 +85,24 @@ struct Rule {
 }
 
 impl Rule {
-    /// Predicts when the pages in the mask `lost`, which were lost in `phase`, are needed again. If
-    /// a check is due, some of them (`checked`) leave the rule, but are still predicted this time.
+    /// Predicts when the pages in the mask `lost`, which were lost in `phase`, are needed again.
+    ///
+    /// Occasionally, this also checks whether the rule still holds. The `checked` pages leave the
+    /// rule, arrive unmapped, and rejoin the rule only if a fault shows that a thread uses them. To
+    /// save faults, a check begins with a few pages, the *probes*. If a probe is not used, it has
+    /// *failed*, and the rule's next use checks all pages.
     fn apply(&mut self, lost: u64, phase: Phase) -> Prediction {
-        let checked = self.remove_pages_to_check(lost, phase);
+        let is_first_use_in_phase = self.used_in != phase;
+        if is_first_use_in_phase {
+            self.begin_use(phase);
+        }
+
+        let new_probes = self.choose_probes(lost);
+        self.probes |= new_probes;
+
+        let has_probe_failed = self.failed_probes != 0;
+        let checked = if has_probe_failed { lost } else { new_probes };
+        self.mask &= !checked;
         Prediction {
             phase: phase + self.distance,
             access: self.access,
@@ -104,28 +118,6 @@ impl Rule {
         self.uses += 1;
         self.failed_probes = self.probes & !self.mask;
         self.probes = 0;
-    }
-
-    /// Chooses those `predicted` pages with which to check in `phase` whether this prediction rule
-    /// still holds, removes them from the rule's `mask`, and returns them. They will arrive
-    /// unmapped, and rejoin the rule only if a fault shows that a thread uses them.
-    ///
-    /// To save faults, a check begins with a few pages, the *probes*. If a probe is not used, it
-    /// has *failed*, and the rule's next use checks all pages.
-    fn remove_pages_to_check(&mut self, predicted: u64, phase: Phase) -> u64 {
-        if self.used_in != phase {
-            // Count this use in `uses`, and set `failed_probes` from the previous use's probes.
-            self.begin_use(phase);
-        }
-
-        // Most uses have no probes. The rule's next use evaluates those that are recorded here.
-        let new_probes = self.choose_probes(predicted);
-        self.probes |= new_probes;
-
-        let has_failed = self.failed_probes != 0;
-        let to_check = if has_failed { predicted } else { new_probes };
-        self.mask &= !to_check;
-        to_check
     }
 
     /// Returns the mask of the `predicted` pages with which a check of this rule begins: the two
@@ -193,8 +185,16 @@ impl History {
         self.forget_losses(mask);
         self.record_loss(lost, position, phase);
 
-        // `checked` has the pages that stay unmapped to test a rule. The rules choose them again.
+        // The rules choose again with which of these pages they are checked.
         self.checked &= !mask;
+        let predictions = self.apply_rules(lost, position, phase);
+        self.predictions.extend(&predictions);
+        predictions
+    }
+
+    /// Returns the predictions of the rules for `position` about the pages that were `lost` in
+    /// `phase`. Adds the pages with which those rules are checked to `checked`.
+    fn apply_rules(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) -> Vec<Prediction> {
         let mut predictions = Vec::new();
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
@@ -205,7 +205,6 @@ impl History {
             }
         }
         remove_covered_reads(&mut predictions);
-        self.predictions.extend(&predictions);
         predictions
     }
 
@@ -249,16 +248,15 @@ impl History {
         let is_late_after_predicted_read = timing == Timing::LateWrite
             && has_lost_read_access
             && self.predicts_read(page, position, distance);
-        let learned_distance = if is_late_after_predicted_read {
-            // This distance has no rule, so the page only leaves its current rule for writing.
-            UNPREDICTED
-        } else {
-            distance
-        };
 
-        // Stop waiting for this fault, and store the distance in the rule for the position.
+        // Pages are pushed only at barriers, which is too late for a use in the phase of the loss.
+        let is_in_later_phase = distance > 0;
+
         self.set_used(page, access);
-        self.move_to_rule(page, access, position, learned_distance, phase);
+        self.remove_from_rules(page, access, position);
+        if is_in_later_phase && !is_late_after_predicted_read {
+            self.add_to_rule(page, access, position, distance, phase);
+        }
     }
 
     /// Returns whether a rule states that `page` is read `distance` phases after its loss at
@@ -270,11 +268,19 @@ impl History {
         })
     }
 
-    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases after
-    /// another node takes it at `position` in the program. Pages with the same access, distance and
-    /// position share a rule, which is created in the current `phase` if necessary. A `distance` of
-    /// zero only removes the page from its rule.
-    fn move_to_rule(
+    /// Forgets when `page` (a mask with one bit) needs `access` again after its loss at `position`.
+    fn remove_from_rules(&mut self, page: u64, access: Access, position: u64) {
+        for rule in &mut self.rules {
+            if rule.position == position && rule.access == access {
+                rule.mask &= !page;
+            }
+        }
+    }
+
+    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases after its
+    /// loss at `position`. Pages with the same access, distance and position share a rule, which is
+    /// created in the current `phase` if necessary.
+    fn add_to_rule(
         &mut self,
         page: u64,
         access: Access,
@@ -282,36 +288,26 @@ impl History {
         distance: Phase,
         phase: Phase,
     ) {
-        // Add the page to the rule with this distance, and remove it from those with another one.
-        let mut has_rule = false;
-        for rule in &mut self.rules {
-            if rule.position != position || rule.access != access {
-                continue;
-            }
-            if rule.distance == distance {
-                rule.mask |= page;
-                has_rule = true;
-            } else {
-                rule.mask &= !page;
-            }
+        let key = (position, distance, access);
+        let mut rules = self.rules.iter_mut();
+        if let Some(rule) = rules.find(|it| (it.position, it.distance, it.access) == key) {
+            rule.mask |= page;
+            return;
         }
 
-        // Predicted pages are sent at a barrier, so a distance of zero gets no rule.
-        if !has_rule && distance > 0 {
-            // The oldest rule makes room if necessary.
-            self.rules.truncate(RULES_MAX - 1);
-            self.rules.push_front(Rule {
-                position,
-                distance,
-                access,
-                mask: page,
-                learned_in: phase,
-                uses: 0,
-                used_in: 0,
-                probes: 0,
-                failed_probes: 0,
-            });
-        }
+        // The oldest rule makes room if necessary.
+        self.rules.truncate(RULES_MAX - 1);
+        self.rules.push_front(Rule {
+            position,
+            distance,
+            access,
+            mask: page,
+            learned_in: phase,
+            uses: 0,
+            used_in: 0,
+            probes: 0,
+            failed_probes: 0,
+        });
     }
 
     /// Removes the rules that were created in `phase`.
@@ -325,22 +321,28 @@ impl History {
     /// Returns the mask of those pages that can be mapped immediately. The others stay unmapped, so
     /// that a fault reveals whether and when the threads use them.
     pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
-        // Write access also completes a predicted read (`Read < Write`). Pages that arrive exactly
-        // as predicted count as used, except for those that were chosen to check the prediction.
-        let mut trusted = 0;
+        // A lost page must fault before it counts as used, unless its prediction is trusted.
+        let trusted = mask & self.predicted_without_check(access);
+        self.set_used(trusted, access);
+        self.complete_predictions(mask, access);
+
+        let must_fault = self.lost_and_unused(access);
+        mask & !must_fault
+    }
+
+    /// Returns the pages that are predicted for exactly `access`, and that do not check a rule.
+    fn predicted_without_check(&self, access: Access) -> u64 {
+        let matching = self.predictions.iter().filter(|it| it.access == access);
+        matching.fold(0, |all, it| all | (it.mask & !it.checked))
+    }
+
+    /// Removes the pages in `mask` from the predictions that `access` satisfies. Write access also
+    /// satisfies a predicted read (`Read < Write`).
+    fn complete_predictions(&mut self, mask: u64, access: Access) {
         for prediction in self.predictions.iter_mut().filter(|it| it.access <= access) {
-            if prediction.access == access {
-                trusted |= prediction.mask & !prediction.checked & mask;
-            }
             prediction.mask &= !mask;
         }
         self.predictions.retain(|it| it.mask != 0);
-
-        // A lost page stays unmapped until it counts as used. Marking the trusted pages as used
-        // therefore excludes them from `must_fault`.
-        self.set_used(trusted, access);
-        let must_fault = self.lost_and_unused(access);
-        mask & !must_fault
     }
 
     /// Returns the pages that will be supplied without a further request, given that `phase` has

@@ -71,8 +71,6 @@ impl Manager {
 
     /// Adds the threads in `arrivals`, which all have the same address, to a barrier for `count`
     /// threads. Returns the waits that this ends: those of each complete group of `count` threads.
-    ///
-    /// The last thread of a group is its serial one, as in `PTHREAD_BARRIER_SERIAL_THREAD`.
     pub(super) fn on_arrivals(
         &mut self,
         arrivals: Vec<Waiter>,
@@ -86,13 +84,19 @@ impl Manager {
         }
 
         // An ordinary waiter at this address has entered the same barrier through its counter in
-        // memory. The two kinds would not count each other, so all arrivals end as `Refused`.
-        if !self.queues.at(address).iter().all(|it| it.is_arrival()) {
-            return self.refuse_arrivals(address);
+        // memory. The two kinds would not count each other.
+        let has_ordinary_waiter = self.queues.at(address).iter().any(|it| !it.is_arrival());
+        if has_ordinary_waiter {
+            self.refuse_arrivals(address)
+        } else {
+            // A count of zero would cause a division by zero.
+            self.release_complete_groups(address, count.max(1))
         }
+    }
 
-        // Release the complete groups, in order of arrival. `max(1)` avoids a division by zero.
-        let count = count.max(1);
+    /// Lets each complete group of `count` threads pass the barrier at `address`, in order of
+    /// arrival. The last thread of a group is its serial one (`PTHREAD_BARRIER_SERIAL_THREAD`).
+    fn release_complete_groups(&mut self, address: u64, count: usize) -> Vec<(Waiter, Outcome)> {
         let waiting = self.queues.at(address).len();
         let in_complete_groups = waiting - waiting % count;
         let passed = self.queues.take(address, in_complete_groups, |_| true);

@@ -38,6 +38,8 @@ use queues::Queues;
 const FAIRNESS_PERIOD: u64 = 64;
 /// Maximum time for which an arrival at a barrier waits for the node's other threads.
 const COMBINING_TIME: Micros = 1000;
+/// The bitset that matches no other. It marks a barrier arrival, or a wake-up that selects none.
+const EMPTY_BITSET: u32 = 0;
 
 /// Selects the waiters of a futex.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +66,7 @@ pub struct Waiter {
 impl Waiter {
     /// Returns whether the thread waits at a barrier instead of for a wake-up.
     fn is_arrival(self) -> bool {
-        self.bitset == 0
+        self.bitset == EMPTY_BITSET
     }
 }
 
@@ -241,24 +243,7 @@ impl Futexes {
     /// `thread` waits until the futex's *manager*, the node that queues the waiters of all nodes,
     /// has woken the rest.
     pub fn wake(&mut self, thread: ThreadId, futex: Futex, count: usize) {
-        self.wake_calls += 1;
-
-        // Every `FAIRNESS_PERIOD`th call selects no local waiter, and so leaves the choice to the
-        // manager. Otherwise, the waiters on other nodes could starve.
-        let prefers_local = !self.wake_calls.is_multiple_of(FAIRNESS_PERIOD);
-        let is_selected = |waiter: Waiter| prefers_local && waiter.bitset & futex.bitset != 0;
-        let resumed = self.local_waiters.take(futex.address, count, is_selected);
-
-        // The two flags serve the statistics: a call for one waiter is probably an unlock, and this
-        // wake-up has not come through the manager.
-        let is_probably_unlock = count == 1;
-        let outcome = Outcome::Woken {
-            is_lock: is_probably_unlock,
-            is_managed: false,
-        };
-        for waiter in &resumed {
-            self.resume(waiter.thread, outcome);
-        }
+        let resumed = self.wake_local_waiters(futex, count);
 
         // `thread` returns now if enough waiters were woken, or else when the manager answers.
         let woken_locally = resumed.len();
@@ -284,6 +269,27 @@ impl Futexes {
         self.request(futex.address, wake, pending);
     }
 
+    /// Resumes up to `count` of this node's waiters of `futex`, and returns them.
+    fn wake_local_waiters(&mut self, futex: Futex, count: usize) -> Vec<Waiter> {
+        // Some calls leave the choice to the manager, or the waiters on other nodes could starve.
+        self.wake_calls += 1;
+        if self.wake_calls.is_multiple_of(FAIRNESS_PERIOD) {
+            return Vec::new();
+        }
+
+        let is_selected = |waiter: Waiter| waiter.bitset & futex.bitset != 0;
+        let resumed = self.local_waiters.take(futex.address, count, is_selected);
+        let outcome = Outcome::Woken {
+            // A call for exactly one waiter is probably an unlock.
+            is_lock: count == 1,
+            is_managed: false,
+        };
+        for waiter in &resumed {
+            self.resume(waiter.thread, outcome);
+        }
+        resumed
+    }
+
     /// Wakes all waiters at `address`, whose word a system call has changed. Only the futex's
     /// [manager](Self::manager) can do so.
     pub fn wake_all(&mut self, address: u64) {
@@ -304,8 +310,12 @@ impl Futexes {
             self.send_arrivals();
         }
 
-        // An empty bitset marks a barrier arrival, which no ordinary wake-up matches.
-        let waiter = self.add_waiter(thread, Futex { address, bitset: 0 });
+        // No ordinary wake-up must match a barrier arrival.
+        let barrier = Futex {
+            address,
+            bitset: EMPTY_BITSET,
+        };
+        let waiter = self.add_waiter(thread, barrier);
         let combining = self.combining.get_or_insert(Combining {
             address,
             count,
@@ -358,11 +368,11 @@ impl Futexes {
         self.resume(waiter.thread, Outcome::TimedOut);
 
         // There is no message for cancelling a wait. A wake-up that lists the waiter as already
-        // resumed, and selects no others (an empty `bitset`), has that effect.
+        // resumed, and selects no others, has that effect.
         let wake = FutexMessage::Wake {
             futex: Futex {
                 address: waiter.address,
-                bitset: 0,
+                bitset: EMPTY_BITSET,
             },
             resumed: vec![waiter],
             remaining: 0,
@@ -386,6 +396,7 @@ impl Futexes {
         self.combining = None;
         let waiters = self.local_waiters.take_all();
         let ended = std::mem::take(&mut self.ended_waits).into_values();
+        // The mutant is a deliberate bug that only mutation tests enable: it loses ended waits.
         let is_kept = |_: &_| !mutant::triggers(Mutant::LoseWakeAtStop);
         (waiters, ended.filter(is_kept).collect())
     }
@@ -443,12 +454,9 @@ impl Futexes {
 
     /// Handles the confirmation of this node's oldest unanswered request to `manager`, the node
     /// that queues a futex's waiters, and performs the action that was waiting for it.
-    ///
-    /// The waits that the request has `ended` are remembered. If all threads are stopped before the
-    /// wake-ups reach the waiters' nodes, [`stop`](Self::stop) returns those waits, so that no
-    /// wake-up is lost.
     fn on_done(&mut self, manager: NodeId, ended: Vec<(Waiter, Outcome)>) {
-        match self.pending.entry(manager).or_default().pop_front() {
+        let oldest = self.pending.get_mut(&manager).and_then(VecDeque::pop_front);
+        match oldest {
             // The manager now knows the waiter, so the page of the futex word may leave this node.
             Some(Pending::Unpin(pin)) => self.commands.push_back(FutexCommand::Unpin(pin)),
             Some(Pending::Resume {
@@ -464,17 +472,22 @@ impl Futexes {
             Some(Pending::Nothing) | None => {}
         }
 
-        for wait @ (waiter, _) in ended {
-            // Keep only the latest wait of each thread, which has the highest sequence number
-            // (`ticket`). The answers of two managers can arrive in either order.
-            let known = self
-                .ended_waits
-                .entry((waiter.node, waiter.thread))
-                .or_insert(wait);
-            let (known_waiter, _) = *known;
-            if waiter.ticket >= known_waiter.ticket {
-                *known = wait;
-            }
+        for (waiter, outcome) in ended {
+            self.remember_ended_wait(waiter, outcome);
+        }
+    }
+
+    /// Remembers a wait that a request of this node has ended. If all threads are stopped before
+    /// the wake-up reaches the waiter's node, [`stop`](Self::stop) returns it, so it is not lost.
+    fn remember_ended_wait(&mut self, waiter: Waiter, outcome: Outcome) {
+        // Keep only the latest wait of a thread. Two managers can answer in either order.
+        let key = (waiter.node, waiter.thread);
+        let is_latest = self
+            .ended_waits
+            .get(&key)
+            .is_none_or(|(known, _)| waiter.ticket >= known.ticket);
+        if is_latest {
+            self.ended_waits.insert(key, (waiter, outcome));
         }
     }
 

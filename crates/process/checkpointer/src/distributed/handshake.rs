@@ -35,6 +35,15 @@ pub struct Offer {
     pub(super) clock_shifts: [i64; 2],
 }
 
+impl Offer {
+    /// Reads the monotonic clocks as the program sees them, which differs from this process's view
+    /// after a restore.
+    fn program_clocks(&self) -> [i64; 2] {
+        let own_clocks = monotonic_clocks();
+        std::array::from_fn(|clock| own_clocks[clock] + self.clock_shifts[clock])
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Handshake {
     Offer(Offer),
@@ -73,9 +82,9 @@ impl Link {
         name: String,
         address: String,
     ) -> Result<Self> {
-        let mut message = Handshake::Offer(offer.clone());
+        let mut reply = exchange(&mut connection, &Handshake::Offer(offer.clone()))?;
         loop {
-            if let Handshake::Ready(cpus) = exchange(&mut connection, Some(&message))? {
+            if let Handshake::Ready(cpus) = reply {
                 return Ok(Self {
                     connection,
                     name,
@@ -84,12 +93,8 @@ impl Link {
                 });
             }
 
-            // Any other reply is a request for the clocks. They are sent as the program sees them,
-            // which differs from this process's view after a restore.
-            let clocks = monotonic_clocks();
-            message = Handshake::Clocks(std::array::from_fn(|clock| {
-                clocks[clock] + offer.clock_shifts[clock]
-            }));
+            // Until the node is ready, it only sends `GetClocks`.
+            reply = exchange(&mut connection, &Handshake::Clocks(offer.program_clocks()))?;
         }
     }
 
@@ -104,16 +109,16 @@ pub(super) fn lost(error: NetError) -> Error {
     Error::NodeLost(error.to_string())
 }
 
-/// Performs one step of a handshake: sends `message`, if there is one, and blocks until the peer's
-/// next message arrives. Fails after `HANDSHAKE_TIMEOUT`.
-pub(super) fn exchange(
-    connection: &mut Connection,
-    message: Option<&Handshake>,
-) -> Result<Handshake> {
+/// Sends `message`, and blocks until the peer's reply arrives. Fails after `HANDSHAKE_TIMEOUT`.
+fn exchange(connection: &mut Connection, message: &Handshake) -> Result<Handshake> {
+    connection.queue(message).map_err(lost)?;
+    wait_for_message(connection)
+}
+
+/// Sends any queued messages, and blocks until the peer's next message arrives. Fails after
+/// `HANDSHAKE_TIMEOUT`.
+pub(super) fn wait_for_message(connection: &mut Connection) -> Result<Handshake> {
     let start = Instant::now();
-    if let Some(message) = message {
-        connection.queue(message).map_err(lost)?;
-    }
     while let Some(remaining) = HANDSHAKE_TIMEOUT.checked_sub(start.elapsed()) {
         // The connection is non-blocking, so both directions may need several attempts.
         connection.flush().map_err(lost)?;
@@ -132,28 +137,35 @@ pub(super) fn exchange(
 /// In the returned offer, `clock_shifts` is by how much the program's monotonic clocks are ahead of
 /// this host's, so that its threads see the same time on every node.
 pub(super) fn accept_offer(connection: &mut Connection) -> Result<Offer> {
-    // With `None`, `exchange` sends nothing, and only waits for a message.
-    let Handshake::Offer(mut offer) = exchange(connection, None)? else {
+    let Handshake::Offer(mut offer) = wait_for_message(connection)? else {
         return Err(Error::NodeLost("the handshake is invalid".to_owned()));
     };
     offer.cpu.check_host()?;
+    if let Some(shifts) = measure_clock_shifts(connection)? {
+        offer.clock_shifts = shifts;
+    }
+    Ok(offer)
+}
 
-    // Ask the home for the program's clocks several times. Each reading is an array of
-    // `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, in nanoseconds. Keep the shifts from the shortest
-    // round trip, which have the smallest error (Cristian's algorithm).
+/// Measures by how many nanoseconds the program's `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` are ahead
+/// of this host's. Returns `None` if none of the home's replies contains the clocks.
+///
+/// The sample with the shortest round trip has the smallest error (Cristian's algorithm).
+fn measure_clock_shifts(connection: &mut Connection) -> Result<Option<[i64; 2]>> {
+    let mut best_shifts = None;
     let mut shortest_round_trip = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
         let before = monotonic_clocks();
-        let reply = exchange(connection, Some(&Handshake::GetClocks))?;
+        let reply = exchange(connection, &Handshake::GetClocks)?;
         let round_trip = monotonic_clocks()[0] - before[0];
         if let Handshake::Clocks(program_clocks) = reply
             && round_trip < shortest_round_trip
         {
             shortest_round_trip = round_trip;
             // The home has read its clocks about halfway through the round trip.
-            offer.clock_shifts =
-                std::array::from_fn(|clock| program_clocks[clock] - before[clock] - round_trip / 2);
+            let shift = |clock: usize| program_clocks[clock] - before[clock] - round_trip / 2;
+            best_shifts = Some(std::array::from_fn(shift));
         }
     }
-    Ok(offer)
+    Ok(best_shifts)
 }

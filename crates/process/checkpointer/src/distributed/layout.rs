@@ -52,11 +52,7 @@ impl Layout {
                 layout.stack = vma.range.clone();
             }
             previous_end = vma.range.end;
-
-            // `is_named` tests for a prefix, so this matches `[vdso]`, `[vvar]` and `[vsyscall]`.
-            let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
-            let is_stub = RESERVED.contains(&vma.range.start);
-            if is_kernel || is_stub {
+            if is_kernel_or_stub(&vma) {
                 continue;
             }
 
@@ -71,12 +67,16 @@ impl Layout {
         }
 
         // After a restore, the vDSO is anonymous memory that may have merged with its neighbors, so
-        // it is cut out by its address. Applying a region without a protection unmaps it.
-        layout.apply(Region {
-            range: vdso.clone(),
+        // it is removed by its address.
+        layout.unmap(vdso.clone());
+        Ok(layout)
+    }
+
+    fn unmap(&mut self, range: Range<u64>) {
+        self.apply(Region {
+            range,
             protection: None,
         });
-        Ok(layout)
     }
 
     /// Returns the region that contains `address`.
@@ -161,6 +161,13 @@ impl Layout {
         });
         remapped.map(|change| change.range.clone()).collect()
     }
+}
+
+/// Returns whether the kernel or the tracer has created the mapping `vma`, and not the program.
+fn is_kernel_or_stub(vma: &Vma) -> bool {
+    // `is_named` tests for a prefix, so this matches `[vdso]`, `[vvar]` and `[vsyscall]`.
+    let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
+    is_kernel || RESERVED.contains(&vma.range.start)
 }
 
 /// Fails if the mapping `vma` is shared, because others could then read or change its pages without

@@ -7,7 +7,7 @@
 use plurix_coherence::{MEMORY, NodeId};
 use plurix_net::{Connection, NetError};
 
-use super::handshake::{Handshake, exchange, lost};
+use super::handshake::{Handshake, lost, wait_for_message};
 use super::message::{ToHome, ToNode};
 use super::{HOME_NODE, Readiness, receive as read_messages};
 use crate::error::{Error, Result};
@@ -43,25 +43,38 @@ impl Mesh {
         addresses: &[String],
     ) -> Result<()> {
         self.nodes = addresses.iter().map(|_| None).collect();
+        self.dial_lower_nodes(open, id, addresses)?;
+        for _ in usize::from(id) + 1..addresses.len() {
+            self.accept_higher_node(open)?;
+        }
+        Ok(())
+    }
 
+    /// Connects to the remote nodes whose ids are below `own_id`, and sends each of them that id.
+    fn dial_lower_nodes(
+        &mut self,
+        open: Connect<'_>,
+        own_id: NodeId,
+        addresses: &[String],
+    ) -> Result<()> {
         // Node 0 is skipped, because it is reached through the existing connection to its host.
-        let lower_nodes = addresses.iter().enumerate().take(id.into());
+        let lower_nodes = addresses.iter().enumerate().take(own_id.into());
         for (node, address) in lower_nodes.skip(1) {
             let mut connection = open(Some(address))?;
-            connection.send(&Handshake::Hello(id)).map_err(lost)?;
+            connection.send(&Handshake::Hello(own_id)).map_err(lost)?;
             self.nodes[node] = Some(connection);
         }
+        Ok(())
+    }
 
-        // The connections arrive in any order, so each starts with its node's id. `exchange` with
-        // `None` sends nothing, and only waits for that message.
-        for _ in usize::from(id) + 1..addresses.len() {
-            let mut connection = open(None)?;
-            let Handshake::Hello(node) = exchange(&mut connection, None)? else {
-                return Err(Error::NodeLost("the handshake is invalid".to_owned()));
-            };
-            if let Some(entry) = self.nodes.get_mut(usize::from(node)) {
-                *entry = Some(connection);
-            }
+    /// Accepts a connection. The nodes connect in any order, so each first sends its id.
+    fn accept_higher_node(&mut self, open: Connect<'_>) -> Result<()> {
+        let mut connection = open(None)?;
+        let Handshake::Hello(node) = wait_for_message(&mut connection)? else {
+            return Err(Error::NodeLost("the handshake is invalid".to_owned()));
+        };
+        if let Some(entry) = self.nodes.get_mut(usize::from(node)) {
+            *entry = Some(connection);
         }
         Ok(())
     }
@@ -71,11 +84,8 @@ impl Mesh {
         [&self.home].into_iter().chain(self.nodes.iter().flatten())
     }
 
-    /// Applies `operation` to the direct connection to `node`.
-    ///
-    /// If that fails, or the connection is gone, drops it, reports the failure to the home, and
-    /// returns `T::default()`. Only the home knows whether the failure matters: it is harmless
-    /// while no threads run on the nodes.
+    /// Applies `operation` to the direct connection to `node`. If that fails, or the connection is
+    /// gone, reports the node as unreachable, and returns `T::default()`.
     fn with_connection_to<T: Default>(
         &mut self,
         node: usize,
@@ -86,14 +96,19 @@ impl Mesh {
             _ => Err(NetError::Closed),
         };
         result.or_else(|error| {
-            if let Some(entry) = self.nodes.get_mut(node) {
-                *entry = None;
-            }
-            self.home
-                .queue(&ToHome::Unreachable(error.to_string()))
-                .map_err(lost)?;
+            self.disconnect_and_report(node, &error)?;
             Ok(T::default())
         })
+    }
+
+    /// Drops the connection to `node`, and reports its `error` to the home. Only the home knows
+    /// whether the failure matters: it is harmless while no threads run on the nodes.
+    fn disconnect_and_report(&mut self, node: usize, error: &NetError) -> Result<()> {
+        if let Some(entry) = self.nodes.get_mut(node) {
+            *entry = None;
+        }
+        let report = ToHome::Unreachable(error.to_string());
+        self.home.queue(&report).map_err(lost)
     }
 
     /// Queues `message` until the next `flush`. A message for another remote node takes the direct
@@ -106,10 +121,10 @@ impl Mesh {
 
         // A node emits all of its messages as `ToHome`, but another node expects a `ToNode`.
         match message {
-            ToHome::Peer(envelope) if !matches!(envelope.receiver, HOME_NODE | MEMORY) => self
-                .with_connection_to(envelope.receiver.into(), |it| {
-                    it.queue(&ToNode::Peer(envelope))
-                }),
+            ToHome::Peer(envelope) if is_remote(envelope.receiver) => {
+                let node = usize::from(envelope.receiver);
+                self.with_connection_to(node, |it| it.queue(&ToNode::Peer(envelope)))
+            }
             _ => self.home.queue(&message).map_err(lost),
         }
     }
@@ -149,7 +164,10 @@ impl Mesh {
     }
 
     /// Passes on the messages that the handshake with another node has read after its own.
-    pub(super) fn drain(&mut self, mut handle: impl FnMut(ToNode) -> Result<()>) -> Result<()> {
+    pub(super) fn handle_buffered(
+        &mut self,
+        mut handle: impl FnMut(ToNode) -> Result<()>,
+    ) -> Result<()> {
         for connection in self.nodes.iter_mut().flatten() {
             while let Some(message) = connection.next().map_err(lost)? {
                 handle(message)?;
@@ -157,4 +175,9 @@ impl Mesh {
         }
         Ok(())
     }
+}
+
+/// Returns whether `receiver` is on another host than the home.
+fn is_remote(receiver: NodeId) -> bool {
+    !matches!(receiver, HOME_NODE | MEMORY)
 }

@@ -133,33 +133,39 @@ enum Waiting {
 
 /// Waits until one of `fds` is ready or the `deadline` has passed, and returns for each whether it
 /// is ready. Without a deadline, it waits indefinitely.
-///
-/// With `Waiting::SpinFirst`, it polls without sleeping for up to `SPIN`, because waking a sleeping
-/// core takes about as long as a network round trip.
 fn wait(
     fds: &mut [PollFd<'_>],
     deadline: Option<Micros>,
     waiting: Waiting,
 ) -> Result<Vec<Readiness>> {
-    let spin_end = match waiting {
-        Waiting::Sleep => None,
-        Waiting::SpinFirst => earliest(deadline, Some(now() + SPIN)),
+    let is_any_ready = match waiting {
+        Waiting::Sleep => false,
+        Waiting::SpinFirst => spin_until_ready(fds, deadline)?,
     };
-    loop {
-        let is_spinning = spin_end.is_some_and(|end| now() < end);
-        let sleep_end = if is_spinning {
-            Some(IMMEDIATELY)
-        } else {
-            deadline
-        };
-        let timeout = sleep_end.map(|end| Duration::from_micros(end.saturating_sub(now())));
+    if !is_any_ready {
+        poll_until(fds, deadline)?;
+    }
+    Ok(fds.iter().map(Readiness::of).collect())
+}
 
-        // A timeout that is too long for a `timespec` becomes infinite.
-        let timeout = timeout.and_then(|it| it.try_into().ok());
-        let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
-        if count > 0 || !is_spinning {
-            return Ok(fds.iter().map(Readiness::of).collect());
+/// Polls `fds` without sleeping, for [`SPIN`] or until the `deadline`, whichever ends first.
+/// Returns whether one of them has become ready.
+fn spin_until_ready(fds: &mut [PollFd<'_>], deadline: Option<Micros>) -> Result<bool> {
+    let end = (now() + SPIN).min(deadline.unwrap_or(Micros::MAX));
+    while now() < end {
+        if poll_until(fds, Some(IMMEDIATELY))? > 0 {
+            return Ok(true);
         }
         std::thread::yield_now();
     }
+    Ok(false)
+}
+
+/// Sleeps until one of `fds` is ready or the `deadline` has passed. Returns how many are ready.
+fn poll_until(fds: &mut [PollFd<'_>], deadline: Option<Micros>) -> Result<usize> {
+    let remaining = deadline.map(|end| Duration::from_micros(end.saturating_sub(now())));
+
+    // A timeout that is too long for a `timespec` becomes infinite.
+    let timeout = remaining.and_then(|it| it.try_into().ok());
+    rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")
 }

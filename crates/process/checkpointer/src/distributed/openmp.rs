@@ -178,20 +178,25 @@ impl Team {
         let lowest_phase = (0..base.size()).map(|id| words[slot(id, PHASE)]).min();
         words[RELEASED] = lowest_phase.unwrap_or(base.released());
 
-        // Threads may be in futex waits, so the next release must wake them.
-        words[HAS_SLEEPERS] = 1;
-
-        // On one host, there is no node to which the threads must report their arrival, so every
-        // phase counts as reported.
-        words[REPORTED] = u64::MAX;
-
-        // A thread may spin at a barrier only if that takes no core from another thread.
         let has_core_per_thread = base.size() <= cpus;
-        words[MAY_SPIN] = has_core_per_thread.into();
+        configure_for_one_host(&mut words, has_core_per_thread);
 
         let written = Tracee::main(pid).write(RANGE.start, &words[..]);
         written.context("write the state of the OpenMP team")
     }
+}
+
+/// Sets the team's `words` so that its threads release each other, without a node.
+fn configure_for_one_host(words: &mut [u64], has_core_per_thread: bool) {
+    // Threads may be in futex waits, so the next release must wake them.
+    words[HAS_SLEEPERS] = 1;
+
+    // There is no node to which the threads must report their arrival, so every phase counts as
+    // reported.
+    words[REPORTED] = u64::MAX;
+
+    // A thread may spin at a barrier only if that takes no core from another thread.
+    words[MAY_SPIN] = has_core_per_thread.into();
 }
 
 /// Adds the embedded library `preload.c` to `LD_PRELOAD` in `environment`. It replaces OpenMP's

@@ -183,14 +183,14 @@ impl Remote<'_> {
         // `on_message` may have connected to other nodes. Those handshakes may have buffered
         // further messages, which `poll` would not report.
         self.mesh
-            .drain(|message| self.node.receive(self.events, message))?;
+            .handle_buffered(|message| self.node.receive(self.events, message))?;
 
         if polled[FAULTS] == Readiness::Ready {
             self.node.on_faults()?;
         }
         if polled[PTRACE_STOPS] == Readiness::Ready {
             // Clear the notification first, so that an event during the loop sets it again.
-            namespaces.reset_children();
+            namespaces.drain_signals();
             while let Some((tid, stop)) = self.events.try_next()? {
                 self.node.on_event(self.events, tid, stop)?;
             }

@@ -34,6 +34,22 @@ impl Thread<'_> {
         link(&self.tid.to_string()) == link("thread-self")
     }
 
+    /// Returns the paths that lead to `file` in this process, given its `path` for a thread that
+    /// has another mount namespace.
+    fn locate_from_container(&self, file: &File, path: PathBuf) -> Vec<PathBuf> {
+        let id = Stat::identify(file).ok().map(|it| it.id);
+        let leads_to_file = |candidate: &PathBuf| {
+            let found = candidate.symlink_metadata();
+            found.is_ok_and(|metadata| Some(FileId::of(&metadata)) == id)
+        };
+        let mut candidates = self.paths_in_own_mounts(file, &path).unwrap_or_default();
+        // The thread may have inherited the descriptor from outside its container, in which case
+        // the unconverted path is the right one.
+        candidates.push(path);
+        candidates.retain(leads_to_file);
+        candidates
+    }
+
     /// Converts the `path` that `file` has in the traced thread's mount namespace to candidate
     /// paths in this process's namespace, one for each of our mounts that contains the file.
     ///
@@ -81,25 +97,17 @@ impl Caller for Thread<'_> {
         let Ok(path) = fs::read_link(procfs::path_of(file)) else {
             return Vec::new();
         };
-        // Use the path as it is if the thread has our mounts, or if the file is deleted, because no
-        // converted path could then be verified.
+        // No converted path could be verified for a deleted file.
         let is_deleted = procfs::strip_deleted(&path).is_some();
-        if is_deleted || self.shares_namespace("mnt") {
-            // A name such as `pipe:[7]` is no path.
-            return Vec::from_iter(path.is_absolute().then_some(path));
+        if !is_deleted && !self.shares_namespace("mnt") {
+            return self.locate_from_container(file, path);
         }
-
-        // Collect candidate paths, and keep those that really lead to the file.
-        let id = Stat::identify(file).ok().map(|it| it.id);
-        let mut paths = self.paths_in_own_mounts(file, &path).unwrap_or_default();
-        // The thread may have inherited the descriptor from outside its container, in which case
-        // the unconverted path is the right one.
-        paths.push(path);
-        paths.retain(|candidate| {
-            let found = candidate.symlink_metadata();
-            found.is_ok_and(|metadata| Some(FileId::of(&metadata)) == id)
-        });
-        paths
+        // A name such as `pipe:[7]` is no path.
+        if path.is_absolute() {
+            vec![path]
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns whether the traced thread may access exactly the files that this thread may.
@@ -144,11 +152,11 @@ impl Credentials {
                 .iter()
                 .any(|it| line.starts_with(it))
         };
-        // The program lacks these, so the two would otherwise never compare equal.
-        let ignored = crate::sys::namespaces::TRACER_CAPABILITIES.bits();
+        // The program lacks these, so its credentials would otherwise never equal the tracer's.
+        let tracer_only = crate::sys::namespaces::TRACER_CAPABILITIES.bits();
         Some(Self {
             ids: status.lines().filter(has_ids).collect(),
-            effective_capabilities: procfs::field(&status, "CapEff", 16)? & !ignored,
+            effective_capabilities: procfs::field(&status, "CapEff", 16)? & !tracer_only,
             security_label: fs::read(format!("/proc/{task}/attr/current")).ok(),
         })
     }

@@ -1,7 +1,7 @@
 //! Changes of a file's group in a user namespace. Every group but the primary one appears as the
 //! overflow id, which the kernel rejects as an argument.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Once;
 
@@ -34,23 +34,15 @@ pub(crate) fn new_owner(call: &Syscall) -> Option<Owner> {
 }
 
 /// Returns whether a `chown` of `file` to `owner` would change nothing, but would still fail in the
-/// program's user namespace. The caller then skips the call and reports success. `recorder`
-/// is used only to log a warning.
+/// program's user namespace. The caller then skips the call and reports success.
 ///
-/// The namespace maps only the user's primary group. Every other group appears as the overflow id
-/// (usually 65534), which the kernel rejects when a program passes it back to `chown`. If the call
-/// would really change the group, it is left to fail, and the user is warned once.
-pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bool {
+/// If the call may really assign an unmapped group, it is left to fail, and the user is warned once
+/// through `recorder`.
+pub(crate) fn is_redundant_or_warn(recorder: &Recorder, file: &File, owner: Owner) -> bool {
     let Ok(metadata) = file.metadata() else {
         return false;
     };
-
-    // Only an unmapped group on a file that stays the user's own needs help. The kernel decides
-    // the rest.
-    let is_own_file = metadata.uid() == geteuid().as_raw();
-    let keeps_user = [UNCHANGED, metadata.uid()].contains(&owner.user);
-    let is_group_mapped = [UNCHANGED, getegid().as_raw()].contains(&owner.group);
-    if !is_own_file || !keeps_user || is_group_mapped {
+    if !assigns_unmapped_group_to_own_file(&metadata, owner) {
         return false;
     }
 
@@ -68,6 +60,15 @@ pub(crate) fn is_redundant(recorder: &Recorder, file: &File, owner: Owner) -> bo
         warn_once_of_unmapped_group(recorder, file);
     }
     false
+}
+
+/// Returns whether a `chown` to `owner` names a group that the user namespace does not map, for a
+/// file that is and stays the user's own. Only the user's primary group is mapped.
+fn assigns_unmapped_group_to_own_file(file: &Metadata, owner: Owner) -> bool {
+    let is_own_file = file.uid() == geteuid().as_raw();
+    let keeps_user = [UNCHANGED, file.uid()].contains(&owner.user);
+    let is_group_mapped = [UNCHANGED, getegid().as_raw()].contains(&owner.group);
+    is_own_file && keeps_user && !is_group_mapped
 }
 
 /// Logs why the program cannot change the group of `file`, and how to permit that. Only

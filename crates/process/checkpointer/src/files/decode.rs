@@ -11,25 +11,25 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use libc::*;
-use plurix_undo::{Creation, Entry, Operation, Stat, Write};
+use plurix_undo::{Creation, Entry, Operation, Stat};
 use rustix::fs::{Access, OFlags};
-use zerocopy::IntoBytes as _;
 
 use super::resolve::{DirectoryCache, FinalLink, Resolved, Resolver};
 use crate::error::{Context as _, Result};
-use crate::sys::abi::Buffer;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
 use crate::{arch, procfs};
 
-/// The kernel writes at most this much in one call.
-pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
+/// The path address with which a [`PathArgument`] names its descriptor itself.
+const NO_PATH: u64 = 0;
+/// The position of the path in the address of a Unix socket, after the two-byte family.
+pub(super) const SUN_PATH_OFFSET: u64 = 2;
 
 /// The arguments of a system call that name a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PathArgument {
     pub(crate) directory: c_int,
-    /// The address of the path, or zero if the call applies to `directory` itself.
+    /// The address of the path, or [`NO_PATH`] if the call applies to `directory` itself.
     pub(crate) address: u64,
     final_link: FinalLink,
     /// Set for `RESOLVE_IN_ROOT`.
@@ -90,15 +90,15 @@ impl<'a> Paths<'a> {
     }
 
     /// Returns the file that the path `argument` names, or its directory entry if there is no such
-    /// file. A null path names the descriptor `argument.directory` itself.
+    /// file.
     fn resolve(&mut self, argument: PathArgument) -> io::Result<Resolved> {
         let path = match argument.address {
-            0 => None,
+            NO_PATH => None,
             address => Some(self.read(address)?),
         };
         let mut resolver = argument.resolver(self.tracee, self.cache.as_deref_mut());
         match path {
-            None => resolver.open_start().map(Resolved::Existing),
+            None => resolver.open_call_directory().map(Resolved::Existing),
             Some(path) => resolver.resolve(&path, argument.final_link),
         }
     }
@@ -115,7 +115,9 @@ impl<'a> Paths<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Open(PathArgument, c_int),
+    /// `truncate`, with a path and a size.
     Truncate(PathArgument, u64),
+    /// `ftruncate`, with a descriptor and a size.
     Resize(c_int, u64),
     Allocate(c_int, Range<u64>, c_int),
     SetAttributes(PathArgument),
@@ -168,8 +170,7 @@ impl Request {
                 Self::SetAttributes(at_cwd(path).no_follow())
             }
             (SYS_fchmod | SYS_fchown | SYS_fsetxattr | SYS_fremovexattr, [file, ..]) => {
-                // A null path stands for the descriptor itself.
-                Self::SetAttributes(at(file, 0))
+                Self::SetAttributes(at(file, NO_PATH))
             }
             (SYS_fchmodat, [directory, path, ..]) => Self::SetAttributes(at(directory, path)),
             (SYS_utimensat, [directory, path, _, flags, ..])
@@ -187,12 +188,8 @@ impl Request {
             (SYS_mknodat, [directory, path, ..]) | (SYS_symlinkat, [_, directory, path, ..]) => {
                 Self::Create(at(directory, path), Creation::Other)
             }
-            // Binding a Unix socket creates a file. The address starts with the two-byte `AF_UNIX`
-            // (1), followed by the path. A path that starts with NUL is abstract, and has no file.
-            (SYS_bind, [_, address, ..])
-                if matches!(tracee.read::<[u8; 3]>(address), Ok([1, 0, 1..=255])) =>
-            {
-                Self::Create(at_cwd(address + 2), Creation::Other)
+            (SYS_bind, [_, address, ..]) if names_socket_file(tracee, address) => {
+                Self::Create(at_cwd(address + SUN_PATH_OFFSET), Creation::Other)
             }
             (SYS_linkat, [old_directory, old, new_directory, new, flags, _]) => {
                 let mut old = at(old_directory, old);
@@ -217,10 +214,12 @@ impl Request {
 
     /// Classifies an `open` call with `flags`. Returns `None` if it neither creates nor truncates.
     fn open(path: PathArgument, flags: c_int) -> Option<Self> {
-        if flags & (O_CREAT | O_TRUNC) == 0 || flags & O_PATH != 0 {
-            // With `O_PATH`, the kernel ignores both flags.
+        // With `O_PATH`, the kernel ignores both of the other flags.
+        let may_change_file = flags & (O_CREAT | O_TRUNC) != 0 && flags & O_PATH == 0;
+        let is_exclusive_creation = flags & O_CREAT != 0 && flags & O_EXCL != 0;
+        if !may_change_file {
             None
-        } else if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL {
+        } else if is_exclusive_creation {
             // The call fails if the name exists, so it can only create a file.
             Some(Self::Create(path, Creation::Open(flags)))
         } else if flags & O_NOFOLLOW != 0 {
@@ -285,43 +284,57 @@ impl Request {
     /// failed lookup returns the error that the program's own call would get.
     fn look_up(&self, mut paths: Paths<'_>) -> io::Result<Option<Operation>> {
         let tracee = paths.tracee;
-        let writable_regular_file = |number| {
-            let (file, stat) = open_if_writable(tracee, number)?;
+        let writable_regular_file = |descriptor| {
+            let (file, stat) = open_if_writable(tracee, descriptor)?;
             stat.is_file().then_some(file)
         };
-        Ok(Some(match *self {
-            Self::Open(path, flags) => match paths.resolve(path)? {
-                Resolved::Absent(entry) if flags & O_CREAT != 0 => {
-                    Operation::Create(entry, Creation::Open(flags))
-                }
-                Resolved::Existing(file) if flags & O_TRUNC != 0 => return truncation(file, 0),
-                _ => return Ok(None),
-            },
-            Self::Truncate(path, size) => return truncation(paths.file(path)?, size),
-            Self::Resize(number, size) => {
-                let file = writable_regular_file(number);
-                return Ok(file.map(|file| Operation::Resize(file, size)));
+        Ok(match *self {
+            Self::Open(path, flags) => effect_of_open(paths.resolve(path)?, flags)?,
+            Self::Truncate(path, size) => effect_of_truncation(paths.file(path)?, size)?,
+            Self::Resize(descriptor, size) => {
+                writable_regular_file(descriptor).map(|file| Operation::Resize(file, size))
             }
-            Self::Allocate(number, ref range, mode) => {
-                let file = writable_regular_file(number);
-                return Ok(file.map(|file| Operation::Allocate(file, range.clone(), mode)));
-            }
-            Self::SetAttributes(path) => Operation::SetAttributes(paths.file(path)?),
-            Self::Create(path, creation) => Operation::Create(paths.entry(path)?, creation),
-            Self::Link(from, to) => Operation::Link(paths.file(from)?, paths.entry(to)?),
-            Self::Unlink(path) => Operation::Unlink(paths.entry(path)?),
-            Self::RemoveDirectory(path) => Operation::RemoveDirectory(paths.entry(path)?),
-            Self::Rename(from, to, flags) => {
-                Operation::Rename(paths.entry(from)?, paths.entry(to)?, flags)
-            }
-        }))
+            Self::Allocate(descriptor, ref range, mode) => writable_regular_file(descriptor)
+                .map(|file| Operation::Allocate(file, range.clone(), mode)),
+            Self::SetAttributes(path) => Some(Operation::SetAttributes(paths.file(path)?)),
+            Self::Create(path, creation) => Some(Operation::Create(paths.entry(path)?, creation)),
+            Self::Link(from, to) => Some(Operation::Link(paths.file(from)?, paths.entry(to)?)),
+            Self::Unlink(path) => Some(Operation::Unlink(paths.entry(path)?)),
+            Self::RemoveDirectory(path) => Some(Operation::RemoveDirectory(paths.entry(path)?)),
+            Self::Rename(from, to, flags) => Some(Operation::Rename(
+                paths.entry(from)?,
+                paths.entry(to)?,
+                flags,
+            )),
+        })
+    }
+}
+
+/// Returns whether the socket address at `address` in `tracee` is a Unix path, for which `bind`
+/// creates a file. A path that starts with NUL is abstract, and has no file.
+fn names_socket_file(tracee: Tracee, address: u64) -> bool {
+    let Ok([family @ .., first_path_byte]) = tracee.read::<[u8; 3]>(address) else {
+        return false;
+    };
+    c_int::from(u16::from_ne_bytes(family)) == AF_UNIX && first_path_byte != 0
+}
+
+/// Returns the operation to record in the undo log for an `open` of `target` with `flags`, or
+/// `None` if the call neither creates nor truncates a file.
+fn effect_of_open(target: Resolved, flags: c_int) -> io::Result<Option<Operation>> {
+    match target {
+        Resolved::Absent(entry) if flags & O_CREAT != 0 => {
+            Ok(Some(Operation::Create(entry, Creation::Open(flags))))
+        }
+        Resolved::Existing(file) if flags & O_TRUNC != 0 => effect_of_truncation(file, 0),
+        _ => Ok(None),
     }
 }
 
 /// Returns the operation to record in the undo log for truncating `file` to `size`. Returns `None`
-/// if the truncation has no effect, because the file is not regular or the program may not write
-/// it.
-fn truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
+/// if the truncation has no effect, because the program may not write the file or it is not
+/// regular.
+fn effect_of_truncation(file: File, size: u64) -> io::Result<Option<Operation>> {
     let is_permitted = match rustix::fs::access(procfs::path_of(&file), Access::WRITE_OK) {
         // `access` checks our rights, but the program may be root in a user namespace, and can then
         // write the user's read-only files. So assume that it may write those.
@@ -345,88 +358,6 @@ pub(crate) fn open_if_writable(tracee: Tracee, number: c_int) -> Option<(File, S
     let file = sys::open(link, OFlags::PATH).ok()?;
     let stat = Stat::identify(&file).ok()?;
     Some((file, stat))
-}
-
-/// Decodes a `write`, `pwrite64`, `writev`, `pwritev` or `pwritev2` of the stopped `tracee` for the
-/// undo log. The data is not copied: the result's `read` callback fetches it on demand.
-///
-/// Returns `None` if the kernel will reject the arguments, so that there is nothing to record.
-pub(crate) fn decode_write(tracee: Tracee, call: &Syscall) -> Result<Option<Write>> {
-    let [descriptor, _, _, offset, _, flags] = call.arguments;
-    let Some(buffers) = buffers_of_write(tracee, call) else {
-        return Ok(None);
-    };
-    let length = buffers
-        .iter()
-        .fold(0, |sum, it| it.length.saturating_add(sum));
-
-    let has_offset = match call.number {
-        SYS_write | SYS_writev => false,
-        // An offset of -1 selects the descriptor's current position.
-        SYS_pwritev2 => offset as i64 != -1,
-        _ => true,
-    };
-    if has_offset && (offset as i64) < 0 {
-        return Ok(None);
-    }
-
-    // Get our own descriptor of the file that the program writes to.
-    let file = match tracee.inspect(descriptor as c_int) {
-        Err(error) if error.raw_os_error() == Some(EBADF) => return Ok(None),
-        file => file.context("access a file descriptor of the program")?,
-    };
-    let has_flags = call.number == SYS_pwritev2;
-    Ok(Some(Write {
-        file,
-        length: length.min(WRITE_BYTES_MAX),
-        read: Box::new(move |start, bytes| read_from_buffers(tracee, &buffers, start, bytes)),
-        offset: has_offset.then_some(offset),
-        flags: if has_flags { flags as c_int } else { 0 },
-        size_limit: sys::file_size_limit(tracee.pid).context("read a limit of the program")?,
-        // The bytes come from memory, not from another descriptor as with `splice`.
-        copies_from_descriptor: false,
-    }))
-}
-
-/// Returns the buffers in `tracee` that hold the data of a write `call`. Returns `None` if their
-/// list is too long or unreadable, which the kernel rejects too.
-fn buffers_of_write(tracee: Tracee, call: &Syscall) -> Option<Vec<Buffer>> {
-    let [_, address, count, ..] = call.arguments;
-    if matches!(call.number, SYS_write | SYS_pwrite64) {
-        return Some(vec![Buffer {
-            address,
-            length: count,
-        }]);
-    }
-
-    // In a vectored write, `address` points to an array of `count` buffers (`struct iovec`).
-    if count > UIO_MAXIOV as u64 {
-        return None;
-    }
-    let mut buffers = vec![Buffer::default(); count as usize];
-    tracee.read_bytes(address, buffers.as_mut_bytes()).ok()?;
-    Some(buffers)
-}
-
-/// Fills `unfilled` with the data of a vectored write, which is the concatenation of `buffers` in
-/// the memory of `tracee`. Copying starts `skip` bytes into that data.
-fn read_from_buffers(
-    tracee: Tracee,
-    buffers: &[Buffer],
-    mut skip: u64,
-    mut unfilled: &mut [u8],
-) -> io::Result<()> {
-    for &Buffer { address, length } in buffers {
-        let skipped = skip.min(length);
-        // `part` is empty for a buffer that is skipped entirely, or once the output is full.
-        let part_bytes = unfilled.len().min((length - skipped) as usize);
-        let (part, tail) = unfilled.split_at_mut(part_bytes);
-        // Like the program's own write, this fails for a page without read permission.
-        tracee.read_if_permitted(address.wrapping_add(skipped), part)?;
-        skip -= skipped;
-        unfilled = tail;
-    }
-    Ok(())
 }
 
 /// Reads the path at `address` in `tracee`, which is relative to its descriptor `directory`, and

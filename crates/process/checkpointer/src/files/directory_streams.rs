@@ -87,8 +87,8 @@ struct Listing {
     entries: Vec<Entry>,
     /// The entries that have not been read yet.
     unread: Option<UnreadEntries>,
-    /// The directory's path, if the ids among its names may need a translation.
-    path: Option<PathBuf>,
+    /// The directory's path, if process ids among its names may need a translation.
+    path_for_translation: Option<PathBuf>,
     used_at: Instant,
 }
 
@@ -139,7 +139,7 @@ impl Listing {
 
         // After a restore, processes may have other ids than the program knows. Only then is the
         // path needed, to recognize a directory of `/proc`, whose names must be translated.
-        let path = if translates_ids() {
+        let path_for_translation = if translates_ids() {
             fs::read_link(procfs::path_of(directory)).ok()
         } else {
             None
@@ -152,7 +152,7 @@ impl Listing {
                 error: None,
                 recorder,
             }),
-            path,
+            path_for_translation,
             used_at: Instant::now(),
         };
         if must_read_all {
@@ -188,21 +188,29 @@ impl Listing {
 
     /// Converts an `entry` of this listing's directory to the form in which the program sees it.
     fn to_program_entry(&self, entry: &DirEntry) -> Entry {
-        let inode = entry.ino();
-        let mut name = entry.file_name().to_bytes().to_vec();
-        // After a restore without a PID namespace, processes have new ids. List them in `/proc`
-        // under the ids that the program knows: `map_proc_path` converts a name that is a
-        // process or thread id with `visible`.
-        if let Some(path) = self.path.as_ref().filter(|it| it.starts_with("/proc")) {
-            let mapped = map_proc_path(path, OsStr::from_bytes(&name).as_ref(), visible);
-            name = mapped.into_os_string().into_vec();
-        }
         let kind = match entry.file_type() {
             FileType::Unknown => libc::DT_UNKNOWN,
             // A `DT_*` value is the file type bits of the mode, shifted down.
             known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
         };
-        Entry { inode, kind, name }
+        Entry {
+            inode: entry.ino(),
+            kind,
+            name: self.name_for_program(entry.file_name().to_bytes()),
+        }
+    }
+
+    /// Returns the name under which the program sees the entry `name`. After a restore without a
+    /// PID namespace, processes have new ids, but `/proc` must list those that the program knows.
+    fn name_for_program(&self, name: &[u8]) -> Vec<u8> {
+        match &self.path_for_translation {
+            Some(directory) if directory.starts_with("/proc") => {
+                let translated =
+                    map_proc_path(directory, OsStr::from_bytes(name).as_ref(), visible);
+                translated.into_os_string().into_vec()
+            }
+            _ => name.to_vec(),
+        }
     }
 
     /// Encodes the directory's entries from `offset` on as `getdents` records, as many as fit into
@@ -241,6 +249,17 @@ pub(crate) struct SavedListing {
     entries: Vec<Entry>,
 }
 
+impl SavedListing {
+    /// Identifies the directory after a restore, which may have changed its inode.
+    fn restored_directory(&self) -> Result<FileId> {
+        // `restored` replaces `PID` in `/proc/PID/fd/N` with the process's new id.
+        let no_base_directory = "".as_ref();
+        let path = map_proc_path(no_base_directory, self.descriptor.as_ref(), restored);
+        let metadata = fs::metadata(path).context("restore a directory stream")?;
+        Ok(FileId::of(&metadata))
+    }
+}
+
 /// The listings of the program and of its descendants.
 #[derive(Debug, Default)]
 pub(crate) struct Listings {
@@ -268,8 +287,8 @@ impl Listings {
         self.started_since_pruning.load(Relaxed) >= PRUNE_PERIOD
     }
 
-    /// Returns the listings of `directory`.
-    fn listings_of(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
+    /// Returns the listings of `directory`, after adding an empty list if it has none.
+    fn listings_or_insert(&self, directory: FileId) -> Arc<Mutex<Vec<Listing>>> {
         Arc::clone(lock(&self.directories).entry(directory).or_default())
     }
 
@@ -292,7 +311,7 @@ impl Listings {
         }
 
         // The offset identifies the listing, and the next entry in it.
-        let shared_listings = self.listings_of(stat.id);
+        let shared_listings = self.listings_or_insert(stat.id);
         let mut listings = lock(&shared_listings);
         let offset = directory.stream_position()?;
         let listing = self.continue_or_start(&mut listings, offset, &directory, recorder)?;
@@ -337,13 +356,9 @@ impl Listings {
     /// Frees the listings of closed directories, and the old, unused listings of open ones. Returns
     /// a `/proc/PID/fd/N` path for each listed directory that is still open.
     ///
-    /// `processes` are all processes of the job at the time `snapshot_at`. The job may be running,
+    /// `processes` are all processes of the job at the time `listed_at`. The job may be running,
     /// so a directory that was read after that time is kept: a newer process may have it open.
-    pub(crate) fn prune(
-        &self,
-        processes: &[Pid],
-        snapshot_at: Instant,
-    ) -> BTreeMap<FileId, String> {
+    pub(crate) fn prune(&self, processes: &[Pid], listed_at: Instant) -> BTreeMap<FileId, String> {
         self.started_since_pruning.store(0, Relaxed);
         let OpenDirectories {
             paths,
@@ -355,8 +370,8 @@ impl Listings {
             let Some(Ok(listings)) = Arc::get_mut(shared_listings).map(Mutex::get_mut) else {
                 return true;
             };
-            let is_read_since_snapshot = listings.iter().any(|it| it.used_at >= snapshot_at);
-            if is_read_since_snapshot {
+            let was_read_since = listings.iter().any(|it| it.used_at >= listed_at);
+            if was_read_since {
                 return true;
             }
 
@@ -407,8 +422,9 @@ impl Listings {
         if lock(&self.directories).is_empty() {
             return Ok(saved);
         }
-        for (id, descriptor) in self.prune(processes, Instant::now()) {
-            for listing in lock(&self.listings_of(id)).iter_mut() {
+        let open_directories = self.prune(processes, Instant::now());
+        for (id, descriptor) in open_directories {
+            for listing in lock(&self.listings_or_insert(id)).iter_mut() {
                 // Save the unread entries too, because the kernel's position in the directory
                 // cannot be restored.
                 listing
@@ -429,17 +445,13 @@ impl Listings {
     /// descriptors must already exist.
     pub(crate) fn restore(&self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
-            // The directory's inode may have changed, so identify it through the saved
-            // `/proc/PID/fd/N`, in which `restored` replaces `PID` with the process's new id.
-            let no_base_directory = "".as_ref();
-            let path = map_proc_path(no_base_directory, listing.descriptor.as_ref(), restored);
-            let id = FileId::of(&fs::metadata(path).context("restore a directory stream")?);
-            lock(&self.listings_of(id)).push(Listing {
+            let id = listing.restored_directory()?;
+            lock(&self.listings_or_insert(id)).push(Listing {
                 slot: listing.slot,
                 entries: listing.entries.clone(),
                 // A saved listing is complete, so nothing remains to be read from the directory.
                 unread: None,
-                path: None,
+                path_for_translation: None,
                 used_at: Instant::now(),
             });
         }

@@ -16,6 +16,7 @@ use std::path::Path;
 use plurix_undo::Survey;
 
 use super::FileId;
+use super::decode::SUN_PATH_OFFSET;
 use crate::PAGE_BYTES;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
@@ -41,6 +42,31 @@ pub(crate) struct MappedDescriptions {
     pub(crate) may_be_shared: bool,
 }
 
+/// What the tracer must do after [`MappedDescriptions::on_entry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FollowUp {
+    Nothing,
+    /// Await the result of the `connect`, and set `may_be_shared` if it succeeds.
+    AwaitConnect,
+}
+
+/// Returns whether the socket address at `address` in `tracee` has the family `AF_UNIX`. Other
+/// families cannot pass descriptors.
+fn is_unix_address(tracee: Tracee, address: u64) -> bool {
+    let family = tracee.read::<u16>(address);
+    family.is_ok_and(|it| i32::from(it) == libc::AF_UNIX)
+}
+
+/// Returns whether the job could pass a file to an outside process (`SCM_RIGHTS`) after a `connect`
+/// to the socket address at `address` in `tracee`.
+fn may_share_after_connect(tracee: Tracee, address: u64) -> bool {
+    if !is_unix_address(tracee, address) {
+        return false;
+    }
+    let path = tracee.read_path(address + SUN_PATH_OFFSET);
+    !is_name_service(&path.unwrap_or_default())
+}
+
 fn id_of(file: &File) -> Option<FileId> {
     file.metadata().ok().as_ref().map(FileId::of)
 }
@@ -56,36 +82,31 @@ impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
-    /// Observes an `munmap`, `connect`, `bind` or socket creation that `tracee` is about to make.
-    ///
-    /// For `munmap`, closes the retained descriptions whose mappings end. For the socket calls,
-    /// sets `may_be_shared` if the job gains a Unix socket through which it could pass a mapped
-    /// file to an outside process (`SCM_RIGHTS`).
-    ///
-    /// A `connect` gives the job such a socket only if it succeeds. This returns `true` for a
-    /// `connect` that could do so: the caller must await its result, and set the flag on success.
-    pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
-        // A socket address starts with its two-byte family. `AF_UNIX` is 1, and a path follows it.
-        let is_unix = |address| matches!(tracee.read::<[u8; 2]>(address), Ok([1, 0]));
+    /// Observes an `munmap`, `connect` or socket creation that `tracee` is about to make. The first
+    /// may end the mapping of a retained description, and the others may let the job share one.
+    pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> FollowUp {
         match (call.number, call.arguments) {
             (libc::SYS_munmap, [start, length, ..]) => {
                 // The kernel rounds the length up to whole pages.
                 let end = start.saturating_add(length).saturating_add(PAGE_BYTES - 1);
                 self.release_unmapped(tracee.pid, start..end - end % PAGE_BYTES);
             }
-            (libc::SYS_connect, [_, address, ..]) if is_unix(address) => {
-                let path = tracee.read_path(address + 2).unwrap_or_default();
-                // User and host lookups connect to Unix sockets too, but share no writable files.
-                return !is_name_service(&path);
+            (libc::SYS_connect, [_, address, ..]) => {
+                if may_share_after_connect(tracee, address) {
+                    return FollowUp::AwaitConnect;
+                }
             }
-            // Other address families cannot pass descriptors.
-            (libc::SYS_connect, _) => {}
-            (libc::SYS_bind, [_, address, ..]) => self.may_be_shared |= is_unix(address),
             // The seccomp filter reports only one other call: the creation of a Unix datagram
             // socket, which can send to any address without `connect`.
             _ => self.may_be_shared = true,
         }
-        false
+        FollowUp::Nothing
+    }
+
+    /// Observes a `call` of `bind` that `tracee` is about to make.
+    pub(crate) fn on_bind(&mut self, tracee: Tracee, call: &Syscall) {
+        let [_, address, ..] = call.arguments;
+        self.may_be_shared |= is_unix_address(tracee, address);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -138,11 +159,12 @@ impl MappedDescriptions {
         if !self.files.keys().any(|(owner, _)| *owner == pid) {
             return;
         }
-        let remains = |vma: &Vma| vma.range.start < unmapped.start || vma.range.end > unmapped.end;
+        let survives_munmap =
+            |vma: &Vma| vma.range.start < unmapped.start || vma.range.end > unmapped.end;
 
         // A process that has exited has no readable mappings, so all its descriptors are closed.
         let mut maps = procfs::maps(pid).unwrap_or_default();
-        maps.retain(|it| it.is_shared && remains(it));
+        maps.retain(|it| it.is_shared && survives_munmap(it));
         let is_mapped = |id: &FileId| maps.iter().any(|it| it.inode == id.inode);
         self.files
             .retain(|(owner, id), _| *owner != pid || is_mapped(id));

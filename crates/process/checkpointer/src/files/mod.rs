@@ -14,6 +14,7 @@ mod mapped_descriptions;
 mod resolve;
 pub(crate) mod splice;
 mod stale_paths;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -37,11 +38,12 @@ use crate::sys::{Pid, namespaces};
 use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
-pub(crate) use decode::{CopiedPath, Request, decode_write, open_if_writable, reachable_path};
+pub(crate) use decode::{CopiedPath, Request, open_if_writable, reachable_path};
 pub(crate) use directory_streams::SavedListing;
-pub(crate) use mapped_descriptions::MappedDescriptions;
+pub(crate) use mapped_descriptions::{FollowUp, MappedDescriptions};
 pub(crate) use resolve::DirectoryCache;
 pub(crate) use stale_paths::check_paths;
+pub(crate) use writes::decode_write;
 
 /// The state of the program's file system calls, apart from the undo log.
 #[derive(Debug, Default)]
@@ -66,9 +68,9 @@ impl FileCalls {
     pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) {
         use rustix::fs::OFlags;
         let [_, path_address, mask, ..] = call.arguments;
-        let follows = mask as u32 & libc::IN_DONT_FOLLOW == 0;
+        let watches_link_itself = mask as u32 & libc::IN_DONT_FOLLOW != 0;
         let mut flags = OFlags::PATH;
-        flags.set(OFlags::NOFOLLOW, !follows);
+        flags.set(OFlags::NOFOLLOW, watches_link_itself);
         // If the path cannot be opened, the program's call fails too, and creates no watch.
         if let Some(path) = reachable_path(tracee, libc::AT_FDCWD, path_address)
             && let Ok(file) = crate::sys::open(path, flags)
@@ -104,19 +106,24 @@ impl FileCalls {
         tracee: Tracee,
         call: &Syscall,
     ) {
-        // The option's value is a `struct ucred`, of which only the leading pid is read.
-        const PID_BYTES: u32 = 4;
-        let option = (libc::SOL_SOCKET, libc::SO_PEERCRED);
-        // Ask a duplicate of the program's socket, to learn which answer the program will get.
-        if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
-            && let Ok(peer_pid) = crate::sys::socket::option(socket, option, PID_BYTES)
-            && peer_pid == std::process::id().to_ne_bytes()
-            && !self.has_warned_peer
-        {
+        let socket = call.arguments[0] as i32;
+        if is_peer_this_process(tracee, socket) && !self.has_warned_peer {
             self.has_warned_peer = true;
             host.warn("SO_PEERCRED reports Plurix as the peer of a restored socket".to_owned());
         }
     }
+}
+
+/// Returns whether `SO_PEERCRED` names this process for the descriptor `socket` of `tracee`.
+fn is_peer_this_process(tracee: Tracee, socket: i32) -> bool {
+    // The option's value is a `struct ucred`, of which only the leading pid is read.
+    const PID_BYTES: u32 = 4;
+    let Ok(duplicate) = tracee.descriptor(socket) else {
+        return false;
+    };
+    let option = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+    let peer_pid = crate::sys::socket::option(duplicate, option, PID_BYTES);
+    peer_pid.is_ok_and(|it| it == std::process::id().to_ne_bytes())
 }
 
 /// Undoes the job's changes to files since `checkpoint`, or since the start of the job if that is
@@ -198,7 +205,7 @@ pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Opt
 ///
 /// Also notes whether a shared file mapping is read-only but could be made writable. Only in that
 /// case do later `mprotect` calls have to be examined.
-pub(crate) fn inspect(files: &mut Files, processes: &[Pid]) -> Result<()> {
+pub(crate) fn note_open_and_mapped(files: &mut Files, processes: &[Pid]) -> Result<()> {
     let mut maps = Vec::new();
     for pid in processes {
         maps.extend(procfs::maps(*pid)?);

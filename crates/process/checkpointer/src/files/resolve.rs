@@ -4,7 +4,7 @@
 //! The thread's root, working directory and descriptors are reached through `/proc/TID`. Symbolic
 //! links are followed here, because the kernel would interpret their targets for this process.
 //!
-//! The *system call's own directory* is where its relative paths start: the thread's working
+//! The *call directory* is where the relative paths of a system call start: the thread's working
 //! directory, or the descriptor that it has passed to a call such as `openat`.
 
 use std::collections::BTreeMap;
@@ -47,6 +47,13 @@ pub(super) enum FinalLink {
     NoFollow,
 }
 
+/// The directory at which a relative path starts.
+enum Base {
+    CallDirectory,
+    /// A directory that the lookup has reached, such as the one that contains a symbolic link.
+    Reached(File),
+}
+
 /// What a symbolic link leads to.
 enum Target {
     Path(PathBuf),
@@ -83,13 +90,13 @@ impl DirectoryCache {
     }
 
     /// Returns the open directory to which `path` leads for the traced thread, with its current
-    /// status, if it is in the cache. A relative `path` starts at the thread's descriptor `start`.
+    /// status, if it is in the cache. A relative `path` starts at `call_directory`.
     ///
     /// A hit costs a single `stat`, instead of a lookup component by component.
-    fn find(&self, start: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
+    fn find(&self, call_directory: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
         // Build the equivalent path relative to the thread's directory in `/proc`. `path` is empty
         // or ends with a slash, so the appended `.` names the directory itself.
-        let mut via_proc = match start {
+        let mut via_proc = match call_directory {
             _ if path.has_root() => "root/".into(),
             AT_FDCWD => "cwd/".into(),
             number => std::ffi::OsString::from(format!("fd/{number}/")),
@@ -117,8 +124,8 @@ impl DirectoryCache {
 pub(super) struct Resolver<'a> {
     tid: Pid,
     cache: Option<&'a mut DirectoryCache>,
-    /// The descriptor of the directory at which a relative path starts, or `AT_FDCWD`.
-    start: c_int,
+    /// A descriptor of the thread, or `AT_FDCWD`.
+    call_directory: c_int,
     /// Whether that directory is also the root, as with `RESOLVE_IN_ROOT`.
     pub(super) is_confined: bool,
     followed_links: u32,
@@ -151,19 +158,23 @@ fn is_entry_name(name: &OsStr) -> bool {
 }
 
 impl<'a> Resolver<'a> {
-    pub(super) fn new(tid: Pid, start: c_int, cache: Option<&'a mut DirectoryCache>) -> Self {
+    pub(super) fn new(
+        tid: Pid,
+        call_directory: c_int,
+        cache: Option<&'a mut DirectoryCache>,
+    ) -> Self {
         Self {
             tid,
             cache,
-            start,
+            call_directory,
             is_confined: false,
             followed_links: 0,
         }
     }
 
     /// Returns an `O_PATH` descriptor of the object at which a relative path starts.
-    pub(super) fn open_start(&self) -> io::Result<File> {
-        match self.start {
+    pub(super) fn open_call_directory(&self) -> io::Result<File> {
+        match self.call_directory {
             AT_FDCWD => sys::open(format!("/proc/{}/cwd", self.tid), PATH_ONLY),
             number => sys::open(format!("/proc/{}/fd/{number}", self.tid), PATH_ONLY),
         }
@@ -172,7 +183,7 @@ impl<'a> Resolver<'a> {
     /// Returns an `O_PATH` descriptor of the directory at which an absolute path starts.
     fn open_root(&self) -> io::Result<File> {
         if self.is_confined {
-            return self.open_start();
+            return self.open_call_directory();
         }
         sys::open(format!("/proc/{}/root", self.tid), PATH_ONLY)
     }
@@ -207,10 +218,14 @@ impl<'a> Resolver<'a> {
     /// status. Uses and fills the thread's directory cache, if there is one. `path` is empty or
     /// ends with a slash.
     fn open_directory(&mut self, path: &Path) -> io::Result<(Arc<File>, Stat)> {
-        if let Some(found) = self.cache.as_ref().and_then(|it| it.find(self.start, path)) {
+        if let Some(found) = self
+            .cache
+            .as_ref()
+            .and_then(|it| it.find(self.call_directory, path))
+        {
             return Ok(found);
         }
-        let directory = Arc::new(self.open_existing(None, path)?);
+        let directory = Arc::new(self.open_existing(Base::CallDirectory, path)?);
         let stat = Stat::of(&directory)?;
         // Cache only a path that has followed no symbolic link. The cache validates a path by
         // looking it up in this process, where a link through `/proc/self` would lead elsewhere.
@@ -224,17 +239,14 @@ impl<'a> Resolver<'a> {
 
     /// Returns the object at `path`, or else the entry that `open(2)` would create.
     pub(super) fn resolve(&mut self, path: &Path, final_link: FinalLink) -> io::Result<Resolved> {
-        self.resolve_from(None, path, final_link)
+        self.resolve_from(Base::CallDirectory, path, final_link)
     }
 
     /// Looks up `path` as the traced thread would. Returns an `O_PATH` descriptor of the file or,
     /// if only the last component is missing, the directory entry that `O_CREAT` would create.
-    ///
-    /// A relative `path` starts at `base` or, if that is `None`, at the system call's own
-    /// directory.
     fn resolve_from(
         &mut self,
-        base: Option<File>,
+        base: Base,
         path: &Path,
         final_link: FinalLink,
     ) -> io::Result<Resolved> {
@@ -244,14 +256,7 @@ impl<'a> Resolver<'a> {
             return self.open_existing(base, path).map(Resolved::Existing);
         }
 
-        // Open the parent. Only `open_directory` uses the cache, whose relative paths all start at
-        // the system call's own directory.
-        let directory = if base.is_none() && self.cache.is_some() {
-            let (directory, _stat) = self.open_directory(parent)?;
-            directory
-        } else {
-            Arc::new(self.open_existing(base, parent)?)
-        };
+        let directory = self.open_parent(base, parent)?;
 
         // The kernel must not follow a link, because it would use our root and our `/proc/self`.
         let file = match openat(&directory, name, PATH_ONLY | OFlags::NOFOLLOW, 0.into()) {
@@ -272,21 +277,29 @@ impl<'a> Resolver<'a> {
             Target::Object(file) => Ok(Resolved::Existing(file)),
             // A relative target starts at the directory of the link.
             Target::Path(target) => {
-                self.resolve_from(Some(directory.try_clone()?), &target, FinalLink::Follow)
+                let base = Base::Reached(directory.try_clone()?);
+                self.resolve_from(base, &target, FinalLink::Follow)
             }
         }
     }
 
+    /// Opens the directory `parent`, through the cache if possible. The cache's relative paths all
+    /// start at the call directory, so it cannot serve another `base`.
+    fn open_parent(&mut self, base: Base, parent: &Path) -> io::Result<Arc<File>> {
+        if matches!(base, Base::CallDirectory) && self.cache.is_some() {
+            let (directory, _stat) = self.open_directory(parent)?;
+            return Ok(directory);
+        }
+        self.open_existing(base, parent).map(Arc::new)
+    }
+
     /// Returns an `O_PATH` descriptor of the existing file at `path`, as the traced thread sees it:
     /// all symbolic links are followed, and `..` stays within the thread's root directory.
-    ///
-    /// A relative `path` starts at `base` or, if that is `None`, at the system call's own
-    /// directory.
-    fn open_existing(&mut self, base: Option<File>, path: &Path) -> io::Result<File> {
+    fn open_existing(&mut self, base: Base, path: &Path) -> io::Result<File> {
         let (directory, path) = match (path.strip_prefix("/"), base) {
             (Ok(below_root), _) => (self.open_root()?, below_root),
-            (Err(_relative), Some(base)) => (base, path),
-            (Err(_relative), None) => (self.open_start()?, path),
+            (Err(_relative), Base::Reached(directory)) => (directory, path),
+            (Err(_relative), Base::CallDirectory) => (self.open_call_directory()?, path),
         };
 
         // Without links, and without a `..` that leaves `directory`, a path means the same for us
@@ -316,7 +329,11 @@ impl<'a> Resolver<'a> {
                         current = openat(&current, name, PATH_ONLY, 0.into())?.into();
                     }
                 }
-                _ => match self.resolve_from(Some(current), name.as_ref(), FinalLink::Follow)? {
+                _ => match self.resolve_from(
+                    Base::Reached(current),
+                    name.as_ref(),
+                    FinalLink::Follow,
+                )? {
                     Resolved::Existing(file) => current = file,
                     Resolved::Absent(_) => return Err(Errno::NOENT.into()),
                 },

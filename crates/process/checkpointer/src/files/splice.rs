@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::pipe::SpliceFlags;
 
-use super::decode::WRITE_BYTES_MAX;
+use super::writes::WRITE_BYTES_MAX;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
 
@@ -80,21 +80,23 @@ impl Splice {
     /// tracer can make the call in its place. Returns `None` if the kernel will reject the
     /// arguments.
     pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Option<Self> {
-        // Bring the arguments into the order of `splice`. `from` and `to` point to the offsets.
-        let [source, from, target, to, length, flags] = match (call.number, call.arguments) {
-            (SYS_sendfile, [target, source, from, length, ..]) => {
-                // `sendfile` has neither a target offset nor flags.
-                [source, from, target, 0, length, 0]
+        // As in `splice(2)`, `off_in` and `off_out` point to the offsets.
+        const NO_OFFSET: u64 = 0;
+        const NO_FLAGS: u64 = 0;
+        let in_order_of_splice = match (call.number, call.arguments) {
+            (SYS_sendfile, [target, source, off_in, length, ..]) => {
+                [source, off_in, target, NO_OFFSET, length, NO_FLAGS]
             }
             // `copy_file_range` defines no flags, and fails if it gets any.
             (SYS_copy_file_range, [.., flags]) if flags as c_uint != 0 => return None,
             (_, arguments) => arguments,
         };
+        let [source, off_in, target, off_out, length, flags] = in_order_of_splice;
         Some(Self {
             tracee,
             number: call.number,
-            source: End::decode(tracee, source, from)?,
-            target: End::decode(tracee, target, to)?,
+            source: End::decode(tracee, source, off_in)?,
+            target: End::decode(tracee, target, off_out)?,
             length: length.min(WRITE_BYTES_MAX),
             flags: flags as c_uint,
         })
@@ -102,7 +104,7 @@ impl Splice {
 
     /// Limits a call whose target is a pipe or a terminal to the available bytes.
     pub(crate) fn prepare_for_stream(&mut self) -> io::Result<Readiness> {
-        // The kernel rejects both for such a target.
+        // Such a target supports neither `copy_file_range` nor an offset.
         if self.number == SYS_copy_file_range || self.target.offset.is_some() {
             return Ok(Readiness::HasNoEffect);
         }
@@ -131,18 +133,12 @@ impl Splice {
         }
         let source = &self.source.file;
         let metadata = source.metadata()?;
-        let is_pipe = metadata.file_type().is_fifo();
         // Of the three calls, only `splice` accepts a pipe as its source.
-        let available = if is_pipe && self.number == SYS_splice {
-            if would_block(source)? {
-                let is_nonblocking = self.flags & SPLICE_F_NONBLOCK != 0
-                    || fcntl_getfl(source)?.contains(OFlags::NONBLOCK);
-                return if is_nonblocking {
-                    Err(io::Error::from_raw_os_error(EAGAIN))
-                } else {
-                    Ok(Readiness::WouldBlock)
-                };
-            }
+        let reads_pipe = self.number == SYS_splice && metadata.file_type().is_fifo();
+        if reads_pipe && would_block(source)? {
+            return self.readiness_of_empty_pipe();
+        }
+        let available = if reads_pipe {
             rustix::io::ioctl_fionread(source)?
         } else if has_reliable_size(source, &metadata)? {
             metadata.len().saturating_sub(self.source.position()?)
@@ -155,23 +151,37 @@ impl Splice {
         Ok(Readiness::Ready)
     }
 
+    /// Returns `WouldBlock`, or fails with `EAGAIN` if the call or its source is non-blocking.
+    fn readiness_of_empty_pipe(&self) -> io::Result<Readiness> {
+        let is_nonblocking = self.flags & SPLICE_F_NONBLOCK != 0
+            || fcntl_getfl(&self.source.file)?.contains(OFlags::NONBLOCK);
+        if is_nonblocking {
+            return Err(io::Error::from_raw_os_error(EAGAIN));
+        }
+        Ok(Readiness::WouldBlock)
+    }
+
     /// Returns whether the source has ended.
     pub(crate) fn is_empty(&self) -> bool {
         self.length == 0
     }
 
-    /// Describes this `splice`-like call to a regular file as a write, so that the undo log can
-    /// save the bytes that it will overwrite.
-    ///
-    /// Also shortens the call to the program's `RLIMIT_FSIZE`, or fails with `EFBIG`. The kernel
-    /// cannot enforce that limit, because the tracer makes the call in the program's place.
-    pub(crate) fn as_write(&mut self) -> io::Result<Write> {
-        let size_limit = sys::file_size_limit(self.tracee.pid)?;
+    /// Shortens the call so that its target stays within `size_limit`, or fails with `EFBIG`. The
+    /// kernel cannot enforce the program's limit, because the tracer makes the call in its place.
+    fn enforce_size_limit(&mut self, size_limit: u64) -> io::Result<()> {
         let offset = self.target.position()?;
         if offset >= size_limit && self.length > 0 {
             return Err(io::Error::from_raw_os_error(EFBIG));
         }
         self.length = self.length.min(size_limit.saturating_sub(offset));
+        Ok(())
+    }
+
+    /// Limits this `splice`-like call to the program's `RLIMIT_FSIZE`, and describes it as a write
+    /// to a regular file, so that the undo log can save the bytes that it will overwrite.
+    pub(crate) fn prepare_write(&mut self) -> io::Result<Write> {
+        let size_limit = sys::file_size_limit(self.tracee.pid)?;
+        self.enforce_size_limit(size_limit)?;
         Ok(Write {
             file: self.target.file.try_clone()?,
             length: self.length,

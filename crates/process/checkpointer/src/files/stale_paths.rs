@@ -32,6 +32,7 @@ use crate::tracer::syscall_policy::{Translated, Treatment};
 /// the call return `ENOENT` without running. Fails if a repair is impossible, or if the call looks
 /// up a lost file, lists its directory, or opens a shared log too early.
 pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+    // Refuse to read a shared log that still has lines of rolled-back work.
     if files.checks_reads()
         && let Some(path) = path_opened_for_reading(tracee, call)
     {
@@ -41,8 +42,8 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
     if !files.checks_paths() {
         return Ok(Outcome::Proceed);
     }
-    // The table lists the path arguments. Legacy calls are treated as their `*at` forms.
     let policy = syscall_table::policy(call.number);
+    // Legacy calls such as `mkdir` are treated as their `*at` forms.
     let number = arch::to_portable(call).number;
     for argument in policy.paths {
         let directory = argument.directory_in(&call.arguments);
@@ -59,23 +60,33 @@ pub(crate) fn check_paths(files: &Files, tracee: Tracee, call: &Syscall) -> Resu
 
         // This repairs a former path, and fails for a lost file.
         files.check_path(&path)?;
-
-        // To execute a script, the kernel also looks up the interpreter in its `#!` line.
-        if let SYS_execve | SYS_execveat = number
-            && let Some(interpreter) = interpreter(&path)
-        {
-            files.check_path(&interpreter)?;
+        if let SYS_execve | SYS_execveat = number {
+            check_interpreter(files, &path)?;
         }
     }
 
-    // `getdents` has no path argument, but must not list a directory that has lost files.
     if let Treatment::Translated(Translated::Listing(_)) = policy.treatment {
-        let link = format!("/proc/{}/fd/{}", tracee.tid, call.arguments[0] as c_int);
-        if let Ok(directory) = fs::read_link(link) {
-            files.check_listing(&directory)?;
-        }
+        check_listed_directory(files, tracee, call)?;
     }
     Ok(Outcome::Proceed)
+}
+
+/// Checks the path in the `#!` line of `program`, if it is a script. The kernel looks that path up
+/// in order to execute the script.
+fn check_interpreter(files: &Files, program: &Path) -> Result<()> {
+    if let Some(interpreter) = interpreter(program) {
+        files.check_path(&interpreter)?;
+    }
+    Ok(())
+}
+
+/// Fails if a `call` of `getdents` lists a directory that has lost files.
+fn check_listed_directory(files: &Files, tracee: Tracee, call: &Syscall) -> Result<()> {
+    let link = format!("/proc/{}/fd/{}", tracee.tid, call.arguments[0] as c_int);
+    if let Ok(directory) = fs::read_link(link) {
+        files.check_listing(&directory)?;
+    }
+    Ok(())
 }
 
 /// Returns the path that `call` opens, if the program can then read the file's present contents.
@@ -89,7 +100,8 @@ fn path_opened_for_reading(tracee: Tracee, call: &Syscall) -> Option<PathBuf> {
     };
     // `flock FILE` uses this combination, and opens the file only to lock it.
     let is_for_locking = flags & (O_ACCMODE | O_CREAT) == O_RDONLY | O_CREAT;
-    if is_for_locking || flags & (O_WRONLY | O_TRUNC | O_PATH) != 0 {
+    let can_read_contents = flags & (O_WRONLY | O_TRUNC | O_PATH) == 0;
+    if is_for_locking || !can_read_contents {
         return None;
     }
     reachable_path(tracee, directory as c_int, path)

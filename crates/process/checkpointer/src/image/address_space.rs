@@ -15,6 +15,7 @@
 //!
 //! A `Batch` collects system calls, which `process.run` injects into the stopped process.
 //! `memory::load` fetches pages by address, and passes each range with its bytes to a closure.
+//! `saved` is the image of one process, and `process` is the new process that it is restored into.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -123,20 +124,24 @@ impl<'a> MemoryRestorer<'a> {
         if self.index.pages.len() <= room {
             return;
         }
+        self.unloaded = self
+            .image
+            .processes
+            .iter()
+            .map(|saved| self.omissible_pages(saved))
+            .filter(|candidate| !candidate.pages.is_empty())
+            .max_by_key(|candidate| candidate.pages.len());
+    }
 
-        // For each process, find the virtual addresses of the pages that could be left out.
-        let candidates = self.image.processes.iter().map(|image| {
-            let pid = image.pid();
-            let base = self.index.spaces[&pid].base;
-            let stored = relative_to(&self.index.pages, base).collect();
-            let large_mappings = RangeSet::from_iter(lazy_ranges(&image.mappings, &stored));
-            let in_large_mappings = large_mappings.intersection(&stored);
-            // The restore or the kernel accesses some pages before they could be fetched.
-            let pages = in_large_mappings.difference(&image.pages_needed_at_start());
-            Unloaded { pid, base, pages }
-        });
-        let candidates = candidates.filter(|candidate| !candidate.pages.is_empty());
-        self.unloaded = candidates.max_by_key(|candidate| candidate.pages.len());
+    /// Returns the virtual addresses of the stored pages of `saved` that a restore could leave out.
+    fn omissible_pages(&self, saved: &ProcessImage) -> Unloaded {
+        let pid = saved.pid();
+        let base = self.index.spaces[&pid].base;
+        let stored = RangeSet::from_iter(relative_to(&self.index.pages, base));
+        let large_mappings = RangeSet::from_iter(lazy_ranges(&saved.mappings, &stored));
+        let in_large_mappings = large_mappings.intersection(&stored);
+        let pages = in_large_mappings.difference(&saved.pages_needed_at_start());
+        Unloaded { pid, base, pages }
     }
 
     /// Ends the restore of memory. Returns the page index for the next checkpoint, in which the new
@@ -144,8 +149,8 @@ impl<'a> MemoryRestorer<'a> {
     /// were left out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         // `spaces` locates the pages of each process. `restored_id` maps a saved id to the new one.
-        let saved = self.index.spaces.iter();
-        let spaces = saved.map(|(pid, space)| (restored_id(*pid), space.clone()));
+        let saved_spaces = self.index.spaces.iter();
+        let spaces = saved_spaces.map(|(pid, space)| (restored_id(*pid), space.clone()));
         let index = PageIndex {
             objects: self.created_objects,
             spaces: spaces.collect(),
@@ -187,12 +192,12 @@ impl<'a> MemoryRestorer<'a> {
         })
     }
 
-    /// Returns the checkpoint addresses of `mapping` in the pool of the family of `process`, or
+    /// Returns the checkpoint addresses of `mapping` in the pool of the family of `saved`, or
     /// `None` if the process has no pooled pages in that mapping.
-    fn pool_range(&self, process: &ProcessImage, mapping: &Mapping) -> Option<Range<u64>> {
-        let pooled = &self.index.spaces[&process.pid()].pooled;
+    fn pool_range(&self, saved: &ProcessImage, mapping: &Mapping) -> Option<Range<u64>> {
+        let pooled = &self.index.spaces[&saved.pid()].pooled;
         pooled.within(mapping.range.clone()).next()?;
-        let base = self.index.pools[&process.executable.family];
+        let base = self.index.pools[&saved.executable.family];
         Some(shift(mapping.range.clone(), base))
     }
 
@@ -204,13 +209,23 @@ impl<'a> MemoryRestorer<'a> {
     fn load_pools(&mut self, process: &mut Target<'_>) -> Result<()> {
         // Collect the checkpoint addresses of all mappings that have pooled pages.
         let mut pool_ranges = RangeSet::default();
-        for image in &self.image.processes {
-            for mapping in &image.mappings {
-                pool_ranges.extend(self.pool_range(image, mapping));
+        for saved in &self.image.processes {
+            for mapping in &saved.mappings {
+                pool_ranges.extend(self.pool_range(saved, mapping));
             }
         }
+        self.map_staging_area(process, &pool_ranges)?;
 
-        // Map the ranges one after the other, where they are not in the way of any final mapping.
+        let pages = self.index.pages.intersection(&pool_ranges);
+        memory::load(self.source, &pages, |range, bytes| {
+            let address = staging_address(&self.staging_addresses, range.start);
+            Tracee::main(process.pid).write(address, bytes)
+        })
+    }
+
+    /// Maps the `pool_ranges` one after the other in `process`, where they are not in the way of
+    /// any final mapping, and records their staging addresses.
+    fn map_staging_area(&mut self, process: &mut Target<'_>, pool_ranges: &RangeSet) -> Result<()> {
         let start = self.start_of_largest_gap();
         let mut end = start;
         let mut batch = Batch::default();
@@ -224,12 +239,7 @@ impl<'a> MemoryRestorer<'a> {
         }
         process.run(&mut batch)?;
         self.staging_area = start..end;
-
-        let pages = self.index.pages.intersection(&pool_ranges);
-        memory::load(self.source, &pages, |range, bytes| {
-            let address = staging_address(&self.staging_addresses, range.start);
-            Tracee::main(process.pid).write(address, bytes)
-        })
+        Ok(())
     }
 
     /// Returns the start of the largest range of addresses that neither Plurix nor any saved
@@ -245,41 +255,34 @@ impl<'a> MemoryRestorer<'a> {
     }
 
     /// Gives `process`, which is a fork of the job's first, empty process, the mappings and pages
-    /// that `image` describes. `channel` passes the mapped files to it.
+    /// that `saved` describes. `channel` passes the mapped files to it.
     ///
     /// Returns a loader if some pages are missing, and are to be loaded while the program runs.
     pub(super) fn restore(
         &mut self,
-        image: &'a ProcessImage,
+        saved: &'a ProcessImage,
         process: &mut Target<'_>,
         channel: &Channel,
     ) -> Result<Option<Loader>> {
-        self.move_pooled_mappings(image, process)?;
-        self.create_mappings(image, process, channel)?;
+        self.move_pooled_mappings(saved, process)?;
+        self.create_mappings(saved, process, channel)?;
         // If the program has disabled huge pages, that must apply before its pages are loaded.
-        let main_thread = image.resources.threads.main();
+        let main_thread = saved.resources.threads.main();
         main_thread.restore_huge_page_setting(process)?;
-        let loader = self.load_pages(image, process)?;
-
-        // `executable` is the tracer's record of what the process runs, including where its vDSO
-        // is. Replace the record of the empty process with the saved one.
-        let empty_executable =
-            std::mem::replace(&mut process.state.executable, image.executable.clone());
-        // The program still calls the saved vDSO, so make those calls work on this kernel.
-        let (saved_vdso, host_vdso) = (&image.executable.vdso, &empty_executable.vdso);
-        saved_vdso.restore(process, host_vdso)?;
+        let loader = self.load_pages(saved, process)?;
+        restore_executable_and_vdso(saved, process)?;
 
         // Guard regions, locks and seals come last, because they could hinder the steps above.
-        mappings::restore_late_attributes(process, &image.mappings)?;
+        mappings::restore_late_attributes(process, &saved.mappings)?;
         Ok(loader)
     }
 
-    /// Makes `process` create the mappings of `image`, without their private pages. Those with
+    /// Makes `process` create the mappings of `saved`, without their private pages. Those with
     /// pooled pages (shared since a `fork`) are skipped, because they have already been moved into
     /// place. Every mapping gets its `madvise` advice and its NUMA policy.
     fn create_mappings(
         &mut self,
-        image: &'a ProcessImage,
+        saved: &'a ProcessImage,
         process: &mut Target<'_>,
         channel: &Channel,
     ) -> Result<()> {
@@ -287,9 +290,9 @@ impl<'a> MemoryRestorer<'a> {
         // First repeat what the program has registered for the whole process, such as protection
         // keys, which must exist before a mapping can use them.
         mapping_attributes::restore_registrations(process, &mut batch);
-        for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
+        for mappings in saved.mappings.chunks(MAPPINGS_PER_BATCH) {
             for mapping in mappings {
-                let is_already_mapped = self.pool_range(image, mapping).is_some();
+                let is_already_mapped = self.pool_range(saved, mapping).is_some();
                 if !is_already_mapped {
                     // Send the mapped file, if any, to the process, which needs it for `mmap`.
                     let descriptor = match self.open_backing(mapping, process)? {
@@ -326,17 +329,17 @@ impl<'a> MemoryRestorer<'a> {
     /// Such pages form a pool for each family, which is the set of processes forked from one
     /// `execve`. `process` has inherited all pools in a temporary staging area. It moves each
     /// mapping that has pooled pages from there to its final address, and unmaps the rest.
-    fn move_pooled_mappings(&self, image: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
+    fn move_pooled_mappings(&self, saved: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
         // Both sets of pages have virtual addresses.
-        let pool_base = self.index.pools[&image.executable.family];
+        let pool_base = self.index.pools[&saved.executable.family];
         let pool_pages = RangeSet::from_iter(relative_to(&self.index.pages, pool_base));
         // The pool also has pages that only other members of the family share. They move with the
         // mapping, so they are discarded afterwards, and read as zeros again.
-        let pages_of_others = pool_pages.difference(&self.index.spaces[&image.pid()].pooled);
+        let pages_of_others = pool_pages.difference(&self.index.spaces[&saved.pid()].pooled);
 
         let mut calls = Vec::new();
-        for mapping in &image.mappings {
-            let Some(in_pool) = self.pool_range(image, mapping) else {
+        for mapping in &saved.mappings {
+            let Some(in_pool) = self.pool_range(saved, mapping) else {
                 // This mapping has no pooled pages, and is created later.
                 continue;
             };
@@ -355,15 +358,7 @@ impl<'a> MemoryRestorer<'a> {
         if start < end {
             calls.push((SYS_munmap, vec![start, end - start]));
         }
-
-        for calls in calls.chunks(MAPPINGS_PER_BATCH) {
-            let mut batch = Batch::default();
-            for (number, arguments) in calls {
-                batch.call(ACTION, *number, arguments);
-            }
-            process.run(&mut batch)?;
-        }
-        Ok(())
+        run_in_batches(process, &calls)
     }
 
     /// Returns the in-memory file for one more mapping of object `id`, which is a code file or
@@ -410,45 +405,43 @@ impl<'a> MemoryRestorer<'a> {
         Ok(file)
     }
 
-    /// Writes the stored private pages of `image` into `process`.
+    /// Writes the stored private pages of `saved` into `process`.
     ///
     /// If possible, large anonymous mappings are loaded lazily, through a userfaultfd while the
     /// program runs; the returned loader does that. Returns `None` if no loader is needed.
     fn load_pages(
         &mut self,
-        image: &ProcessImage,
+        saved: &ProcessImage,
         process: &mut Target<'_>,
     ) -> Result<Option<Loader>> {
         // The index stores the pages of a process at `base` plus their virtual address.
-        let base = self.index.spaces[&image.pid()].base;
+        let base = self.index.spaces[&saved.pid()].base;
         let pages = self.pages_to_load(base);
-        // From here on, `source` takes virtual addresses too.
-        let source = &mut Shifted(self.source, base);
+        let lazy_mappings = lazy_ranges(&saved.mappings, &pages);
+        let loader = if !lazy_mappings.is_empty() && self.benefits_from_lazy_loading() {
+            create_loader(process, base, &lazy_mappings, &pages)?
+        } else {
+            None
+        };
 
-        let lazy_mappings = lazy_ranges(&image.mappings, &pages);
-        // Lazy loading pays off only for a single process without pages from a `fork`. Processes
-        // that cooperate would wait for all pages in their first system calls anyway.
+        // Like `pages`, this `source` uses virtual addresses.
+        let source = &mut Shifted(self.source, base);
+        let Some(mut loader) = loader else {
+            write_pages(&saved.mappings, process, source, &pages)?;
+            return Ok(None);
+        };
+        loader.preload(source, &saved.pages_needed_at_start())?;
+        let eager_pages = pages.difference(&lazy_mappings.into_iter().collect());
+        write_pages(&saved.mappings, process, source, &eager_pages)?;
+        Ok(Some(loader))
+    }
+
+    /// Lazy loading pays off only for a single process without pages from a `fork`. Processes that
+    /// cooperate would wait for all pages in their first system calls anyway.
+    fn benefits_from_lazy_loading(&self) -> bool {
         let is_single_process = self.image.processes.len() == 1;
         let has_pooled_pages = !self.staging_addresses.is_empty();
-        let is_worth_lazy_loading =
-            !lazy_mappings.is_empty() && is_single_process && !has_pooled_pages;
-
-        let no_features = 0;
-        if is_worth_lazy_loading
-            && let Some(userfault) = create_userfault(process.events, process.pid, no_features)?
-            && let Ok(mut loader) = Loader::new(userfault, base, lazy_mappings.clone(), &pages)
-        {
-            // Some pages cannot wait, because the restore or the kernel accesses them.
-            loader.preload(source, &image.pages_needed_at_start())?;
-            // The loader covers only the lazy mappings, so write all other pages now.
-            let eager = pages.difference(&lazy_mappings.into_iter().collect());
-            write_pages(&image.mappings, process, source, &eager)?;
-            return Ok(Some(loader));
-        }
-
-        // Lazy loading does not pay off, or this host provides no usable userfaultfd.
-        write_pages(&image.mappings, process, source, &pages)?;
-        Ok(None)
+        is_single_process && !has_pooled_pages
     }
 
     /// Returns the virtual addresses of the stored private pages of the process at `base`, without
@@ -460,6 +453,39 @@ impl<'a> MemoryRestorer<'a> {
             _ => stored,
         }
     }
+}
+
+/// Replaces the tracer's record of what `process` runs with the `saved` one. The program still
+/// calls the vDSO at the saved address, so this also makes those calls work on this kernel.
+fn restore_executable_and_vdso(saved: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
+    let replaced = std::mem::replace(&mut process.state.executable, saved.executable.clone());
+    let host_vdso = &replaced.vdso;
+    saved.executable.vdso.restore(process, host_vdso)
+}
+
+/// Makes `process` execute `calls`, each a number with its arguments, in batches of limited size.
+fn run_in_batches(process: &mut Target<'_>, calls: &[(c_long, Vec<u64>)]) -> Result<()> {
+    for chunk in calls.chunks(MAPPINGS_PER_BATCH) {
+        let mut batch = Batch::default();
+        for (number, arguments) in chunk {
+            batch.call(ACTION, *number, arguments);
+        }
+        process.run(&mut batch)?;
+    }
+    Ok(())
+}
+
+/// Creates a loader for those stored `pages` of `process` that are in `lazy_mappings`. Returns
+/// `None` if this host provides no usable userfaultfd.
+fn create_loader(
+    process: &mut Target<'_>,
+    base: u64,
+    lazy_mappings: &[Range<u64>],
+    pages: &RangeSet,
+) -> Result<Option<Loader>> {
+    let no_features = 0;
+    let userfault = create_userfault(process.events, process.pid, no_features)?;
+    Ok(userfault.and_then(|it| Loader::new(it, base, lazy_mappings.to_vec(), pages).ok()))
 }
 
 /// Returns the staging address for an `address` in a pool.

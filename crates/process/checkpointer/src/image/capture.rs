@@ -77,32 +77,41 @@ impl Image {
         };
         image.assert_consistent();
 
-        // Tell the undo log which files are open or mapped.
-        files::inspect(&mut tree.files, &tree.processes.ids())?;
-
-        // Tell the tracker about the current mappings, and take the result of the survey.
-        let mappings: Mappings = image
-            .processes
-            .iter()
-            .map(|process| (process.pid(), process.mappings.clone()))
-            .collect();
+        files::note_open_and_mapped(&mut tree.files, &tree.processes.ids())?;
+        let mappings = image.mappings_by_process();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
         let survey = tracker.end_survey(tree, &mappings);
-
-        // The contents of unnamed files (deleted files and memfds) are stored as pages too. So
-        // give the tracker those files, with the bytes that the undo log has seen written to them.
-        let is_mapped = |index| image.mappings().any(|it| it.unnamed_file() == Some(index));
-        let unnamed = tree.files.take_unnamed(collector.unnamed, is_mapped);
-        tracker
-            .set_unnamed_files(unnamed)
-            .context("inspect an unnamed file")?;
+        image.track_unnamed_files(tree, tracker, collector.unnamed)?;
 
         // Start the new epoch and its survey. `snapshot` is what a rollback to this point needs.
         let (snapshot, unsynced) = tree.files.checkpoint(image.writable_files(), survey)?;
         image.files = snapshot;
         tracker.begin_survey(tree, &mappings, Epoch::New);
         Ok((image, unsynced))
+    }
+
+    fn mappings_by_process(&self) -> Mappings {
+        self.processes
+            .iter()
+            .map(|process| (process.pid(), process.mappings.clone()))
+            .collect()
+    }
+
+    /// Gives `tracker` the job's open `unnamed` files (deleted files and memfds), whose contents
+    /// are stored as pages too, with the bytes that the undo log has seen written to them.
+    fn track_unnamed_files(
+        &self,
+        tree: &mut ProcessTree,
+        tracker: &mut Tracker,
+        unnamed: Vec<(usize, File)>,
+    ) -> Result<()> {
+        let is_mapped = |index| self.mappings().any(|it| it.unnamed_file() == Some(index));
+        let with_written_bytes = tree.files.take_unnamed(unnamed, is_mapped);
+        tracker
+            .set_unnamed_files(with_written_bytes)
+            .context("inspect an unnamed file")?;
+        Ok(())
     }
 }
 
@@ -161,10 +170,8 @@ impl ProcessImage {
         // These are the threads, timers, signals, clocks, working directory and so on.
         let resources = Resources::capture(process)?;
         let mut mappings = mappings::capture(process, unnamed)?;
-
-        // Refuse shared memory that cannot be stored, and too many descriptors or mappings.
         mappings::check_shared(&mappings)?;
-        limits::check(descriptors.required_limit(), mappings.len())?;
+        limits::check_counts(descriptors.required_limit(), mappings.len())?;
 
         // Add the advice, locks and NUMA policy of each mapping.
         mapping_attributes::capture(process, &mut mappings)?;

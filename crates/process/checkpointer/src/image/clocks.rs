@@ -28,6 +28,10 @@ const MICROSECOND: i64 = 1000;
 const NANOSECOND: i64 = 1;
 /// The unit of `times(2)`, in nanoseconds.
 pub(crate) const TICK: i64 = SECOND / 100;
+/// The index of the output pointer among the arguments of `clock_gettime` and `getrusage`.
+const OUTPUT_ARGUMENT: usize = 1;
+/// The process or thread id with which a [`CpuClock`] refers to the caller.
+const CALLER: Pid = 0;
 
 /// CPU time in user mode and in the kernel, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -49,7 +53,7 @@ impl CpuTime {
 
     /// Adds a call that reads the CPU time of `who`. The returned function extracts the result.
     pub(super) fn query(batch: &mut Batch, who: c_int) -> impl Fn(&Batch) -> Self + use<> {
-        let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
+        let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], OUTPUT_ARGUMENT);
         move |batch| {
             let times: [Time; 2] = batch.get(address);
             let [user, system] = times.map(|it| it.seconds * SECOND + it.fraction * MICROSECOND);
@@ -100,11 +104,12 @@ impl Clocks {
         let monotonic_shift = self.monotonic - host_monotonic;
         let boot_shift = self.boot + downtime - host_boot;
 
-        // Without a time namespace, a shift turns each read of a clock into a system call. So omit
-        // shifts of up to a second, unless a clock would then resume below its saved value.
-        let are_negligible = (-SECOND..=0).contains(&monotonic_shift)
-            && (-SECOND..=downtime.min(SECOND)).contains(&boot_shift);
-        if are_negligible && !namespaces::is_isolated() {
+        // Omitting a negative shift makes a clock jump ahead. Omitting a positive one sets it back,
+        // which only the boot clock tolerates, as far as it has advanced during the downtime.
+        let is_monotonic_negligible = (-SECOND..=0).contains(&monotonic_shift);
+        let is_boot_negligible = (-SECOND..=downtime.min(SECOND)).contains(&boot_shift);
+        // Without a time namespace, a shift turns each read of a clock into a system call.
+        if is_monotonic_negligible && is_boot_negligible && !namespaces::is_isolated() {
             return [0; 2];
         }
 
@@ -120,9 +125,11 @@ impl Resource for Clocks {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut batch = Batch::default();
         // `batch.query` adds a system call for the process to run, and returns the address of its
-        // output buffer. The `1` is the position of that pointer among the call's arguments.
-        let [realtime, monotonic, boot] = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME]
-            .map(|clock| batch.query::<timespec>(SYS_clock_gettime, &[clock as u64], 1));
+        // output buffer.
+        let [realtime, monotonic, boot] =
+            [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME].map(|clock| {
+                batch.query::<timespec>(SYS_clock_gettime, &[clock as u64], OUTPUT_ARGUMENT)
+            });
         // These two return closures that read the result from the batch after it has run.
         let read_own_time = CpuTime::query(&mut batch, RUSAGE_SELF);
         let read_children_time = CpuTime::query(&mut batch, RUSAGE_CHILDREN);
@@ -162,9 +169,9 @@ pub(crate) fn add_cpu_time(
     call: &Syscall,
     result: i64,
 ) -> io::Result<()> {
-    let of_process = process.state.cpu_time;
-    let of_children = process.state.children_cpu_time;
-    let of_thread = |tid: Pid| {
+    let earlier_of_process = process.state.cpu_time;
+    let earlier_of_children = process.state.children_cpu_time;
+    let earlier_of_thread = |tid: Pid| {
         let task = process.tasks.by_id.get(&tid);
         task.map(|it| it.cpu_time).unwrap_or_default()
     };
@@ -172,19 +179,19 @@ pub(crate) fn add_cpu_time(
         SYS_wait4 => {
             // The result is the id of the child.
             let [_pid, _status, _options, usage, ..] = call.arguments;
-            let of_child = process.state.exited_children.get(&(result as Pid));
-            add_to_rusage(tracee, usage, of_child.copied().unwrap_or_default())
+            let earlier_of_child = process.state.exited_children.get(&(result as Pid));
+            add_to_rusage(tracee, usage, earlier_of_child.copied().unwrap_or_default())
         }
         SYS_times => {
             let [buffer, ..] = call.arguments;
-            add_to_tms(tracee, buffer, of_process, of_children)
+            add_to_tms(tracee, buffer, earlier_of_process, earlier_of_children)
         }
         SYS_getrusage => {
             let [who, usage, ..] = call.arguments;
             let earlier = match who as c_int {
-                RUSAGE_SELF => of_process,
-                RUSAGE_CHILDREN => of_children,
-                _ => of_thread(tracee.tid),
+                RUSAGE_SELF => earlier_of_process,
+                RUSAGE_CHILDREN => earlier_of_children,
+                _ => earlier_of_thread(tracee.tid),
             };
             add_to_rusage(tracee, usage, earlier)
         }
@@ -192,10 +199,10 @@ pub(crate) fn add_cpu_time(
         _ => {
             let [clock, time, ..] = call.arguments;
             let earlier = match CpuClock::decode(clock as clockid_t) {
-                // The id 0 stands for the caller. Clocks of other processes are not corrected.
-                CpuClock::Thread(0) => of_thread(tracee.tid),
-                CpuClock::Thread(tid) => of_thread(tid),
-                CpuClock::Process(pid) if pid == 0 || pid == process.pid => of_process,
+                CpuClock::Thread(CALLER) => earlier_of_thread(tracee.tid),
+                CpuClock::Thread(tid) => earlier_of_thread(tid),
+                CpuClock::Process(pid) if pid == CALLER || pid == process.pid => earlier_of_process,
+                // The clocks of other processes are not corrected.
                 CpuClock::Process(_) => CpuTime::default(),
             };
             add_to_time(tracee, time, NANOSECOND, earlier.user + earlier.system)
@@ -236,7 +243,7 @@ fn add_to_time(tracee: Tracee, address: u64, unit: i64, nanoseconds: i64) -> io:
     tracee.write(address, &[total / SECOND, total % SECOND / unit])
 }
 
-/// Whose CPU time a clock measures. The id 0 stands for the caller.
+/// Whose CPU time a clock measures.
 #[derive(Debug, PartialEq, Eq)]
 enum CpuClock {
     Process(Pid),
@@ -244,15 +251,14 @@ enum CpuClock {
 }
 
 impl CpuClock {
-    /// Returns whose CPU time `clock` measures, with the id 0 for the caller. Apart from the two
-    /// constants, the kernel encodes such a clock as `!id << 3 | flags`, where `id` is a process or
-    /// thread id.
+    /// Returns whose CPU time `clock` measures. Apart from the two constants, the kernel encodes
+    /// such a clock as `!id << 3 | flags`, where `id` is a process or thread id.
     fn decode(clock: clockid_t) -> Self {
         const PER_THREAD: clockid_t = 4;
         let id = !(clock >> 3);
         match clock {
-            CLOCK_PROCESS_CPUTIME_ID => Self::Process(0),
-            CLOCK_THREAD_CPUTIME_ID => Self::Thread(0),
+            CLOCK_PROCESS_CPUTIME_ID => Self::Process(CALLER),
+            CLOCK_THREAD_CPUTIME_ID => Self::Thread(CALLER),
             _ if clock & PER_THREAD != 0 => Self::Thread(id),
             _ => Self::Process(id),
         }

@@ -51,16 +51,24 @@ impl Channel {
         batch: &mut Batch,
         file: BorrowedFd<'_>,
     ) -> Result<u64> {
+        self.send(file)?;
+        self.receive(process, std::mem::take(batch))
+    }
+
+    fn send(&self, file: BorrowedFd<'_>) -> Result<()> {
         let files = [file];
         let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
         let data = [IoSlice::new(&[0])];
         sendmsg(&self.socket, &data, &mut control, SendFlags::empty()).context(ACTION)?;
+        Ok(())
+    }
 
-        // Make the process receive the file. The control buffer is filled with ones, so that the
-        // number reads as -1 if the process has no free descriptor and the kernel writes none.
-        let mut batch = std::mem::take(batch);
+    /// Makes `process` run `batch` and then receive one file. Returns the file's descriptor number.
+    fn receive(&self, process: &mut Target<'_>, mut batch: Batch) -> Result<u64> {
+        // The control buffer is filled with ones, so that the number reads as -1 if the process has
+        // no free descriptor and the kernel writes none.
         let control_address = batch.put(&[u8::MAX; CONTROL_BYTES]);
         let header = batch.put(&MessageHeader {
             control: control_address,

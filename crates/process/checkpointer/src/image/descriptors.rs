@@ -31,6 +31,29 @@ struct Descriptor {
     locks: Vec<Lock>,
 }
 
+impl Descriptor {
+    /// Opens this descriptor's file in the companion, and gives it to `process` under its former
+    /// number.
+    fn install(
+        &self,
+        process: &mut Target<'_>,
+        channel: &Channel,
+        opener: &mut Opener<'_>,
+    ) -> Result<()> {
+        let destination = ProcessFd {
+            pid: process.pid,
+            number: self.number,
+        };
+        let file = opener.open(self.description, process, destination)?;
+        let mut batch = Batch::default();
+        let received = channel.pass(process, &mut batch, file.as_fd())?;
+        // This cannot wait for a later batch: the opener keeps no copy of the file, and duplicates
+        // `destination` if another descriptor shares it.
+        renumber(&mut batch, received, self.number as u64);
+        process.run(&mut batch)
+    }
+}
+
 impl Descriptors {
     /// Describes the descriptor table of a paused process. `collector` captures the open file
     /// descriptions, which processes may share, so each entry stores only an index into its list.
@@ -48,30 +71,20 @@ impl Descriptors {
         descriptors.collect::<Result<_>>().map(Self)
     }
 
-    /// Rebuilds the descriptor table of a new, stopped `process`. `opener` opens each file in the
-    /// companion, and `channel` passes it to the process, which moves it to its former number.
-    /// Then closes the process's end of `channel`, and restores epoll interests, `O_ASYNC`,
-    /// close-on-exec flags and file locks.
+    /// Rebuilds the descriptor table of a new, stopped `process`, with its epoll interests,
+    /// `O_ASYNC`, close-on-exec flags and file locks. The files arrive through `channel`, whose end
+    /// in the process is then closed.
     pub(super) fn restore(
         &self,
         process: &mut Target<'_>,
         channel: Channel,
         opener: &mut Opener<'_>,
     ) -> Result<()> {
-        let mut batch = Batch::default();
         for descriptor in &self.0 {
-            // The opener keeps no copy of the file, and duplicates `destination` if a later
-            // descriptor shares it. So `renumber` must have run before the next iteration.
-            let destination = ProcessFd {
-                pid: process.pid,
-                number: descriptor.number,
-            };
-            let file = opener.open(descriptor.description, process, destination)?;
-            let received = channel.pass(process, &mut batch, file.as_fd())?;
-            renumber(&mut batch, received, descriptor.number as u64);
-            process.run(&mut std::mem::take(&mut batch))?;
+            descriptor.install(process, &channel, opener)?;
         }
 
+        let mut batch = Batch::default();
         batch.call(ACTION, SYS_close, &[channel.number]);
         // Epoll interests and `O_ASYNC` depend on descriptor numbers, which are final now.
         opener.restore_epoll_and_async(process.pid, self, &mut batch);

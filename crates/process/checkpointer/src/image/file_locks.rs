@@ -38,28 +38,27 @@ impl Lock {
         // `Locks` parses a list of lines, which here has one entry.
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
         let is_exclusive = matches!(lock.kind, LockKind::Write);
-        let command = match lock.lock_type {
-            LockType::FLock => {
-                let mode = if is_exclusive { LOCK_EX } else { LOCK_SH };
-                let operation = mode | LOCK_NB;
-                return Some(Self::Whole { operation });
-            }
-            LockType::Posix => F_SETLK,
-            // This is the parser's spelling of OFD, an open file description lock.
-            LockType::ODF => F_OFD_SETLK,
-            LockType::Other(_) => return None,
-        };
-
-        // The lock covers a range of bytes, and is taken with the `fcntl` call `command`.
+        let flock_mode = if is_exclusive { LOCK_EX } else { LOCK_SH };
         let fcntl_type = if is_exclusive { F_WRLCK } else { F_RDLCK };
-        let range = FileLock {
-            kind: fcntl_type as i16,
-            start: lock.offset_first,
-            // A length of zero extends to the end of the file.
-            length: lock.offset_last.map_or(0, |it| it + 1 - lock.offset_first),
-            ..FileLock::default()
+        let range_lock = |command| Self::Range {
+            command,
+            range: FileLock {
+                kind: fcntl_type as i16,
+                start: lock.offset_first,
+                // A length of zero extends to the end of the file.
+                length: lock.offset_last.map_or(0, |it| it + 1 - lock.offset_first),
+                ..FileLock::default()
+            },
         };
-        Some(Self::Range { command, range })
+        match &lock.lock_type {
+            LockType::FLock => Some(Self::Whole {
+                operation: flock_mode | LOCK_NB,
+            }),
+            LockType::Posix => Some(range_lock(F_SETLK)),
+            // This is the parser's spelling of OFD, an open file description lock.
+            LockType::ODF => Some(range_lock(F_OFD_SETLK)),
+            LockType::Other(_) => None,
+        }
     }
 
     /// Adds the call that takes this lock through descriptor `number`, without blocking.

@@ -22,22 +22,36 @@ const ACTION: &str = "read the resource limits";
 
 /// Checks that this host permits the restore of a process that needs a limit of `descriptors` open
 /// files, and has `mappings` memory mappings. A restore needs a few mappings of its own.
-pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
-    let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(ACTION)?.hard;
+pub(super) fn check_counts(descriptors: u64, mappings: usize) -> Result<()> {
+    check_descriptor_count(descriptors)?;
+    check_mapping_count(mappings)
+}
+
+fn check_descriptor_count(descriptors: u64) -> Result<()> {
+    let limit = own_hard_limit(RLIMIT_NOFILE)?;
     if descriptors > limit {
         return unsupported(format!(
             "needs a limit of {descriptors} open files to be restored, but 'ulimit -Hn' is {limit}"
         ));
     }
+    Ok(())
+}
 
+fn check_mapping_count(mappings: usize) -> Result<()> {
     // If the sysctl setting cannot be read, the mappings are assumed to fit.
-    let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
-    match limit.trim().parse::<usize>() {
+    let setting = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
+    match setting.trim().parse::<usize>() {
         Ok(limit) if mappings + SPARE_MAPPINGS > limit => unsupported(format!(
             "has {mappings} mappings, too many to restore while vm.max_map_count is {limit}"
         )),
         _ => Ok(()),
     }
+}
+
+fn own_hard_limit(resource: u32) -> Result<u64> {
+    const THIS_PROCESS: sys::Pid = 0;
+    let limit = sys::prlimit(THIS_PROCESS, resource, None).context(ACTION)?;
+    Ok(limit.hard)
 }
 
 impl ProcessImage {
@@ -48,8 +62,7 @@ impl ProcessImage {
     /// Fails if the process already uses more than a hard limit of this host. Otherwise, returns a
     /// warning for each saved soft limit that exceeds this host's hard limit.
     pub(super) fn check_limits(&self) -> Result<Vec<String>> {
-        // This checks the numbers of descriptors and mappings.
-        check(self.descriptors.required_limit(), self.mappings.len())?;
+        check_counts(self.descriptors.required_limit(), self.mappings.len())?;
         let host = sys::limits().context(ACTION)?;
         let size = self.mapped_bytes();
         if size > host[RLIMIT_AS as usize].hard {
@@ -94,7 +107,7 @@ impl Image {
 
         // Prefer a fixed layout, so that the work that the program repeats after each restore gets
         // the same pointers from `mmap`. Some sandboxes forbid turning randomization off.
-        let hard_limit = sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
+        let hard_limit = own_hard_limit(RLIMIT_STACK)?;
         let has_fixed_layout = limit_if_fixed <= hard_limit && sys::can_fix_layout();
         // The caller caps each limit at this host's hard limit when it starts the process.
         let mut limits = vec![UNLIMITED; initial.len()];
@@ -113,18 +126,20 @@ impl Image {
     /// the `mmap` base that far below the end of the address space (plus `STACK_GAP`). Each saved
     /// stack must be able to grow to `stack_bytes` without reaching that base.
     fn stack_limit_for_fixed_layout(&self, stack_bytes: u64) -> u64 {
-        // A saved stack may end below the end of the address space, which adds to the distance.
-        let processes = || self.processes.iter();
-        let gaps = processes().map(|process| ADDRESS_END - process.executable.stack_end);
-        let needed_limit = stack_bytes.saturating_add(gaps.max().unwrap_or(0));
+        let space_above_stack = |it: &ProcessImage| ADDRESS_END - it.executable.stack_end;
+        let most_space_above = self.processes.iter().map(space_above_stack).max();
+        let needed_limit = stack_bytes.saturating_add(most_space_above.unwrap_or(0));
+        match self.stack_limit_for_former_mmap_base() {
+            Some(preferred_limit) => preferred_limit.max(needed_limit),
+            None => needed_limit,
+        }
+    }
 
-        // Prefer the limit that reproduces the former base of the largest process, so that its new
-        // mappings go where they would have gone. A limit below `needed_limit` is not usable.
-        let largest = processes().max_by_key(|process| process.mapped_bytes());
-        let original_limit = match largest.and_then(|process| process.executable.mmap_base) {
-            Some(base) => (ADDRESS_END - base).saturating_sub(STACK_GAP),
-            None => 0,
-        };
-        original_limit.max(needed_limit)
+    /// Returns the stack limit that reproduces the `mmap` base of the largest process, if that is
+    /// known, so that its new mappings go where they would have gone without the restore.
+    fn stack_limit_for_former_mmap_base(&self) -> Option<u64> {
+        let largest = self.processes.iter().max_by_key(|it| it.mapped_bytes())?;
+        let mmap_base = largest.executable.mmap_base?;
+        Some((ADDRESS_END - mmap_base).saturating_sub(STACK_GAP))
     }
 }

@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 
 use libc::*;
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
 
 use super::Mapping;
 use super::settings::{NODE_BITS, NodeMask};
@@ -37,6 +38,8 @@ const HINTS: [(&str, c_int); 7] = [
 /// A larger mapping is restored with `MAP_NORESERVE`. It may have been merged from several, and
 /// exceed what the kernel grants in one request.
 const RESERVED_BYTES_MAX: u64 = 1 << 30;
+/// The protection key of memory for which the program has set none.
+const DEFAULT_KEY: u64 = 0;
 /// Number of mappings whose calls share a [`Batch`].
 pub(super) const MAPPINGS_PER_BATCH: usize = 512;
 
@@ -51,7 +54,7 @@ pub(super) struct Attributes {
     is_sealed: bool,
     /// Whether the mapping has `MAP_DROPPABLE`.
     is_droppable: bool,
-    /// The memory protection key, or 0.
+    /// The memory protection key, or [`DEFAULT_KEY`].
     key: u64,
     /// The pages with `MADV_GUARD_INSTALL`.
     guards: RangeSet,
@@ -150,7 +153,7 @@ impl Attributes {
             // this host's limit on locked memory is lower.
             batch.try_call(SYS_mlock2, &[start, length, flags.into()]);
         }
-        if self.key != 0 {
+        if self.key != DEFAULT_KEY {
             let arguments = [start, length, protection, self.key];
             batch.call("restore a protection key", SYS_pkey_mprotect, &arguments);
         }
@@ -164,10 +167,10 @@ impl Attributes {
 /// The flags of a process's mappings. Reading them walks all page tables, so it should be done
 /// [before the pause](crate::ProcessTree::set_mapping_flags).
 #[derive(Debug)]
-pub struct MappingFlags(Vec<Entry>);
+pub struct MappingFlags(Vec<SmapsEntry>);
 
 #[derive(Debug, Default)]
-struct Entry {
+struct SmapsEntry {
     range: Range<u64>,
     key: u64,
     flags: String,
@@ -178,7 +181,7 @@ impl MappingFlags {
     /// `pid` from `/proc/PID/smaps`. The process may be running.
     pub fn read(pid: Pid) -> Result<Self> {
         let mut entries = Vec::new();
-        let mut entry = Entry::default();
+        let mut entry = SmapsEntry::default();
         // An entry starts with a line as in `maps`. Its other lines have the form `Name: value`.
         for line in procfs::read_text(pid, "smaps")?.lines() {
             match line.split_once(' ').unwrap_or_default() {
@@ -197,7 +200,7 @@ impl MappingFlags {
     }
 
     /// Returns the first entry that overlaps `range`.
-    fn find(&self, range: &Range<u64>) -> Option<&Entry> {
+    fn find(&self, range: &Range<u64>) -> Option<&SmapsEntry> {
         let index = self.0.partition_point(|it| it.range.end <= range.start);
         self.0.get(index).filter(|it| it.range.start < range.end)
     }
@@ -207,9 +210,6 @@ impl MappingFlags {
 /// `MADV_GUARD_INSTALL`. Depending on the kernel, `pagemap` shows such a page only as swapped out,
 /// so a read confirms it: a swapped page can be read, but a guard page cannot.
 fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
-    /// Bits in an entry of `/proc/PID/pagemap`.
-    const SWAPPED_OR_GUARD: u64 = 1 << 62 | 1 << 58;
-    const ENTRY_BYTES: u64 = 8;
     /// Limits the size of the buffer for the entries.
     const CHUNK_BYTES: u64 = 1 << 30;
 
@@ -218,14 +218,9 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let memory = File::open(format!("/proc/{pid}/mem"))?;
         for range in chunk.iter() {
-            let page_count = (range.end - range.start) / PAGE_BYTES;
-            let mut entries = vec![0; (page_count * ENTRY_BYTES) as usize];
-            pagemap.read_exact_at(&mut entries, range.start / PAGE_BYTES * ENTRY_BYTES)?;
-            let pages = range.step_by(PAGE_BYTES as usize);
-            for (page, entry) in pages.zip(entries.as_chunks().0) {
-                if u64::from_ne_bytes(*entry) & SWAPPED_OR_GUARD != 0
-                    && memory.read_at(&mut [0], page).is_err()
-                {
+            for page in swapped_or_guard_pages(&pagemap, range)? {
+                let is_readable = memory.read_at(&mut [0], page).is_ok();
+                if !is_readable {
                     guards.insert(page..page + PAGE_BYTES);
                 }
             }
@@ -234,23 +229,32 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
     Ok(guards)
 }
 
+/// Returns the addresses of the pages in `range` that `pagemap` shows as swapped out or as guards.
+fn swapped_or_guard_pages(
+    pagemap: &File,
+    range: Range<u64>,
+) -> io::Result<impl Iterator<Item = u64> + use<>> {
+    const SWAPPED: u64 = 1 << 62;
+    const GUARD: u64 = 1 << 58;
+    const ENTRY_BYTES: u64 = 8;
+
+    let page_count = (range.end - range.start) / PAGE_BYTES;
+    let mut entries = vec![0_u64; page_count as usize];
+    let offset = range.start / PAGE_BYTES * ENTRY_BYTES;
+    pagemap.read_exact_at(entries.as_mut_slice().as_mut_bytes(), offset)?;
+    let pages = range.step_by(PAGE_BYTES as usize).zip(entries);
+    Ok(pages.filter_map(|(page, entry)| (entry & (SWAPPED | GUARD) != 0).then_some(page)))
+}
+
 /// Fills in the attributes of the `mappings` of a paused process, such as advice, locks, guard
 /// regions and NUMA policies. Refuses the checkpoint for an attribute that cannot be restored.
 pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
-    // This is what the tracer has seen the program request in its system calls.
-    let observed = &process.state.observed.memory;
-    // Reading `smaps` is slow, so it may have been done before the pause. That copy can be out of
-    // date, which is harmless if the program has set nothing but performance hints.
-    let has_set_only_hints = !observed.has_flags;
-    let smaps = match process.state.mapping_flags.take() {
-        Some(read_before_pause) if has_set_only_hints => read_before_pause,
-        _ => MappingFlags::read(process.pid)?,
-    };
-    // A mapping that is newer than that copy has no entry, and gets default attributes.
-    let no_entry = Entry::default();
+    let smaps = take_or_read_flags(process)?;
+    // A mapping that is newer than `smaps` has no entry, and gets default attributes.
+    let no_entry = SmapsEntry::default();
     for mapping in mappings.iter_mut() {
         // The kernel sets the attributes of its vDSO itself.
-        let is_vdso = mapping.range == process.state.kernel_code;
+        let is_vdso = mapping.range == process.state.vdso_code;
         if !is_vdso {
             let entry = smaps.find(&mapping.range).unwrap_or(&no_entry);
             mapping.attributes = capture_mapping(process, mapping, entry)?;
@@ -258,17 +262,32 @@ pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Res
     }
 
     // NUMA policies take a system call per mapping, so they are read only if the program set any.
-    if observed.has_policies {
-        for mappings in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
-            capture_policies(process, mappings)?;
+    if process.state.observed.memory.has_policies {
+        for chunk in mappings.chunks_mut(MAPPINGS_PER_BATCH) {
+            capture_policies(process, chunk)?;
         }
     }
     Ok(())
 }
 
+/// Returns the flags of the mappings of a paused process. Reading them is slow, so it may have been
+/// done before the pause. That copy can be out of date, which is harmless if the tracer has seen
+/// the program set nothing but performance hints.
+fn take_or_read_flags(process: &mut Target<'_>) -> Result<MappingFlags> {
+    let has_set_only_hints = !process.state.observed.memory.has_flags;
+    match process.state.mapping_flags.take() {
+        Some(read_before_pause) if has_set_only_hints => Ok(read_before_pause),
+        _ => MappingFlags::read(process.pid),
+    }
+}
+
 /// Returns the attributes of `mapping`, apart from its NUMA policy, given its `entry` in `smaps`.
 /// Refuses the checkpoint for an attribute that cannot be restored.
-fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Result<Attributes> {
+fn capture_mapping(
+    process: &Target<'_>,
+    mapping: &Mapping,
+    entry: &SmapsEntry,
+) -> Result<Attributes> {
     let observed = &process.state.observed.memory;
     let range = mapping.range.clone();
     let refuse =
@@ -282,11 +301,12 @@ fn capture_mapping(process: &Target<'_>, mapping: &Mapping, entry: &Entry) -> Re
         attributes.flags |= MAP_NORESERVE;
     }
 
-    // A restore allocates only the protection keys that the program still has. Key 0 is the
-    // default, and the kernel assigns a key of its own to execute-only memory.
+    // A restore allocates only the protection keys that the program still has. The kernel assigns
+    // the default key, and a key of its own for execute-only memory.
+    let has_key_from_kernel = entry.key == DEFAULT_KEY || mapping.protection == PROT_EXEC;
     if observed.keys.contains(&entry.key) {
         attributes.key = entry.key;
-    } else if entry.key != 0 && mapping.protection != PROT_EXEC {
+    } else if !has_key_from_kernel {
         return Err(refuse("a protection key that it has freed"));
     }
 

@@ -77,13 +77,11 @@ impl Image {
         // Repeat `IPC_RMID` only now, because it would destroy a segment that is not yet attached.
         self.system_v.remove_marked()?;
 
-        // Restore the descriptors. Only then come the modes and seals of unnamed files, which could
-        // forbid opening them, the unfinished `readdir` listings, and the other process state.
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         self.restore_descriptors(&mut tree, channels, &mut opener)?;
-        for (saved, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
-            saved.restore_metadata(file).context(RESTORE_UNNAMED)?;
-        }
+        // Only now, because the modes and seals of unnamed files could have forbidden opening them.
+        self.restore_unnamed_metadata(&unnamed)?;
+        // These are the program's unfinished `readdir` listings.
         tree.file_calls.listings.restore(&self.listings)?;
         for image in &self.processes {
             image.resources.restore(&mut image.target(&mut tree))?;
@@ -125,6 +123,14 @@ impl Image {
         Ok(unnamed)
     }
 
+    /// Gives the files from [`Self::allocate_unnamed`] their saved metadata.
+    fn restore_unnamed_metadata(&self, unnamed: &[(usize, File)]) -> Result<()> {
+        for (saved, (_, file)) in self.open_files.unnamed().values().zip(unnamed) {
+            saved.restore_metadata(file).context(RESTORE_UNNAMED)?;
+        }
+        Ok(())
+    }
+
     /// Creates the job's first process as an empty shell, from which the others are forked. It is
     /// stopped and has none of the program's memory. Its only descriptor, number 0, is the peer of
     /// the returned socket, through which it later receives its files.
@@ -153,6 +159,13 @@ impl Image {
             clock_shifts: Some(self.clock_shifts()),
         };
         let mut tree = ProcessTree::spawn(namespaces, launch, files, &skeleton)?;
+        self.restore_tracer_records(&mut tree);
+        unmap_program(&mut tree.target(tree.id()))?;
+        Ok((tree, socket.into()))
+    }
+
+    /// Gives the new `tree` what the tracer knew about the job as a whole at the checkpoint.
+    fn restore_tracer_records(&self, tree: &mut ProcessTree) {
         // If the first process had exited before the checkpoint, this is how it ended.
         if let Some(exit) = self.exit {
             tree.ending.on_exit(exit);
@@ -163,9 +176,6 @@ impl Image {
         // a number, so advance the counter, or a later `execve` could get the same one.
         let families = self.processes.iter().map(|it| it.executable.family);
         tree.processes.last_space += families.max().unwrap_or(0);
-
-        unmap_program(&mut tree.target(tree.id()))?;
-        Ok((tree, socket.into()))
     }
 
     /// Gives each new, empty process its mappings, pages and threads.
@@ -240,7 +250,7 @@ impl Image {
         // From now on, the program sees its former process ids, even if the real ones differ.
         translation::activate(&self.ids);
         // This installs the seccomp filter.
-        tree.confine(launch, Start::Restored)?;
+        tree.finish_setup(launch, Start::Restored)?;
         for image in &self.processes {
             // This repeats the program's `mlockall(MCL_FUTURE)`, if any.
             mapping_attributes::restore_future_locks(&mut image.target(tree))?;
@@ -262,7 +272,7 @@ fn unmap_program(process: &mut Target<'_>) -> Result<()> {
     // These calls also move the vDSO out of the way, and `vdso.range` is set to its new place.
     let mut batch = clear_address_space(process.pid, &mut process.state.executable.vdso)?;
     // The tracer must not pause a thread in the vDSO, so it needs the new range too.
-    process.state.kernel_code = process.state.executable.vdso.range.clone();
+    process.state.vdso_code = process.state.executable.vdso.range.clone();
     // The process may have been started with `ADDR_NO_RANDOMIZE`. Clear that, so that programs
     // executed later get a randomized layout again.
     batch.try_call(libc::SYS_personality, &[0]);

@@ -18,6 +18,8 @@ use crate::tracer::{Batch, Target};
 
 const SEM_UNDO: i16 = 0x1000;
 const NOWAIT: i16 = IPC_NOWAIT as i16;
+/// A value that no semaphore can have. A `semop` that would set it fails, and has no effect.
+const IMPOSSIBLE_VALUE: i16 = -1;
 
 /// The semaphores for which a process has an adjustment other than zero, each with that adjustment.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,10 +36,9 @@ struct Semaphore {
 impl Semaphore {
     /// Returns the arguments of one atomic `semop` that adds `change` to this semaphore's
     /// `SEM_UNDO` adjustment (what the kernel adds to it when the process exits), and leaves the
-    /// semaphore at `value`. The operations are stored in `batch`, which copies them into the
-    /// process. A probe passes -1 as `value`, which makes the last operation fail, so that the
-    /// whole call has no effect.
-    fn semop_arguments(self, batch: &mut Batch, change: i32, value: i16) -> [u64; 3] {
+    /// semaphore at `final_value`. The operations are stored in `batch`, which copies them into the
+    /// process.
+    fn semop_arguments(self, batch: &mut Batch, change: i32, final_value: i16) -> [u64; 3] {
         // Each operation is a `struct sembuf`: the semaphore, an amount to add, and flags. First
         // lower the value to zero, so that raising it cannot overflow.
         let mut operations = vec![[self.index, -self.value, NOWAIT]];
@@ -56,16 +57,18 @@ impl Semaphore {
             operations.push([self.index, -amount, lower_flags]);
         }
 
-        // The semaphore is at zero again, so adding `value` sets it.
-        operations.push([self.index, value, NOWAIT]);
+        // The semaphore is at zero again, so adding `final_value` sets it.
+        operations.push([self.index, final_value, NOWAIT]);
         let address = batch.put(&operations[..]);
         [self.set as u64, address, operations.len() as u64]
     }
 
-    /// Adds a call that always fails. Its error shows whether the adjustment is below `bound`.
+    /// Adds a call to `batch` that always fails. Once the batch has run, the returned closure
+    /// derives from the error whether the adjustment is below `bound`.
     fn probe_is_below(self, batch: &mut Batch, bound: i32) -> impl Fn(&Batch) -> bool + use<> {
-        // `adjustment + i16::MIN - bound` underflows, with `ERANGE`, if `adjustment < bound`.
-        let arguments = self.semop_arguments(batch, i32::from(i16::MIN) - bound, -1);
+        // `adjustment + change` underflows, with `ERANGE`, if `adjustment < bound`.
+        let change = i32::from(i16::MIN) - bound;
+        let arguments = self.semop_arguments(batch, change, IMPOSSIBLE_VALUE);
         let call = batch.try_call(SYS_semop, &arguments);
         move |batch| matches!(batch.result(call), Err(it) if it.raw_os_error() == Some(ERANGE))
     }
@@ -82,6 +85,16 @@ impl Search {
     fn is_unfinished(&self) -> bool {
         self.candidates.len() > 1
     }
+
+    /// Returns the value at which the next probe splits the candidates.
+    fn next_bound(&self) -> i32 {
+        match self.candidates.start {
+            // The first probe, at the midpoint 0, has excluded negative values. Nearly all
+            // adjustments are zero, and the bound 1 confirms that with one more probe.
+            0 => 1,
+            start => i32::midpoint(start, self.candidates.end),
+        }
+    }
 }
 
 /// Performs one step of each unfinished binary search in `searches`, each of which looks for the
@@ -91,13 +104,7 @@ fn bisect(process: &mut Target<'_>, searches: &mut [Search]) -> Result<()> {
     let mut batch = Batch::default();
     let mut probes = Vec::new();
     for search in searches.iter_mut().filter(|it| it.is_unfinished()) {
-        let bound = match search.candidates.start {
-            // The range starts at 0 once the first step, with the midpoint 0, has excluded negative
-            // values. Nearly all adjustments are zero, and the bound 1 confirms that in one step.
-            0 => 1,
-            start => i32::midpoint(start, search.candidates.end),
-        };
-        // This adds the probe to `batch`, and returns a closure that reads its result later.
+        let bound = search.next_bound();
         let is_below = search.semaphore.probe_is_below(&mut batch, bound);
         probes.push((search, bound, is_below));
     }

@@ -28,6 +28,10 @@ const OPTIONS: [Prctl; 9] = [
     Prctl::returned(abi::PR_SET_MEMORY_MERGE, abi::PR_GET_MEMORY_MERGE),
 ];
 const IOPRIO_WHO_PROCESS: u64 = 1;
+/// The process id that stands for the calling thread.
+const CALLER: u64 = 0;
+/// The argument with which `personality(2)` only reads the personality.
+const KEEP_PERSONALITY: u64 = u32::MAX as u64;
 const SCHED_ATTR_BYTES: u64 = size_of::<sched_attr>() as u64;
 /// The `maxnode` argument for a [`NodeMask`].
 pub(super) const NODE_BITS: u64 = 1025;
@@ -109,6 +113,54 @@ pub(super) struct Value {
     structure: NodeMask,
 }
 
+/// A call in a [`Batch`] that reads one [`Setting`].
+struct Query {
+    setting: Setting,
+    /// The index of the call in the batch.
+    call: usize,
+    /// The address at which the call may store a number.
+    number_at: u64,
+    /// The address at which the call may store a [`NodeMask`], or the smaller `struct sched_attr`.
+    structure_at: u64,
+}
+
+impl Query {
+    /// Adds the call to `batch` that reads `setting`.
+    fn add(batch: &mut Batch, setting: Setting) -> Self {
+        let number_at = batch.put(&0_u64);
+        let structure_at = batch.put(&NodeMask::default());
+        let (syscall, arguments) = match setting {
+            Setting::Scheduling => (SYS_sched_getattr, [CALLER, structure_at, SCHED_ATTR_BYTES]),
+            Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, CALLER, 0]),
+            Setting::MemoryPolicy => (SYS_get_mempolicy, [number_at, structure_at, NODE_BITS]),
+            Setting::Personality => (SYS_personality, [KEEP_PERSONALITY, 0, 0]),
+            Setting::Speculation(kind) => (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0]),
+            Setting::Option(prctl) if prctl.is_stored => {
+                (SYS_prctl, [prctl.get as u64, number_at, 0])
+            }
+            Setting::Option(prctl) => (SYS_prctl, [prctl.get as u64, 0, 0]),
+        };
+        Self {
+            setting,
+            call: batch.try_call(syscall, &arguments),
+            number_at,
+            structure_at,
+        }
+    }
+
+    /// Returns the value after `batch` has run, or `None` if the call has failed.
+    fn value(&self, batch: &Batch) -> Option<Value> {
+        let returned = batch.result(self.call).ok()?;
+        let stored: u64 = batch.get(self.number_at);
+        Some(Value {
+            setting: self.setting,
+            // A call delivers its number in only one of these two ways, and the other is zero.
+            number: returned | stored,
+            structure: batch.get(self.structure_at),
+        })
+    }
+}
+
 impl Value {
     /// Makes the stopped thread `tracee` report its value of each of `settings`, such as its
     /// scheduling policy or a `prctl` option. A setting whose query fails is omitted, because this
@@ -119,50 +171,9 @@ impl Value {
         settings: &BTreeSet<Setting>,
     ) -> Result<Vec<Self>> {
         let mut batch = Batch::default();
-        let mut queries = Vec::new();
-        for &setting in settings {
-            // These are the addresses at which a call can store its output.
-            // A `NodeMask` is also large enough for a `struct sched_attr`.
-            let number_at = batch.put(&0_u64);
-            let structure_at = batch.put(&NodeMask::default());
-            // A process id of 0 stands for the calling thread.
-            let (call, arguments) = match setting {
-                Setting::Scheduling => (SYS_sched_getattr, [0, structure_at, SCHED_ATTR_BYTES]),
-                Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0, 0]),
-                Setting::MemoryPolicy => (SYS_get_mempolicy, [number_at, structure_at, NODE_BITS]),
-                // This argument reads the personality without changing it.
-                Setting::Personality => (SYS_personality, [u32::MAX.into(), 0, 0]),
-                Setting::Speculation(kind) => {
-                    (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
-                }
-                // This query writes its value to an address, instead of returning it.
-                Setting::Option(prctl) if prctl.is_stored => {
-                    (SYS_prctl, [prctl.get as u64, number_at, 0])
-                }
-                Setting::Option(prctl) => (SYS_prctl, [prctl.get as u64, 0, 0]),
-            };
-            queries.push((
-                setting,
-                batch.try_call(call, &arguments),
-                number_at,
-                structure_at,
-            ));
-        }
+        let queries = Vec::from_iter(settings.iter().map(|it| Query::add(&mut batch, *it)));
         events.run(tracee, &mut batch)?;
-
-        let mut values = Vec::new();
-        for (setting, call, number_at, structure_at) in queries {
-            if let Ok(result) = batch.result(call) {
-                values.push(Self {
-                    setting,
-                    // A query either returns its value, or stores it and returns zero. The other
-                    // operand is zero in both cases, so the bitwise or yields the value.
-                    number: result | batch.get::<u64>(number_at),
-                    structure: batch.get(structure_at),
-                });
-            }
-        }
-        Ok(values)
+        Ok(queries.iter().filter_map(|it| it.value(&batch)).collect())
     }
 
     /// Returns whether the value must be set before any pages are loaded.
@@ -174,13 +185,26 @@ impl Value {
     /// settings only tune performance, so the call may fail, for example for a NUMA node that this
     /// host lacks.
     pub(super) fn restore(&self, batch: &mut Batch) {
+        let structure_at = batch.put(&self.structure);
+        let (syscall, arguments) = self.restoring_call(structure_at);
+        if self.setting.is_prctl(abi::PR_SET_MDWE) {
+            // Memory-deny-write-execute is a security restriction, so a failure ends the restore.
+            let action = "restore PR_SET_MDWE, which needs Linux 6.3";
+            batch.call(action, syscall, &arguments);
+        } else {
+            batch.try_call(syscall, &arguments);
+        }
+    }
+
+    /// Returns the system call that sets this value, and its arguments. `structure_at` is the
+    /// address at which the call finds `self.structure`.
+    fn restoring_call(&self, structure_at: u64) -> (c_long, [u64; 3]) {
         let number = self.number;
-        let structure = batch.put(&self.structure);
         let prctl = |option: c_int, first, second| (SYS_prctl, [option as u64, first, second]);
-        let (call, arguments) = match self.setting {
-            Setting::Scheduling => (SYS_sched_setattr, [0, structure, 0]),
-            Setting::IoPriority => (SYS_ioprio_set, [IOPRIO_WHO_PROCESS, 0, number]),
-            Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure, NODE_BITS]),
+        match self.setting {
+            Setting::Scheduling => (SYS_sched_setattr, [CALLER, structure_at, 0]),
+            Setting::IoPriority => (SYS_ioprio_set, [IOPRIO_WHO_PROCESS, CALLER, number]),
+            Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure_at, NODE_BITS]),
             Setting::Personality => (SYS_personality, [number, 0, 0]),
             Setting::Speculation(kind) => {
                 // The query has added this bit to show that the setting can be changed. It is not
@@ -190,21 +214,13 @@ impl Value {
             }
             Setting::Option(Prctl { set, .. }) => match set {
                 PR_MCE_KILL => prctl(set, PR_MCE_KILL_SET as u64, number),
-                // The query has returned the switch in bit 0 and the flags in the other bits, but
-                // they are set as two arguments.
-                PR_SET_THP_DISABLE => prctl(set, number & 1, number & !1),
+                PR_SET_THP_DISABLE => {
+                    // The query has returned both arguments in one number.
+                    let (is_disabled, flags) = (number & 1, number & !1);
+                    prctl(set, is_disabled, flags)
+                }
                 _ => prctl(set, number, 0),
             },
-        };
-        if self.setting.is_prctl(abi::PR_SET_MDWE) {
-            // Memory-deny-write-execute is a security restriction, so a failure ends the restore.
-            batch.call(
-                "restore PR_SET_MDWE, which needs Linux 6.3",
-                call,
-                &arguments,
-            );
-        } else {
-            batch.try_call(call, &arguments);
         }
     }
 }

@@ -26,6 +26,7 @@ use crate::procfs;
 use crate::sys::abi::TerminalModes;
 use crate::sys::descriptors::*;
 use crate::sys::{Pid, namespaces};
+use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, Events, Tracee};
 
 pub(super) const SLAVE_MAJOR: u32 = 136;
@@ -34,6 +35,13 @@ pub(super) const SLAVE_MAJOR: u32 = 136;
 const QUEUE_BYTES: usize = 4095;
 const CAPTURE: &str = "inspect a pseudo-terminal";
 const RESTORE: &str = "restore a pseudo-terminal";
+
+// The control characters with which saved input is typed again. Any distinct values will do, so
+// each has its index in `TerminalModes::characters` as its value.
+const END_OF_FILE_KEY: u8 = VEOF as u8;
+const LITERAL_NEXT_KEY: u8 = VLNEXT as u8;
+const STOP_KEY: u8 = VSTOP as u8;
+const START_KEY: u8 = VSTART as u8;
 
 /// The master sides by index.
 pub(super) type Masters = BTreeMap<u32, File>;
@@ -134,11 +142,12 @@ impl Terminals {
         terminals.filter_map(|(index, state)| Some((*index, state.session.as_ref()?)))
     }
 
-    /// Gives a new session its controlling terminal, which members can only inherit from `leader`.
+    /// Makes the restored session `leader` acquire its former controlling terminal, if it had one.
+    /// The other members can only inherit it. `leader` is the id in the checkpoint.
     pub(super) fn acquire(&self, events: &mut Events, leader: Pid) -> Result<()> {
         for (index, session) in self.sessions() {
             if session.leader == leader {
-                inject_ioctl(events, leader, index, libc::TIOCSCTTY, 0)?;
+                inject_job_control(events, leader, index, JobControl::Acquire)?;
             }
         }
         Ok(())
@@ -150,15 +159,10 @@ impl Terminals {
         for (index, session) in self.sessions() {
             // This fails if all members of the foreground group have exited. The error is ignored,
             // because no process is left to put in the foreground.
-            let _ = inject_ioctl(
-                events,
-                session.leader,
-                index,
-                libc::TIOCSPGRP,
-                session.foreground,
-            );
+            let request = JobControl::SetForeground(session.foreground);
+            let _ = inject_job_control(events, session.leader, index, request);
             for pid in &session.detached {
-                inject_ioctl(events, *pid, index, libc::TIOCNOTTY, 0)?;
+                inject_job_control(events, *pid, index, JobControl::Detach)?;
             }
         }
         Ok(())
@@ -192,20 +196,32 @@ impl Terminals {
     }
 }
 
-/// Makes the restored, stopped process that replaces `saved_pid` open `/dev/pts/{index}`, and call
-/// `ioctl(2)` on it with the request `code`. Job control requests work only from within the
-/// terminal's session.
-///
-/// The request's argument points to the new id of the process group `saved_group`. Pass 0 if the
-/// request takes no argument.
-fn inject_ioctl(
+/// An `ioctl(2)` request on a terminal that a process can only make for itself or its own session.
+#[derive(Clone, Copy)]
+enum JobControl {
+    /// Makes the terminal the controlling terminal of the caller's session.
+    Acquire,
+    /// Puts the process group that has this id in the checkpoint in the foreground.
+    SetForeground(Pid),
+    /// Gives up the caller's controlling terminal.
+    Detach,
+}
+
+/// Makes the restored, stopped process that replaces `saved_pid` open `/dev/pts/{index}`, and make
+/// the `request` on it.
+fn inject_job_control(
     events: &mut Events,
     saved_pid: Pid,
     index: u32,
-    code: libc::Ioctl,
-    saved_group: Pid,
+    request: JobControl,
 ) -> Result<()> {
-    let [pid, group] = [saved_pid, saved_group].map(crate::tracer::translation::restored);
+    const NO_GROUP: Pid = 0;
+    let pid = restored_id(saved_pid);
+    let (code, group) = match request {
+        JobControl::Acquire => (libc::TIOCSCTTY, NO_GROUP),
+        JobControl::SetForeground(saved_group) => (libc::TIOCSPGRP, restored_id(saved_group)),
+        JobControl::Detach => (libc::TIOCNOTTY, NO_GROUP),
+    };
 
     // A batch is a list of system calls, which `events.run` makes the process execute.
     let mut open = Batch::default();
@@ -228,10 +244,7 @@ fn inject_ioctl(
 /// the access. `sides` lists the terminal sides that the job has open.
 fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<File> {
     let refuse = |state| unsupported(format!("has a pseudo-terminal {state}"));
-    // When the companion closes the only descriptor of the slave, the master gets a hang-up. That
-    // is harmless only if the job has the slave open too, or the master has already got one.
-    let is_slave_open = sides.contains(&Terminal::Slave(index));
-    if !is_slave_open && !readiness(master).contains(PollFlags::HUP) {
+    if would_cause_hang_up(master, index, sides) {
         return refuse("whose slave side the job has not opened");
     }
     let Ok(slave) = open_slave(index, O_RDWR | O_NONBLOCK) else {
@@ -254,6 +267,17 @@ fn open_checked_slave(master: &File, index: u32, sides: &[Terminal]) -> Result<F
     Ok(slave)
 }
 
+/// Returns whether `master` would get a new hang-up if the companion opened and closed its slave.
+/// That happens when the last descriptor of the slave is closed.
+fn would_cause_hang_up(master: &File, index: u32, sides: &[Terminal]) -> bool {
+    let job_has_slave_open = sides.contains(&Terminal::Slave(index));
+    if job_has_slave_open {
+        return false;
+    }
+    let is_already_hung_up = readiness(master).contains(PollFlags::HUP);
+    !is_already_hung_up
+}
+
 /// Returns whether a pseudo-terminal uses none of the features that a checkpoint does not support:
 /// packet mode, exclusive mode, a special line discipline, or line editing by the master's reader
 /// (`EXTPROC`).
@@ -271,7 +295,9 @@ fn is_ordinary(master: &File, slave: &File) -> Result<bool> {
 fn drain(mut side: &File) -> io::Result<Vec<Vec<u8>>> {
     let mut reads = Vec::new();
     let mut buffer = [0; QUEUE_BYTES + 1];
-    while readiness(side) & (PollFlags::IN | PollFlags::HUP) == PollFlags::IN {
+    let has_data =
+        |ready: PollFlags| ready.contains(PollFlags::IN) && !ready.contains(PollFlags::HUP);
+    while has_data(readiness(side)) {
         let count = side.read(&mut buffer)?;
         reads.push(buffer[..count].to_vec());
     }
@@ -301,11 +327,11 @@ impl State {
             window: TIOCGWINSZ.get(slave)?,
             ..Self::default()
         };
-        if state.modes.local & ICANON == 0 {
-            state.input = drain(slave)?.concat();
-        } else {
-            // In canonical mode, each read returns one complete line.
+        if state.is_canonical() {
+            // Each read returns one complete line.
             state.lines = drain(slave)?;
+        } else {
+            state.input = drain(slave)?.concat();
         }
         // Raw mode makes the remaining input readable: an incomplete line, or fewer bytes than
         // `VMIN`.
@@ -317,6 +343,11 @@ impl State {
         Ok(state)
     }
 
+    /// Returns whether the terminal delivers its input line by line.
+    fn is_canonical(&self) -> bool {
+        self.modes.local & ICANON != 0
+    }
+
     /// Returns modes in which the terminal passes all data through unchanged.
     fn raw_modes(&self) -> TerminalModes {
         TerminalModes {
@@ -326,16 +357,29 @@ impl State {
         }
     }
 
+    /// Returns modes with line editing, escaping and flow control, but without echo.
+    fn typing_modes(&self) -> TerminalModes {
+        let mut modes = self.raw_modes();
+        modes.input = IXON;
+        modes.local = ICANON | IEXTEN;
+        modes.characters[VEOF] = END_OF_FILE_KEY;
+        modes.characters[VLNEXT] = LITERAL_NEXT_KEY;
+        modes.characters[VSTOP] = STOP_KEY;
+        modes.characters[VSTART] = START_KEY;
+        modes
+    }
+
     /// Writes the saved output and input into the empty queues of a pseudo-terminal, and then sets
     /// its saved modes. The data was processed and echoed when it was first written, so the
     /// terminal is in raw mode meanwhile.
     fn fill(&self, mut master: &File, mut slave: &File) -> io::Result<()> {
         TCSETS2.call(slave, self.raw_modes())?;
         slave.write_all(&self.output)?;
-        if self.modes.local & ICANON == 0 {
+        if !self.is_canonical() {
             master.write_all(&self.input)?;
             // The kernel processes input asynchronously, and must finish before the modes change.
-            wait_until(|| ioctl_fionread(slave) == Ok(self.input.len().min(QUEUE_BYTES) as u64))?;
+            let readable_bytes = self.input.len().min(QUEUE_BYTES) as u64;
+            wait_until(|| ioctl_fionread(slave) == Ok(readable_bytes))?;
         } else if !self.lines.is_empty() || !self.input.is_empty() {
             self.type_lines(master, slave)?;
         }
@@ -346,28 +390,12 @@ impl State {
     /// `self.lines`, and then the incomplete line `self.input`. Returns once the kernel has
     /// processed it. Writing in raw mode and switching afterwards would merge the lines.
     fn type_lines(&self, mut master: &File, slave: &File) -> io::Result<()> {
-        // Enable line editing, escaping and flow control, but no echo.
-        let mut modes = self.raw_modes();
-        modes.input = IXON;
-        modes.local = ICANON | IEXTEN;
-        // Raw mode defines no control characters, so define the four that are needed. Any distinct
-        // values will do, so each gets its own index in `characters` as its value.
-        let [end_of_file, literal, stop, start] = [VEOF, VLNEXT, VSTOP, VSTART].map(|index| {
-            modes.characters[index] = index as u8;
-            index as u8
-        });
-        TCSETS2.call(slave, modes)?;
-
-        // Precede each byte of `text` with the literal-next character, so that only the appended
-        // `last` byte has a special meaning.
-        let quote = |text: &[u8], last| {
-            Vec::from_iter(text.iter().flat_map(|byte| [literal, *byte]).chain([last]))
-        };
+        TCSETS2.call(slave, self.typing_modes())?;
         for line in &self.lines {
             // A line without a newline was ended with the end-of-file character.
             let keys = match line.strip_suffix(b"\n") {
-                Some(text) => quote(text, b'\n'),
-                None => quote(line, end_of_file),
+                Some(text) => keystrokes(text, b'\n'),
+                None => keystrokes(line, END_OF_FILE_KEY),
             };
             master.write_all(&keys)?;
         }
@@ -375,9 +403,15 @@ impl State {
         // Write the incomplete line. The kernel processes input asynchronously, so append the stop
         // character (like Ctrl-S): once it has made the slave unwritable, all earlier input has
         // been processed. Then undo it with the start character.
-        master.write_all(&quote(&self.input, stop))?;
+        master.write_all(&keystrokes(&self.input, STOP_KEY))?;
         wait_until(|| !readiness(slave).contains(PollFlags::OUT))?;
-        master.write_all(&[start])?;
+        master.write_all(&[START_KEY])?;
         wait_until(|| readiness(slave).contains(PollFlags::OUT))
     }
+}
+
+/// Returns the input that types `text` literally, and then `final_key` with its special meaning.
+fn keystrokes(text: &[u8], final_key: u8) -> Vec<u8> {
+    let escaped = text.iter().flat_map(|byte| [LITERAL_NEXT_KEY, *byte]);
+    escaped.chain([final_key]).collect()
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::settings::Value;
 use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
-use crate::arch::{Context, optional_registers};
+use crate::arch::{Context, Registers, optional_registers};
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::Queue;
@@ -27,6 +27,8 @@ const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
 };
 const CAPTURE: &str = "read the state of a thread";
 const ACTION: &str = "restore a thread";
+/// The id that stands for the calling thread in `sched_getaffinity(2)`.
+const CALLING_THREAD: Pid = 0;
 
 /// The threads of a process. The main thread is first.
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,7 +97,7 @@ pub(super) struct Thread {
     settings: Vec<Value>,
 }
 
-/// Returns the CPUs on which thread `tid` may run. The id 0 stands for the calling thread.
+/// Returns the CPUs on which thread `tid` may run.
 fn affinity(tid: Pid) -> Option<Vec<usize>> {
     let set = sched_getaffinity(thread::Pid::from_raw(tid)).ok()?;
     Some((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it)).collect())
@@ -104,7 +106,7 @@ fn affinity(tid: Pid) -> Option<Vec<usize>> {
 /// Returns the CPUs of thread `tid` as indexes into those of the calling thread, or `None` if it
 /// may use them all.
 fn relative_affinity(tid: Pid) -> Option<Vec<usize>> {
-    let allocated = affinity(0)?;
+    let allocated = affinity(CALLING_THREAD)?;
     let cpus = affinity(tid)?.into_iter();
     let indexes = Vec::from_iter(cpus.filter_map(|cpu| allocated.binary_search(&cpu).ok()));
     (indexes.len() < allocated.len()).then_some(indexes)
@@ -119,7 +121,9 @@ impl Thread {
             pid: process.pid,
         };
         let rseq = ptrace::rseq(tid).context(CAPTURE)?;
-        let context = capture_context(process, tracee, rseq.address)?;
+        let mut registers = ptrace::registers(tid).context(CAPTURE)?;
+        abort_restartable_sequence(tracee, rseq.address, &mut registers)?;
+        let context = capture_context(process, tid, registers)?;
 
         let mut batch = Batch::default();
         // `query` takes the position of the system call's output pointer as its last argument.
@@ -183,13 +187,10 @@ impl Thread {
             pid: process.pid,
         };
 
-        // These calls set the state that only the thread itself can set, such as its name.
         let mut batch = self.restoring_calls(tracee);
         if process.is_unprivileged {
-            // The job has had capabilities in its user namespace only for the restore. Six zero
-            // words clear the effective, permitted and inheritable sets.
-            let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
-            batch.call(ACTION, SYS_capset, &arguments);
+            // The job has had capabilities in its user namespace only for the restore.
+            drop_capabilities(&mut batch);
         }
 
         self.update_task(process, tid);
@@ -216,7 +217,7 @@ impl Thread {
     /// present allocation.
     fn restore_affinity(&self, tid: Pid) {
         if let Some(indexes) = &self.affinity
-            && let Some(allocated) = affinity(0)
+            && let Some(allocated) = affinity(CALLING_THREAD)
         {
             let mut set = CpuSet::new();
             for index in indexes {
@@ -240,7 +241,8 @@ impl Thread {
         batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
         batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
         batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
-        if self.rseq.address != 0 {
+        let has_registered_rseq = self.rseq.address != 0;
+        if has_registered_rseq {
             let Rseq {
                 address,
                 size,
@@ -273,6 +275,14 @@ impl Thread {
     }
 }
 
+/// Adds the call to `batch` with which a thread drops all its capabilities.
+fn drop_capabilities(batch: &mut Batch) {
+    // The effective, permitted and inheritable sets have two words each.
+    let empty_sets = [0_u32; 6];
+    let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&empty_sets)];
+    batch.call(ACTION, SYS_capset, &arguments);
+}
+
 /// Refuses the checkpoint if `tracee` holds a robust mutex and the job has no PID namespace. A
 /// restore then changes the thread's id, and the kernel would no longer release the mutex when the
 /// thread exits. `list_head` is the address of the thread's list of held mutexes.
@@ -289,20 +299,28 @@ fn check_robust_mutexes(tracee: Tracee, list_head: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns the registers with which a restored copy of `tracee` continues. `rseq_area` is the
-/// address of its `struct rseq`. If the thread is inside a restartable sequence, this also moves
-/// the live thread to the sequence's abort handler.
-fn capture_context(process: &mut Target<'_>, tracee: Tracee, rseq_area: u64) -> Result<Context> {
-    let tid = tracee.tid;
-    let mut registers = ptrace::registers(tid).context(CAPTURE)?;
-    // A thread that was interrupted in a restartable sequence must continue at its abort handler.
-    // The kernel would miss that once the thread has run the tracer's injected code, so redirect
-    // the live thread as well.
+/// If `tracee` was interrupted in a restartable sequence, moves both the live thread and its
+/// `registers` to the sequence's abort handler. The kernel would fail to do that once the thread
+/// has run the tracer's injected code. `rseq_area` is the address of the thread's `struct rseq`.
+fn abort_restartable_sequence(
+    tracee: Tracee,
+    rseq_area: u64,
+    registers: &mut Registers,
+) -> Result<()> {
     if let Some(abort) = rseq_abort(tracee, rseq_area, registers.instruction_pointer()) {
         registers.set_instruction_pointer(abort);
-        ptrace::set_registers(tid, registers).context(CAPTURE)?;
+        ptrace::set_registers(tracee.tid, *registers).context(CAPTURE)?;
     }
+    Ok(())
+}
 
+/// Returns the context with which a restored copy of thread `tid` continues, given the thread's
+/// present `registers`.
+fn capture_context(
+    process: &mut Target<'_>,
+    tid: Pid,
+    mut registers: Registers,
+) -> Result<Context> {
     // An interrupted call such as `nanosleep` continues through `restart_syscall`, from kernel
     // state that cannot be saved. If the thread has reached `restart_syscall` already, make the
     // saved registers show the original call, which the tracer has recorded.

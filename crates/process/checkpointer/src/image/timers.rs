@@ -21,6 +21,9 @@ const TIMER_ID_MAX: u64 = 50_000;
 const CLOCK_FLAGS: i32 = 0b111;
 /// The flag of a CPU-time clock that measures a thread instead of a process.
 const PER_THREAD: i32 = 0b100;
+/// `CLOCK_THREAD_CPUTIME_ID` in the encoded form, with the id 0.
+const CALLING_THREAD_CLOCK: i32 = -2;
+const RESTORE: &str = "restore the program's timers";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Timers {
@@ -62,10 +65,17 @@ impl Resource for Timers {
         })
     }
 
-    /// Arms the interval timers, and then creates and arms the POSIX timers with their former ids.
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        const ACTION: &str = "restore the program's timers";
         let mut batch = Batch::default();
+        self.arm_interval_timers(&mut batch);
+        self.create_posix_timers(&mut batch);
+        process.run(&mut batch)
+    }
+}
+
+impl Timers {
+    /// Adds the calls to `batch` that arm the timers of `setitimer(2)`.
+    fn arm_interval_timers(&self, batch: &mut Batch) {
         for (kind, mut setting) in (0..).zip(self.interval_timers) {
             // A periodic real-time timer shows no remaining time while its signal is pending.
             // Setting zero would disarm it, so start a new period instead.
@@ -73,38 +83,45 @@ impl Resource for Timers {
                 setting.remaining = setting.interval;
             }
             let setting_address = batch.put(&setting);
-            batch.call(ACTION, SYS_setitimer, &[kind, setting_address]);
+            batch.call(RESTORE, SYS_setitimer, &[kind, setting_address]);
         }
+    }
 
-        // The kernel assigns ids in sequence, so temporary timers use up those in between.
-        let mut next_id = 0;
+    /// Adds the calls to `batch` that create the POSIX timers with their former ids, and arm them.
+    fn create_posix_timers(&self, batch: &mut Batch) {
         // `timer_create` needs an address for the new id, which is known and never read.
-        let created = batch.put(&0_u64);
+        let id_output = batch.put(&0_u64);
+        let mut next_id = 0;
         for timer in &self.timers {
-            for unused in next_id..timer.id {
-                let arguments = [CLOCK_MONOTONIC as u64, 0, created];
-                batch.call(ACTION, SYS_timer_create, &arguments);
-                batch.call(ACTION, SYS_timer_delete, &[unused]);
+            // The kernel assigns ids in sequence, so temporary timers use up those in between.
+            for skipped_id in next_id..timer.id {
+                let default_event = 0;
+                let arguments = [CLOCK_MONOTONIC as u64, default_event, id_output];
+                batch.call(RESTORE, SYS_timer_create, &arguments);
+                batch.call(RESTORE, SYS_timer_delete, &[skipped_id]);
             }
-
-            // Restored threads may have new ids. `restored_id` converts that of the signaled
-            // thread, and `map_cpu_clock` the one that is encoded in a CPU-time clock.
-            let thread = restored_id(timer.event.thread);
-            let event = batch.put(&SignalEvent {
-                thread,
-                ..timer.event
-            });
-            let setting = batch.put(&timer.setting);
-            let clock = map_cpu_clock(timer.clock, restored_id) as u64;
-            batch.call(ACTION, SYS_timer_create, &[clock, event, created]);
-            batch.call(ACTION, SYS_timer_settime, &[timer.id, 0, setting]);
+            timer.create_and_arm(batch, id_output);
             next_id = timer.id + 1;
         }
-        process.run(&mut batch)
     }
 }
 
 impl Timer {
+    /// Adds the calls to `batch` that restore this timer, whose id must be the next that the kernel
+    /// assigns. The kernel stores that id at the address `id_output`.
+    fn create_and_arm(&self, batch: &mut Batch, id_output: u64) {
+        // Restored threads may have new ids, so convert that of the signaled thread, and the one
+        // that is encoded in a CPU-time clock.
+        let event = batch.put(&SignalEvent {
+            thread: restored_id(self.event.thread),
+            ..self.event
+        });
+        let setting = batch.put(&self.setting);
+        let clock = map_cpu_clock(self.clock, restored_id) as u64;
+        batch.call(RESTORE, SYS_timer_create, &[clock, event, id_output]);
+        batch.call(RESTORE, SYS_timer_settime, &[self.id, 0, setting]);
+    }
+
     /// Lists the POSIX timers of a paused process in ascending order of their ids, without their
     /// remaining times. Refuses the checkpoint for a timer that cannot be restored.
     fn list(process: &mut Target<'_>) -> Result<Vec<Self>> {
@@ -132,9 +149,7 @@ impl Timer {
     /// means "the CPU time of the calling thread", that is replaced with the clock of a specific
     /// one of the process's `threads`. Refuses the checkpoint if that thread is unknown.
     fn bind_clock_to_thread(&mut self, threads: &[Pid]) -> Result<()> {
-        // A CPU-time clock is encoded as `!id << 3 | flags`, with the id 0 for the caller. Convert
-        // `CLOCK_THREAD_CPUTIME_ID` to that form, so that one test finds both.
-        const CALLING_THREAD_CLOCK: i32 = -2;
+        // This clock has two spellings. Only the encoded one has room for a thread id.
         if self.clock == CLOCK_THREAD_CPUTIME_ID {
             self.clock = CALLING_THREAD_CLOCK;
         }
@@ -144,9 +159,10 @@ impl Timer {
         }
 
         // The kernel does not show which thread has created the timer. Assume that it is the
-        // signaled one, as in profilers. That thread is known only if the timer signals a specific
-        // thread, or if the process has only one.
-        if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
+        // signaled one, as in profilers.
+        let signals_specific_thread = self.event.notification == SIGEV_THREAD_ID;
+        let is_thread_known = signals_specific_thread || threads.len() <= 1;
+        if !is_thread_known {
             return unsupported("has a timer for the CPU time of an unknown thread");
         }
         // Encode the signaled thread's id in place of the 0, and keep the flags.

@@ -65,7 +65,7 @@ impl Vdso {
     /// - If both have the same code and there is room, the kernel's vDSO is moved over the copy.
     /// - Otherwise, the copy's functions are patched to jump to `new`.
     ///
-    /// `process.state.kernel_code` is the range in which vDSO code runs, where a checkpoint must
+    /// `process.state.vdso_code` is the range in which vDSO code runs, where a checkpoint must
     /// not pause a thread. It is the range of `new` on entry, so only the first two ways update it.
     pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
         let main = Tracee::main(process.pid);
@@ -73,15 +73,11 @@ impl Vdso {
         // The job has clock shifts that no time namespace applies, so the kernel's vDSO would
         // return the wrong time.
         if shifts_clocks() {
-            process.state.kernel_code = self.range.clone();
+            process.state.vdso_code = self.range.clone();
             return self.shift_clocks(main);
         }
 
-        // The restore has parked the kernel's vDSO at the address `VDSO`: first its data pages, and
-        // then its code. The code finds the data at a fixed distance, so moving the code over the
-        // copy needs room for the data below it.
-        let data_bytes = new.range.start.saturating_sub(VDSO);
-        let data_target = self.range.start.saturating_sub(data_bytes)..self.range.start;
+        let data_target = self.data_range_for(new);
         let has_room = !maps.iter().any(|vma| vma.overlaps(&data_target));
         let has_same_code = self.read_code(main) == new.read_code(main);
         if !has_same_code || !has_room {
@@ -90,8 +86,16 @@ impl Vdso {
 
         // `move_to` adds the `mremap` calls, and returns the new range of the code.
         let mut batch = Batch::default();
-        process.state.kernel_code = move_to(data_target.start, maps, &mut batch);
+        process.state.vdso_code = move_to(data_target.start, maps, &mut batch);
         process.run(&mut batch)
+    }
+
+    /// Returns where the data pages of the kernel's vDSO `new` must go if its code is moved over
+    /// this one. The code finds them at a fixed distance below itself.
+    fn data_range_for(&self, new: &Self) -> Range<u64> {
+        // The restore has parked `new` at the address `VDSO`: first its data, and then its code.
+        let data_bytes = new.range.start.saturating_sub(VDSO);
+        self.range.start.saturating_sub(data_bytes)..self.range.start
     }
 
     fn read_code(&self, tracee: Tracee) -> Option<Vec<u8>> {
@@ -104,18 +108,12 @@ impl Vdso {
     /// job's shift for that clock to the result. The shifts keep the monotonic clocks from jumping
     /// after a restore on a host without time namespaces.
     pub(crate) fn shift_clocks(&self, tracee: Tracee) -> Result<()> {
-        const SECOND: i64 = 1_000_000_000;
         if self.range.is_empty() {
             return Ok(());
         }
 
-        // `SHIFTED_CLOCK` is the machine code of the new `clock_gettime`. It is followed by a table
-        // that has the shift of each clock id, converted from nanoseconds to a `timespec`.
-        let shifts = (0..stub::CLOCKS).map(clock_shift);
-        let table = Vec::from_iter(shifts.map(|it| [it.div_euclid(SECOND), it.rem_euclid(SECOND)]));
-        let code = [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat();
-
-        // Write both just before the trampolines, which `redirect` puts at the end of the vDSO.
+        // Write the code just before the trampolines, which `redirect` puts at the end of the vDSO.
+        let code = shifted_clock_gettime();
         let trampolines_start = self.range.end - FUNCTIONS.len() as u64 * TRAMPOLINE_BYTES;
         let start = trampolines_start - code.len() as u64;
         tracee.write(start, &code[..]).context("patch the vDSO")?;
@@ -151,6 +149,15 @@ impl Vdso {
         }
         Ok(())
     }
+}
+
+/// Returns the machine code of a `clock_gettime` that adds the job's clock shifts. The code is
+/// followed by the table that it reads, which has the shift of each clock id as a `timespec`.
+fn shifted_clock_gettime() -> Vec<u8> {
+    const SECOND: i64 = 1_000_000_000;
+    let to_timespec = |nanos: i64| [nanos.div_euclid(SECOND), nanos.rem_euclid(SECOND)];
+    let table = Vec::from_iter((0..stub::CLOCKS).map(clock_shift).map(to_timespec));
+    [&stub::SHIFTED_CLOCK[..], table.as_bytes()].concat()
 }
 
 /// Adds the calls to `batch` that move the kernel's vDSO, and returns the new range of its code,

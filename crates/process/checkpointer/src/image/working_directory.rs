@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
@@ -52,14 +53,7 @@ impl Place {
         };
         let descriptors = OpenFile::list(process.pid)?;
         if is_of_process(&path) {
-            // `describe` checks that a restore can open the directory, which it does with `O_PATH`.
-            return match Proc::describe(path, &metadata, libc::O_PATH) {
-                // The directory has vanished with its process, so every access fails.
-                Some(Proc::Reaped { .. }) => Ok(Self::Stale),
-                Some(entry) => Ok(Self::Proc(entry)),
-                // A restore would not re-create it, as for a thread of the companion.
-                None => unsupported("has its working directory in Plurix's part of /proc"),
-            };
+            return Self::in_proc(path, &metadata);
         }
 
         // The directory has been deleted. If the process also has it open, a restore enters it
@@ -70,6 +64,18 @@ impl Place {
         }
         let deleted = Deleted::new(process.files.root(), &path, metadata.mode());
         Ok(Self::Deleted(deleted))
+    }
+
+    /// Describes the directory at `path`, which is in some `/proc/PID`.
+    fn in_proc(path: PathBuf, metadata: &fs::Metadata) -> Result<Self> {
+        // `describe` checks that a restore can open the directory, which it does with `O_PATH`.
+        match Proc::describe(path, metadata, libc::O_PATH) {
+            // The directory has vanished with its process, so every access fails.
+            Some(Proc::Reaped { .. }) => Ok(Self::Stale),
+            Some(entry) => Ok(Self::Proc(entry)),
+            // A restore would not re-create it, as for a thread of the companion.
+            None => unsupported("has its working directory in Plurix's part of /proc"),
+        }
     }
 }
 
@@ -104,7 +110,7 @@ impl Resource for WorkingDirectory {
             // Duplicate the process's descriptor, which has already been restored.
             Place::Open(number) => main.descriptor(*number).context(ACTION)?,
             Place::Proc(entry) => entry.open(libc::O_PATH).context(ACTION)?.into(),
-            Place::Deleted(deleted) => deleted.open(root).context(ACTION)?,
+            Place::Deleted(deleted) => deleted.recreate(root).context(ACTION)?,
         };
 
         // `path_of` gives the link in `/proc` to the companion's descriptor.

@@ -30,6 +30,8 @@ use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee};
 use crate::{RangeSet, procfs};
 
 const ACTION: &str = "take a snapshot of the program";
+/// The flags with which `clone(2)` is a plain fork.
+const NO_CLONE_FLAGS: c_int = 0;
 
 /// Pages of a job as they were at one pause. Call [`discard`](Self::discard) before the next
 /// capture.
@@ -155,7 +157,8 @@ fn flags_for_adoption(tree: &ProcessTree, pid: Pid) -> Option<c_int> {
     } else if may_have_subreaper(tree) {
         None
     } else {
-        Some(0)
+        // Without a subreaper in the job, the companion adopts every orphan.
+        Some(NO_CLONE_FLAGS)
     }
 }
 
@@ -249,7 +252,18 @@ fn fork_detached(events: &mut Events, pid: Pid, helper_flags: c_int) -> Result<P
     let flags = CLONE_VM | CLONE_FILES | helper_flags;
     let helper = spawn_stopped(events, pid, flags)?;
 
-    // The helper drops what the fork must not inherit: descriptors, session and directory.
+    // The helper must be killed even after an error, so there is no `?`.
+    let fork = detach(events, helper).and_then(|()| spawn_stopped(events, helper, NO_CLONE_FLAGS));
+
+    // This orphans the fork, which the companion adopts.
+    kill_and_wait(events, helper);
+    reap_helper(events, pid, helper);
+    fork
+}
+
+/// Makes `helper` drop what its fork must not inherit: the program's descriptors, session, working
+/// directory and name.
+fn detach(events: &mut Events, helper: Pid) -> Result<()> {
     let mut batch = Batch::default();
     let name = batch.put(b"plurix-snapshot\0");
     let root = batch.put(b"/\0");
@@ -258,21 +272,16 @@ fn fork_detached(events: &mut Events, pid: Pid, helper_flags: c_int) -> Result<P
     batch.call(ACTION, SYS_setsid, &[]);
     batch.call(ACTION, SYS_chdir, &[root]);
     batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
-    let detached = events.run(Tracee::main(helper), &mut batch);
-    // Without flags, the clone is a plain fork. There is no `?`, because the helper must be killed
-    // even after an error.
-    let fork = detached.and_then(|()| spawn_stopped(events, helper, 0));
+    events.run(Tracee::main(helper), &mut batch)
+}
 
-    // Killing the helper orphans the fork, which the companion adopts. Process `pid` must then
-    // reap the helper, so that no zombie remains. With `CLONE_PARENT`, the helper was not its
-    // child, and the `wait4` fails harmlessly.
-    kill_and_wait(events, helper);
+/// Makes process `pid` reap the killed `helper`, so that no zombie remains. With `CLONE_PARENT`,
+/// the helper was not its child, and the `wait4` fails harmlessly.
+fn reap_helper(events: &mut Events, pid: Pid, helper: Pid) {
     let mut batch = Batch::default();
     batch.try_call(SYS_wait4, &[helper as u64, 0, (__WALL | WNOHANG) as u64]);
-    // This fails if the process was killed meanwhile, which `ProcessTree::check_paused`
-    // reports.
+    // This fails if the process was killed meanwhile, which `ProcessTree::check_paused` reports.
     let _ = events.run(Tracee::main(pid), &mut batch);
-    fork
 }
 
 /// Makes process `pid` call `clone(2)`. Returns the stopped child, which has no exit signal.

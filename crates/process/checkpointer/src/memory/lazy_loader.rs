@@ -93,35 +93,24 @@ impl Progress {
         self.state().is_complete
     }
 
-    /// Decides whether a system `call` of a restored process may run while its memory is still
-    /// being loaded in the background. A call that touches a missing page would fail with `EFAULT`.
+    /// Blocks until the pages that the system `call` of a restored process may touch are loaded,
+    /// because the call would otherwise fail with `EFAULT`.
     ///
-    /// For common calls whose memory accesses are known, this blocks until their pages are loaded,
-    /// and returns `true`. For any other it returns `false`, and the caller must hold the thread
+    /// Returns `false` immediately if those pages are unknown. The caller must then hold the thread
     /// until all memory is loaded.
-    pub(crate) fn admit(&self, call: &Syscall) -> bool {
-        use libc::*;
-        let [_, buffer, length, ..] = call.arguments;
-        let data_buffer = match call.number {
-            SYS_read | SYS_write | SYS_pread64 | SYS_pwrite64 => {
-                buffer..buffer.saturating_add(length)
-            }
-            // These calls have no data buffer, only small structures and paths.
-            SYS_futex | SYS_sched_yield | SYS_nanosleep | SYS_clock_nanosleep
-            | SYS_clock_gettime | SYS_getrusage | SYS_times | SYS_getpid | SYS_gettid
-            | SYS_openat | SYS_newfstatat | SYS_fstat | SYS_lseek | SYS_fsync | SYS_close
-            | SYS_rt_sigprocmask => 0..0,
-            // This is `pause(2)`, which not every architecture has.
-            number if is_pause(number) => 0..0,
-            _ => return false,
+    pub(crate) fn try_load_pages_for(&self, call: &Syscall) -> bool {
+        let Some(pages) = pages_touched_by(call) else {
+            return false;
         };
-
-        // Cover those structures and paths by treating every argument as a pointer to at most one
-        // page of data. For an argument that is no pointer, this at worst loads a page early.
-        let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
-        let ranges = Vec::from_iter(pointers.into_iter().chain([data_buffer]).map(whole_pages));
-        self.wait_for_pages(&ranges);
+        self.wait_for_pages(&pages);
         true
+    }
+
+    /// Takes the ranges that [`Self::wait_for_pages`] has asked for, and resets the eventfd.
+    fn take_wanted(&self) -> Vec<Range<u64>> {
+        // The read fails harmlessly if no wake-up is pending.
+        let _ = rustix::io::read(&self.wake, &mut [0; 8]);
+        std::mem::take(&mut self.state().wanted)
     }
 
     /// Blocks until the loader thread has loaded all pages in `ranges`, or has finished.
@@ -140,6 +129,29 @@ impl Progress {
             drop(self.changed.wait_while(state, must_wait));
         }
     }
+}
+
+/// Returns ranges that include all pages that `call` may touch. They are known only for some common
+/// system calls.
+fn pages_touched_by(call: &Syscall) -> Option<Vec<Range<u64>>> {
+    use libc::*;
+    let [_, buffer, length, ..] = call.arguments;
+    let data_buffer = match call.number {
+        SYS_read | SYS_write | SYS_pread64 | SYS_pwrite64 => buffer..buffer.saturating_add(length),
+        // These calls have no data buffer, only small structures and paths.
+        SYS_futex | SYS_sched_yield | SYS_nanosleep | SYS_clock_nanosleep | SYS_clock_gettime
+        | SYS_getrusage | SYS_times | SYS_getpid | SYS_gettid | SYS_openat | SYS_newfstatat
+        | SYS_fstat | SYS_lseek | SYS_fsync | SYS_close | SYS_rt_sigprocmask => 0..0,
+        // This is `pause(2)`, which not every architecture has.
+        number if is_pause(number) => 0..0,
+        _ => return None,
+    };
+
+    // Cover those structures and paths by treating every argument as a pointer to at most one page
+    // of data. For an argument that is no pointer, this at worst loads a page early.
+    let pointers = call.arguments.map(|it| it..it.saturating_add(PAGE_BYTES));
+    let ranges = pointers.into_iter().chain([data_buffer]);
+    Some(ranges.map(whole_pages).collect())
 }
 
 /// The remaining pages of a restored process. Call [`run`](Self::run) on another thread.
@@ -204,14 +216,12 @@ impl Loader {
 
     /// Loads the missing pages among `pages`, so that the kernel and the companion can access them.
     pub(crate) fn preload(&mut self, source: &mut dyn PageSource, pages: &RangeSet) -> Result<()> {
-        let pages = pages.intersection(&self.progress.state().missing);
-        for zeros in pages.difference(&self.stored).iter() {
-            self.install(zeros, &[]).context(ACTION)?;
-        }
-        let stored = pages.intersection(&self.stored);
+        let missing = pages.intersection(&self.progress.state().missing);
+        self.install_zeros(&missing.difference(&self.stored))?;
+        let to_fetch = missing.intersection(&self.stored);
         // `run` fetches all of `self.stored`, and must not fetch these pages again.
-        self.stored = self.stored.difference(&pages);
-        load(source, &stored, |range, bytes| self.install(range, bytes))
+        self.stored = self.stored.difference(&missing);
+        load(source, &to_fetch, |range, bytes| self.install(range, bytes))
     }
 
     /// Loads the remaining memory of a restored, running process from `source`, and returns when
@@ -225,26 +235,8 @@ impl Loader {
         // Let the source take the addresses of the process instead of those of the checkpoint.
         let source = &mut Shifted(source, self.base);
         loop {
-            // Request the pages on which threads have faulted.
-            for fault in self.userfault.faults().context(ACTION)? {
-                self.request_or_zero(source, whole_pages(fault.address..fault.address + 1))?;
-            }
-
-            // Request the pages that system calls need. `wait_for_pages` announces those through an
-            // eventfd, which this read resets. It fails harmlessly if nothing was announced.
-            let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
-            let wanted = std::mem::take(&mut self.progress.state().wanted);
-            for range in wanted {
-                self.request_or_zero(source, range)?;
-            }
-
-            // Prefetch other pages, but keep few bytes in flight, because the next fault queues
-            // behind them.
-            while self.bytes_in_flight < WINDOW_BYTES
-                && let Some(address) = self.next_unrequested()
-            {
-                self.request(source, address..address + PAGE_BYTES)?;
-            }
+            self.request_awaited_pages(source)?;
+            self.prefetch(source)?;
             if self.bytes_in_flight == 0 {
                 // Nothing is in flight, and nothing was left to request.
                 break;
@@ -258,6 +250,28 @@ impl Loader {
             }
         }
         self.finish()
+    }
+
+    /// Requests the pages on which threads have faulted, and those that system calls wait for.
+    fn request_awaited_pages(&mut self, source: &mut dyn PageSource) -> Result<()> {
+        for fault in self.userfault.faults().context(ACTION)? {
+            self.request_or_zero(source, whole_pages(fault.address..fault.address + 1))?;
+        }
+        for range in self.progress.take_wanted() {
+            self.request_or_zero(source, range)?;
+        }
+        Ok(())
+    }
+
+    /// Requests further pages, but keeps few bytes in flight, because the next fault queues behind
+    /// them.
+    fn prefetch(&mut self, source: &mut dyn PageSource) -> Result<()> {
+        while self.bytes_in_flight < WINDOW_BYTES
+            && let Some(address) = self.next_unrequested()
+        {
+            self.request(source, address..address + PAGE_BYTES)?;
+        }
+        Ok(())
     }
 
     /// Ends the background loading of a restored process's memory: unregisters its mappings from
@@ -282,11 +296,9 @@ impl Loader {
     fn request_or_zero(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
         let missing = RangeSet::from_iter(self.progress.state().missing.within(range.clone()));
         let stored: RangeSet = self.stored.within(range).collect();
-        for zeros in missing.difference(&stored).iter() {
-            self.install(zeros, &[]).context(ACTION)?;
-        }
-        let stored = missing.intersection(&stored);
-        stored.iter().try_for_each(|it| self.request(source, it))
+        self.install_zeros(&missing.difference(&stored))?;
+        let to_fetch = missing.intersection(&stored);
+        to_fetch.iter().try_for_each(|it| self.request(source, it))
     }
 
     /// Asks `source` for the checkpoint's pages in `range`, without waiting for them. The range is
@@ -323,6 +335,14 @@ impl Loader {
                 _ => return Some(address),
             }
         }
+    }
+
+    /// Fills the missing `pages` with zeros.
+    fn install_zeros(&self, pages: &RangeSet) -> Result<()> {
+        for range in pages.iter() {
+            self.install(range, &[]).context(ACTION)?;
+        }
+        Ok(())
     }
 
     /// Maps the missing pages in `range` into the restored process, with the contents `bytes`, or
@@ -371,10 +391,10 @@ mod tests {
                 state.missing = state.missing.difference(&wanted);
                 progress.changed.notify_all();
             });
-            assert!(progress.admit(&call));
+            assert!(progress.try_load_pages_for(&call));
             assert_eq!(progress.state().missing, (0x19000..0x30000).into());
         });
         call.number = libc::SYS_munmap;
-        assert!(!progress.admit(&call));
+        assert!(!progress.try_load_pages_for(&call));
     }
 }

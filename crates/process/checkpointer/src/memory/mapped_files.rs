@@ -14,6 +14,7 @@ use plurix_undo::Survey;
 
 use super::Epoch;
 use super::write_tracking::Space;
+use crate::RangeSet;
 use crate::files::Location;
 use crate::image::Mappings;
 use crate::sys::Pid;
@@ -64,6 +65,31 @@ fn writable_mappings(tree: &ProcessTree, mappings: &Mappings) -> Vec<WritableMap
     writable
 }
 
+/// Closes the descriptors that the tracer retains for shared file mappings that have ended. A
+/// survey uses the remaining ones to check that no other process has a file open.
+fn close_unmapped_files(tree: &mut ProcessTree, mappings: &Mappings) {
+    for pid in mappings.keys() {
+        let no_pending_munmap = 0..0;
+        tree.events.mapped.release_unmapped(*pid, no_pending_munmap);
+    }
+}
+
+impl WritableMapping {
+    /// Returns the offsets in the file that have been written through this mapping since it was
+    /// write-protected, or `None` if they cannot be determined reliably.
+    fn written_offsets(&self, spaces: &BTreeMap<u64, Space>) -> Option<RangeSet> {
+        // `can_precopy` is set if write protection reliably shows all writes of the process.
+        let is_tracked = |it: &&Space| it.pid == self.pid && it.can_precopy;
+        let space = spaces.values().find(is_tracked)?;
+        let written = space.find_unprotected(&self.addresses).ok()?;
+        let file_offset = |address: u64| address - self.addresses.start + self.offset;
+        let offsets = written
+            .iter()
+            .map(|pages| file_offset(pages.start)..file_offset(pages.end));
+        Some(offsets.collect())
+    }
+}
+
 impl MappedFiles {
     /// Starts a survey. The job must be paused.
     ///
@@ -78,12 +104,7 @@ impl MappedFiles {
         epoch: Epoch,
     ) -> Option<Self> {
         let writable = writable_mappings(tree, mappings);
-        // The tracer retains descriptors for shared file mappings, with which `end` checks
-        // that no other process has the file open. Close those whose mappings have ended.
-        for pid in mappings.keys() {
-            let no_pending_munmap = 0..0;
-            tree.events.mapped.release_unmapped(*pid, no_pending_munmap);
-        }
+        close_unmapped_files(tree, mappings);
 
         // The survey covers only the large files, so only their mappings are write-protected.
         let files = writable.iter().map(|it| &it.file);
@@ -95,16 +116,28 @@ impl MappedFiles {
         Some(Self { survey, writable })
     }
 
-    /// Returns whether the survey can continue, given the `mappings` of the paused job.
-    pub(super) fn is_valid(&self, tree: &mut ProcessTree, mappings: &Mappings) -> bool {
-        self.writable == writable_mappings(tree, mappings) && self.exclude_otherwise_written(tree)
+    /// Returns whether the survey can continue for all its files, given the `mappings` of the
+    /// paused job. The check discards the results for files that had untracked writes.
+    pub(super) fn revalidate(&self, tree: &mut ProcessTree, mappings: &Mappings) -> bool {
+        if self.have_mappings_changed(tree, mappings) {
+            return false;
+        }
+        let has_excluded_files = self.exclude_files_with_untracked_writes(tree);
+        !has_excluded_files
     }
 
-    /// Excludes the files from the survey that a system call or another process may have written.
-    /// Returns whether there is no such file.
-    fn exclude_otherwise_written(&self, tree: &mut ProcessTree) -> bool {
-        tree.files
-            .validate(&self.survey, tree.events.mapped.private())
+    /// Returns whether a writable mapping was added, removed or inherited since the survey began.
+    /// Such a mapping has escaped write tracking.
+    fn have_mappings_changed(&self, tree: &ProcessTree, mappings: &Mappings) -> bool {
+        self.writable != writable_mappings(tree, mappings)
+    }
+
+    /// Excludes the files from the survey that a system call or another process may have written,
+    /// which write protection misses. Returns whether there is such a file.
+    fn exclude_files_with_untracked_writes(&self, tree: &mut ProcessTree) -> bool {
+        let descriptions = tree.events.mapped.private();
+        let are_all_valid = tree.files.validate_survey(&self.survey, descriptions);
+        !are_all_valid
     }
 
     /// Compares the files with their backups while the job runs.
@@ -122,30 +155,17 @@ impl MappedFiles {
         spaces: &BTreeMap<u64, Space>,
         mappings: &Mappings,
     ) -> Option<Survey> {
-        // A writable mapping that was added, removed or inherited has escaped write tracking.
-        if self.writable != writable_mappings(tree, mappings) {
+        if self.have_mappings_changed(tree, mappings) {
             return None;
         }
-
-        // Write protection misses the writes of system calls and of outside processes, so exclude
-        // the files that may have had any. The survey remains useful for the other files, so ignore
-        // the result, which is whether none was excluded.
-        self.exclude_otherwise_written(tree);
+        // Even if this excludes some files, the survey remains useful for the others.
+        self.exclude_files_with_untracked_writes(tree);
 
         // `begin` has write-protected only the mappings of the large files that the survey covers.
         self.writable.retain(|it| self.survey.covers(&it.file));
         for mapping in self.writable {
-            // `can_precopy` is set if write protection reliably shows all writes of the process.
-            let is_tracked = |it: &&Space| it.pid == mapping.pid && it.can_precopy;
-            let space = spaces.values().find(is_tracked)?;
-            let file_offset = |address| address - mapping.addresses.start + mapping.offset;
-            // `begin` has write-protected all pages, so an unprotected page has been written.
-            let written = space.find_unprotected(&mapping.addresses).ok()?;
-            let written_offsets = written
-                .iter()
-                .map(|pages| file_offset(pages.start)..file_offset(pages.end));
-            self.survey
-                .exclude(&mapping.file, &written_offsets.collect());
+            let written = mapping.written_offsets(spaces)?;
+            self.survey.exclude(&mapping.file, &written);
         }
         Some(self.survey)
     }

@@ -28,6 +28,24 @@ pub(super) struct Pool {
     digests: Digests,
 }
 
+/// Pages that members leave to a [`Pool`], as the members address them.
+#[derive(Default)]
+pub(super) struct PooledPages {
+    pub(super) all: RangeSet,
+    /// The part of `all` for which the pool has new contents, which must be stored again.
+    pub(super) changed: RangeSet,
+}
+
+/// Chooses how the memory of each of the `members` of one family is read.
+pub(super) fn choose_read_method(members: &mut [&mut Space], job: JobState) {
+    let has_relatives = members.len() > 1;
+    // `process_vm_readv` is fast, but gives a process its own copy of each page that it shares. So
+    // only a paused process without relatives is read that way.
+    for member in members {
+        member.may_use_vm_readv = !has_relatives && job == JobState::Paused;
+    }
+}
+
 impl Pool {
     /// Creates an empty pool. Its first update searches all pages of the members.
     pub(super) fn new(family: u64) -> Self {
@@ -40,32 +58,20 @@ impl Pool {
 
     /// Updates this pool, which stores the pages that forked processes still share copy-on-write,
     /// so that a checkpoint has them only once. Finds the newly shared pages of the processes
-    /// `members`, and adds them to each member's `pooled` set. Also chooses how each member's
-    /// memory is read, because that depends on whether it has relatives.
-    ///
-    /// Returns the addresses of all pages that members have in the pool, and those among them whose
-    /// contents have changed and must be stored again.
+    /// `members`, and adds them to each member's `pooled` set. Returns the pages of all members.
     pub(super) fn update(
         &mut self,
         members: &mut [&mut Space],
         job: JobState,
-    ) -> io::Result<(RangeSet, RangeSet)> {
-        let has_relatives = members.len() > 1;
-        // `process_vm_readv` is fast, but gives a process its own copy of each page that it shares.
-        // So only a paused process without relatives is read that way.
-        for member in members.iter_mut() {
-            member.may_use_vm_readv = !has_relatives && job == JobState::Paused;
-        }
-
+    ) -> io::Result<PooledPages> {
         // Start with the pages that members have in the pool from earlier scans.
-        let mut in_use = RangeSet::default();
+        let mut pooled = PooledPages::default();
         for member in members.iter() {
-            in_use = in_use.union(&member.pooled);
+            pooled.all = pooled.all.union(&member.pooled);
         }
 
         // Add the pages that have become shared since. A single process shares none.
-        let mut changed = RangeSet::default();
-        if has_relatives {
+        if members.len() > 1 {
             for member in members {
                 let mappings = self.mappings_to_search(member, job);
                 let candidates = match member.find_shared(&mappings) {
@@ -73,17 +79,16 @@ impl Pool {
                     Err(_) if job == JobState::Running => continue,
                     result => result?,
                 };
-                // A candidate is accepted if it equals the pool's page, or its address is unused.
-                let (accepted, newly_changed) = self.offer(member, &candidates, &in_use);
-                member.pooled = member.pooled.union(&accepted);
-                in_use = in_use.union(&accepted);
-                changed = changed.union(&newly_changed);
+                let accepted = self.offer(member, &candidates, &pooled.all);
+                member.pooled = member.pooled.union(&accepted.all);
+                pooled.all = pooled.all.union(&accepted.all);
+                pooled.changed = pooled.changed.union(&accepted.changed);
             }
         }
 
         // Later scans can skip what was searched now, until the next `fork`.
         self.has_new_members = false;
-        Ok((in_use, changed))
+        Ok(pooled)
     }
 
     /// Returns the mappings of the process `member` that must be searched for pages that it has
@@ -111,15 +116,9 @@ impl Pool {
     /// `in_use` are the addresses at which a member already relies on the pool's page. There, a
     /// page is accepted only if it is equal. At any other address, it replaces the pool's page.
     ///
-    /// Returns the accepted pages, and those among them that have changed the pool's contents.
-    fn offer(
-        &mut self,
-        member: &Space,
-        pages: &RangeSet,
-        in_use: &RangeSet,
-    ) -> (RangeSet, RangeSet) {
-        let mut accepted = RangeSet::default();
-        let mut replaced = RangeSet::default();
+    /// Returns the accepted pages.
+    fn offer(&mut self, member: &Space, pages: &RangeSet, in_use: &RangeSet) -> PooledPages {
+        let mut accepted = PooledPages::default();
         let mut buffer = Vec::new();
         for batch in pages.chunks(BATCH_BYTES) {
             buffer.resize(batch.len() as usize, 0);
@@ -127,18 +126,20 @@ impl Pool {
             let addresses = batch.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
             for (address, bytes) in addresses.zip(buffer.chunks(PAGE_BYTES as usize)) {
                 let page = address..address + PAGE_BYTES;
-                if !in_use.overlaps(page.clone()) {
-                    let has_changed = self.digests.update(address, bytes);
-                    if has_changed {
-                        replaced.insert(page.clone());
+                if in_use.overlaps(page.clone()) {
+                    if self.digests.matches(address, bytes) {
+                        accepted.all.insert(page);
                     }
-                    accepted.insert(page);
-                } else if self.digests.matches(address, bytes) {
-                    accepted.insert(page);
+                    continue;
                 }
+                let has_changed = self.digests.update(address, bytes);
+                if has_changed {
+                    accepted.changed.insert(page.clone());
+                }
+                accepted.all.insert(page);
             }
         }
-        (accepted, replaced)
+        accepted
     }
 
     /// Copies consecutive pages of this pool (the pages that forked processes share) from `address`

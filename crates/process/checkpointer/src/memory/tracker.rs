@@ -22,7 +22,7 @@ use std::os::unix::fs::FileExt;
 use super::Epoch;
 use super::mapped_files::MappedFiles;
 use super::mapped_objects::Objects;
-use super::shared_page_pool::Pool;
+use super::shared_page_pool::{Pool, choose_read_method};
 use super::write_tracking::Space;
 use super::{
     FIRST_OBJECT, FIRST_POOL, JobState, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, StoredSpace,
@@ -100,18 +100,9 @@ impl Tracker {
     pub(crate) fn update(&mut self, tree: &mut ProcessTree, mappings: &Mappings) -> Result<()> {
         const ACTION: &str = "track the program's memory";
         self.forget_ended(tree);
-
-        // After a restore, each process should get the range that it had in the restored
-        // checkpoint, so that its unchanged pages need not be stored again. Add those processes
-        // first, before a new one can take their range. Only the first update after a restore needs
-        // that checkpoint's index, so it is taken out of `tree`.
+        // Only the first update after a restore needs the index of the restored checkpoint.
         let restored = std::mem::take(&mut tree.restored);
-        let pids = mappings.keys().copied();
-        let (restored_pids, other_pids): (Vec<Pid>, Vec<Pid>) =
-            pids.partition(|pid| restored.spaces.contains_key(pid));
-        for pid in restored_pids.into_iter().chain(other_pids) {
-            self.add_process(tree, pid, &restored)?;
-        }
+        self.add_new_processes(tree, mappings, &restored)?;
 
         for space in self.spaces.values_mut() {
             // With `O_DIRECT`, a device may write to a page unnoticed after it has been
@@ -176,34 +167,56 @@ impl Tracker {
         });
     }
 
-    /// Starts to track the memory of process `pid`, unless it is already tracked.
+    /// Starts to track the processes in `mappings` that are new, and the pools of their families.
     ///
-    /// The process gets a range of addresses in the checkpoint. So does the *pool* that stores the
-    /// pages shared within its *family*, the processes forked from one `execve`. Both prefer the
-    /// range that they had in the `restored` checkpoint, so that unchanged pages keep their
-    /// addresses.
-    fn add_process(
+    /// Each gets a range of addresses in the checkpoint. It prefers the range that it had in the
+    /// `restored` checkpoint, so that its unchanged pages need not be stored again.
+    fn add_new_processes(
+        &mut self,
+        tree: &mut ProcessTree,
+        mappings: &Mappings,
+        restored: &PageIndex,
+    ) -> Result<()> {
+        // Add the restored processes first, before another one can take their range.
+        let pids = mappings.keys().copied();
+        let (restored_pids, other_pids): (Vec<Pid>, Vec<Pid>) =
+            pids.partition(|pid| restored.spaces.contains_key(pid));
+        for pid in restored_pids.into_iter().chain(other_pids) {
+            let family = tree.processes.get(pid).executable.family;
+            self.add_pool_if_absent(family, restored)?;
+            self.add_space_if_absent(tree, pid, family, restored)?;
+        }
+        Ok(())
+    }
+
+    fn add_pool_if_absent(&mut self, family: u64, restored: &PageIndex) -> Result<()> {
+        if self.pools.values().any(|pool| pool.family == family) {
+            return Ok(());
+        }
+        let former = restored.pools.get(&family).copied();
+        let base = unused_base(&self.pools, FIRST_POOL..FIRST_OBJECT, former)?;
+        self.pools.insert(base, Pool::new(family));
+        Ok(())
+    }
+
+    /// Starts to track the writes of process `pid`, a member of `family`, unless it is tracked.
+    fn add_space_if_absent(
         &mut self,
         tree: &mut ProcessTree,
         pid: Pid,
+        family: u64,
         restored: &PageIndex,
     ) -> Result<()> {
-        let family = tree.processes.get(pid).executable.family;
-        if !self.pools.values().any(|pool| pool.family == family) {
-            let former = restored.pools.get(&family).copied();
-            let base = unused_base(&self.pools, FIRST_POOL..FIRST_OBJECT, former)?;
-            self.pools.insert(base, Pool::new(family));
+        if self.spaces.values().any(|space| space.pid == pid) {
+            return Ok(());
         }
-
-        if !self.spaces.values().any(|space| space.pid == pid) {
-            let former = restored.spaces.get(&pid).map(|space| space.base);
-            let base = unused_base(&self.spaces, 0..FIRST_POOL, former)?;
-            // The process may share pages with its parent, so the pool must search for them again.
-            if let Some(pool) = self.pools.values_mut().find(|pool| pool.family == family) {
-                pool.has_new_members = true;
-            }
-            self.spaces.insert(base, Space::new(&mut tree.target(pid))?);
+        let former = restored.spaces.get(&pid).map(|space| space.base);
+        let base = unused_base(&self.spaces, 0..FIRST_POOL, former)?;
+        // The process may share pages with its parent, so the pool must search for them again.
+        if let Some(pool) = self.pools.values_mut().find(|pool| pool.family == family) {
+            pool.has_new_members = true;
         }
+        self.spaces.insert(base, Space::new(&mut tree.target(pid))?);
         Ok(())
     }
 
@@ -242,7 +255,7 @@ impl Tracker {
         epoch: Epoch,
     ) {
         let mapped_files = self.mapped_files.as_ref();
-        let can_continue = mapped_files.is_some_and(|it| it.is_valid(tree, mappings));
+        let can_continue = mapped_files.is_some_and(|it| it.revalidate(tree, mappings));
         if !can_continue {
             self.mapped_files = MappedFiles::begin(tree, &self.spaces, mappings, epoch);
         }
@@ -341,14 +354,12 @@ impl Tracker {
     fn update_pools(&mut self, index: &mut PageIndex, changed: &mut RangeSet) -> Result<RangeSet> {
         let mut pool_pages = RangeSet::default();
         for (&base, pool) in &mut self.pools {
-            let members = self
-                .spaces
-                .values_mut()
-                .filter(|space| space.family == pool.family);
-            let updated = pool.update(&mut Vec::from_iter(members), self.job_state);
-            let (in_use, changed_in_pool) = updated.context(SCAN)?;
-            extend_shifted(&mut pool_pages, &in_use, base);
-            extend_shifted(changed, &changed_in_pool, base);
+            let spaces = self.spaces.values_mut();
+            let mut members = Vec::from_iter(spaces.filter(|space| space.family == pool.family));
+            choose_read_method(&mut members, self.job_state);
+            let pooled = pool.update(&mut members, self.job_state).context(SCAN)?;
+            extend_shifted(&mut pool_pages, &pooled.all, base);
+            extend_shifted(changed, &pooled.changed, base);
             index.pools.insert(pool.family, base);
         }
         Ok(pool_pages)

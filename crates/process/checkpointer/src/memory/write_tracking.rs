@@ -89,7 +89,7 @@ struct TrackedMapping {
     range: Range<u64>,
     contents: Contents,
     /// Whether the mapping is registered with the userfaultfd, which then records the writes.
-    is_tracked: bool,
+    is_registered: bool,
 }
 
 /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
@@ -181,7 +181,7 @@ impl Space {
             let range = mapping.range.clone();
             let contents = mapping.contents();
             // A mapping of which a checkpoint stores nothing needs no tracking.
-            let is_tracked = contents != Contents::None && self.enable_tracking(&range)?;
+            let is_registered = contents != Contents::None && self.ensure_registered(&range)?;
 
             // Classify the mapping. It is `file_backed` if its unwritten pages come from a file.
             if contents == Contents::All || mapping.is_restored_from_file() {
@@ -192,47 +192,46 @@ impl Space {
                 self.poolable.insert(range.clone());
             }
             // It is `pause_only` if a write during a pre-copy could go unnoticed.
-            if !is_tracked || !self.can_precopy {
+            if !is_registered || !self.can_precopy {
                 self.pause_only.insert(range.clone());
             }
             self.mappings.push(TrackedMapping {
                 range,
                 contents,
-                is_tracked,
+                is_registered,
             });
         }
 
-        // `enable_tracking` has added new and moved mappings to `replaced`. The private pages that
-        // the last scan found at those addresses belonged to other mappings.
+        // The private pages that the last scan found in `replaced` belonged to other mappings.
         self.private = self.private.difference(&self.replaced);
         Ok(())
     }
 
-    /// Enables write tracking for the mapping at `range`, by registering it with the userfaultfd
-    /// unless it already is. Returns whether its writes are tracked from now on, which is `false`
-    /// without a userfaultfd or if the kernel refuses the mapping.
-    fn enable_tracking(&mut self, range: &Range<u64>) -> io::Result<bool> {
+    /// Registers the mapping at `range` with the userfaultfd and adds it to `self.replaced`, unless
+    /// it is registered already. Returns `false` without a userfaultfd, or if the kernel refuses.
+    fn ensure_registered(&mut self, range: &Range<u64>) -> io::Result<bool> {
         let Some(userfault) = &self.userfault else {
             return Ok(false);
         };
-        // The mapping is registered if a search for one unregistered page finds none.
-        let unregistered = Query {
-            none_of: PAGE_IS_WPALLOWED,
-            pages_max: 1,
-            ..Query::default()
-        };
-        let mut is_registered = true;
-        pagemap::scan(&self.pagemap, range.clone(), unregistered, |_, _| {
-            is_registered = false
-        })?;
-        if is_registered {
+        if !self.has_unregistered_page(range)? {
             return Ok(true);
         }
-
         // A mapping is unregistered if it is new, or was replaced or moved. Its writes so far are
         // unknown, so the next scan must report all of it as changed.
         self.replaced.insert(range.clone());
         Ok(userfault.register(range, UFFDIO_REGISTER_MODE_WP).is_ok())
+    }
+
+    /// Returns whether any page in `range` is not registered with the userfaultfd.
+    fn has_unregistered_page(&self, range: &Range<u64>) -> io::Result<bool> {
+        let query = Query {
+            none_of: PAGE_IS_WPALLOWED,
+            pages_max: 1,
+            ..Query::default()
+        };
+        let mut is_found = false;
+        pagemap::scan(&self.pagemap, range.clone(), query, |_, _| is_found = true)?;
+        Ok(is_found)
     }
 
     /// Write-protects all pages of the shared file mapping at `range`, so that `find_unprotected`
@@ -284,14 +283,7 @@ impl Space {
         if job == JobState::Running && self.userfault.is_none() {
             return Ok(RangeSet::default());
         }
-        // Give up soft-dirty bits for good if they are unreliable, as when the program clears them.
-        self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
-        // With a userfaultfd, this also renews the write protection. Soft-dirty bits must be
-        // cleared separately.
-        let (private, written) = self.find_private_and_written(job)?;
-        if self.uses_soft_dirty {
-            self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
-        }
+        let (private, written) = self.collect_and_restart_tracking(job)?;
 
         // A page has also changed if it was discarded or its mapping was replaced.
         let discarded = self.private.difference(&private);
@@ -310,14 +302,19 @@ impl Space {
         Ok(changed)
     }
 
-    /// Scans all mappings. Returns the process's private pages (those that exist and do not belong
-    /// to a file), and the pages that may have been written since the last scan.
-    fn find_private_and_written(&self, job: JobState) -> io::Result<(RangeSet, RangeSet)> {
+    /// Returns the process's private pages (those that exist and do not belong to a file), and the
+    /// pages that may have been written since the last scan. Restarts write tracking.
+    fn collect_and_restart_tracking(&mut self, job: JobState) -> io::Result<(RangeSet, RangeSet)> {
+        // Give up soft-dirty bits for good if they are unreliable, as when the program clears them.
+        if self.uses_soft_dirty && !has_soft_dirty_bits(self.pid) {
+            self.uses_soft_dirty = false;
+        }
+
         let mut private = RangeSet::default();
         let mut written = RangeSet::default();
         for mapping in &self.mappings {
             // Without any tracking, the whole mapping must be assumed to be written.
-            if !mapping.is_tracked && !self.uses_soft_dirty {
+            if !mapping.is_registered && !self.uses_soft_dirty {
                 written.insert(mapping.range.clone());
             }
             let scanned = self.scan_mapping(mapping, job, |pages, state| {
@@ -331,6 +328,12 @@ impl Space {
                 Err(_) if job == JobState::Running => written.insert(mapping.range.clone()),
                 result => result?,
             }
+        }
+
+        // `scan_mapping` has renewed the userfaultfd's write protection, but only reads soft-dirty
+        // bits. If those cannot be cleared, give them up too.
+        if self.uses_soft_dirty && self.clear_soft_dirty().is_err() {
+            self.uses_soft_dirty = false;
         }
         Ok((private, written))
     }
@@ -352,8 +355,8 @@ impl Space {
         visit: impl FnMut(Range<u64>, PageState),
     ) -> io::Result<()> {
         let range = &mapping.range;
-        if !mapping.is_tracked {
-            self.scan_untracked(mapping, job, visit)
+        if !mapping.is_registered {
+            self.scan_unregistered(mapping, job, visit)
         } else if self.file_backed.overlaps(range.clone()) {
             // A discarded page reverts to the file's contents, but leaves a marker that looks like
             // a swapped page. So count all swapped pages as written.
@@ -367,7 +370,7 @@ impl Space {
 
     /// Calls `visit` for the private pages of a `mapping` that no userfaultfd tracks, each with
     /// whether its flags in `/proc/PID/pagemap` show that it may have been written.
-    fn scan_untracked(
+    fn scan_unregistered(
         &self,
         mapping: &TrackedMapping,
         job: JobState,
@@ -395,7 +398,8 @@ impl Space {
     /// Clears all soft-dirty bits, and then dirties the tracer's code page in the process, from
     /// which [`has_soft_dirty_bits`] can tell whether the program has cleared the bits since.
     fn clear_soft_dirty(&self) -> io::Result<()> {
-        fs::write(format!("/proc/{}/clear_refs", self.pid), "4")?;
+        const CLEAR_SOFT_DIRTY: &str = "4";
+        fs::write(format!("/proc/{}/clear_refs", self.pid), CLEAR_SOFT_DIRTY)?;
         Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
     }
 
@@ -433,7 +437,7 @@ impl Space {
         let query = Query {
             none_of: PAGE_IS_FILE | PAGE_IS_PFNZERO,
             any_of: PAGE_IS_PRESENT | PAGE_IS_SWAPPED,
-            suspect: also_written,
+            also_written,
             protects: true,
             ..Query::default()
         };
@@ -459,8 +463,8 @@ impl Space {
             ..Query::default()
         };
         let mut scanned_to = range.start;
-        let private = self.private.within(range.clone());
-        for dense in private.filter(|it| it.end - it.start >= DENSE_BYTES_MIN) {
+        let previously_private = self.private.within(range.clone());
+        for dense in previously_private.filter(|it| it.end - it.start >= DENSE_BYTES_MIN) {
             // The gap before the dense range needs the ordinary scan.
             self.scan_private(scanned_to..dense.start, NO_CATEGORIES, &mut visit)?;
             // Report the whole range as unwritten first. The visits below add the written parts.
@@ -562,19 +566,20 @@ impl Space {
             // Try the fast `process_vm_readv` first, but only for a paused process without forked
             // relatives, because it unshares copy-on-write pages. It stops at the first page that
             // the process itself cannot read.
-            let mut copied = 0;
-            if self.may_use_vm_readv {
-                copied = sys::read_memory(self.pid, batch, buffer).unwrap_or(0);
-            }
+            let mut bytes_to_skip = if self.may_use_vm_readv {
+                sys::read_memory(self.pid, batch, buffer).unwrap_or(0)
+            } else {
+                0
+            };
 
-            // Skip the `copied` bytes, and read whatever remains through `/proc/PID/mem`.
+            // Read whatever that call has not copied through `/proc/PID/mem`.
             for range in batch {
                 let (part, rest) = buffer.split_at_mut((range.end - range.start) as usize);
                 buffer = rest;
-                let done = copied.min(part.len());
-                copied -= done;
-                let start = range.start + done as u64;
-                unreadable.extend(read_proc_mem(&self.memory, start, &mut part[done..]).iter());
+                let skipped = bytes_to_skip.min(part.len());
+                bytes_to_skip -= skipped;
+                let start = range.start + skipped as u64;
+                unreadable.extend(read_proc_mem(&self.memory, start, &mut part[skipped..]).iter());
             }
         }
         unreadable

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use libc::c_int;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::abi::{self, FileOwner, TerminalModes};
@@ -72,7 +73,7 @@ pub(crate) fn set_owner(file: impl AsFd, (owner, signal): (FileOwner, c_int)) ->
 /// Returns whether two descriptors share an open file description. The signal for signal-driven I/O
 /// belongs to the description, so this briefly changes that signal through `one`, and checks
 /// whether `other` shows the change.
-pub(crate) fn share_signal([one, other]: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
+pub(crate) fn share_description([one, other]: [BorrowedFd<'_>; 2]) -> io::Result<bool> {
     let fcntl = |file: BorrowedFd<'_>, command, value: c_int| {
         // SAFETY: both commands take at most an integer.
         check(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
@@ -111,19 +112,26 @@ pub(crate) fn with_dying_child<T>(
     // SAFETY: the child only makes system calls.
     let pid = check(unsafe { libc::fork() })? as Pid;
     if pid == 0 {
-        // Die of the signal in `status`, without a core dump. For a normal exit that signal is 0,
-        // so the `kill` does nothing, and `_exit` supplies the code. Errors cannot be reported.
-        let _ =
-            rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
-        let _ = super::namespaces::set_signal_mask(0);
-        // SAFETY: the default action needs no handler.
-        unsafe { libc::signal(libc::WTERMSIG(status), libc::SIG_DFL) };
-        let _ = super::kill(std::process::id() as Pid, libc::WTERMSIG(status));
-        // SAFETY: the child must not run the parent's exit handlers.
-        unsafe { libc::_exit(libc::WEXITSTATUS(status)) }
+        end_with_status(status);
     }
 
     let opened = open(pid);
     // SAFETY: the status may be null.
     check(unsafe { libc::waitpid(pid, std::ptr::null_mut(), 0) }).and(opened)
+}
+
+/// Ends this forked child without a core dump, so that its parent gets the wait `status`. Errors
+/// are ignored, because the child cannot report them.
+fn end_with_status(status: c_int) -> ! {
+    let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+
+    // For a normal exit, the signal is 0, which has no effect.
+    let signal = libc::WTERMSIG(status);
+    let _ = super::namespaces::set_signal_mask(0);
+    // SAFETY: the default action needs no handler.
+    unsafe { libc::signal(signal, libc::SIG_DFL) };
+    let _ = super::kill(std::process::id() as Pid, signal);
+
+    // SAFETY: the child must not run the parent's exit handlers.
+    unsafe { libc::_exit(libc::WEXITSTATUS(status)) }
 }

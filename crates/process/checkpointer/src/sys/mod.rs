@@ -83,22 +83,28 @@ pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Resul
 
 /// Returns the soft `RLIMIT_FSIZE` of process `pid` in bytes, or `u64::MAX` if it is unlimited.
 pub(crate) fn file_size_limit(pid: Pid) -> io::Result<u64> {
-    let error = match prlimit(pid, libc::RLIMIT_FSIZE, None) {
-        Ok(limit) => return Ok(limit.soft),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => error,
-        Err(error) => return Err(error),
-    };
+    match prlimit(pid, libc::RLIMIT_FSIZE, None) {
+        Ok(limit) => Ok(limit.soft),
+        // For another user's process, `prlimit` needs a capability that root lacks in most
+        // containers.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            file_size_limit_from_proc(pid)?.ok_or(error)
+        }
+        Err(error) => Err(error),
+    }
+}
 
-    // For another user's process, `prlimit` needs a capability that root lacks in most containers.
-    // Fall back to `/proc`, where the soft limit is the first column after the limit's name.
+/// Reads the soft `RLIMIT_FSIZE` from `/proc/PID/limits`. Returns `None` if it is not listed.
+fn file_size_limit_from_proc(pid: Pid) -> io::Result<Option<u64>> {
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let columns = limits
         .lines()
         .find_map(|it| it.strip_prefix("Max file size"));
-    match columns.and_then(|it| it.split_whitespace().next()) {
-        Some("unlimited") => Ok(u64::MAX),
-        Some(soft) => soft.parse().map_err(io::Error::other),
-        None => Err(error),
+    let soft_limit = columns.and_then(|it| it.split_whitespace().next());
+    match soft_limit {
+        Some("unlimited") => Ok(Some(u64::MAX)),
+        Some(bytes) => bytes.parse::<u64>().map(Some).map_err(io::Error::other),
+        None => Ok(None),
     }
 }
 
@@ -156,11 +162,11 @@ fn read_memory_file(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::R
     let mut copied = 0;
     for range in ranges {
         let length = ((range.end - range.start) as usize).min(buffer.len() - copied);
-        let part = file.read_at(&mut buffer[copied..][..length], range.start);
+        let destination = &mut buffer[copied..][..length];
         // An error means that the range starts at an unmapped page, and counts as a short read.
-        let part = part.unwrap_or(0);
-        copied += part;
-        if part < length {
+        let bytes_read = file.read_at(destination, range.start).unwrap_or(0);
+        copied += bytes_read;
+        if bytes_read < length {
             break;
         }
     }
@@ -227,30 +233,34 @@ pub(crate) fn kcmp(threads: [Pid; 2], kind: c_int, [one, other]: [u64; 2]) -> io
 /// timer tick.
 pub(crate) fn prefer_low_latency() -> i32 {
     const NICE_DISTANCE: i32 = 20;
-    const SLICE_NANOSECONDS: u64 = 100_000;
     const NICE_MAX: i32 = 19;
 
     // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`, so read back the value that is in effect.
     let _ = rustix::process::nice(-NICE_DISTANCE);
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
 
-    // For `SCHED_OTHER`, `sched_runtime` is the time slice. The call also sets the nice value, so
-    // repeat the current one. `RESET_ON_FORK` keeps children from inheriting these advantages.
+    shorten_time_slice(nice);
+    let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
+    (nice + NICE_DISTANCE).min(NICE_MAX)
+}
+
+/// Requests a short time slice for this thread, and keeps its children from inheriting that or a
+/// raised priority. The call also sets the nice value, so `nice` must be the current one.
+fn shorten_time_slice(nice: i32) {
+    const SLICE_NANOSECONDS: u64 = 100_000;
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: libc::SCHED_OTHER as u32,
         sched_flags: libc::SCHED_FLAG_RESET_ON_FORK as u64,
         sched_nice: nice,
         sched_priority: 0,
+        // For `SCHED_OTHER`, this is the time slice.
         sched_runtime: SLICE_NANOSECONDS,
         sched_deadline: 0,
         sched_period: 0,
     };
     // SAFETY: the kernel only reads `attributes`. A failure only costs speed.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
-
-    let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
-    (nice + NICE_DISTANCE).min(NICE_MAX)
 }
 
 /// Returns whether a process may turn address space randomization off, which Docker forbids.

@@ -30,6 +30,9 @@ use super::pid_blocks::PidBlocks;
 use super::{Pid, check, signal_origin, termination_signals};
 use crate::error::{Context as _, Error, Result};
 
+/// One second, in nanoseconds.
+const SECOND: i64 = 1_000_000_000;
+
 static ARE_PERMITTED: AtomicBool = AtomicBool::new(false);
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 
@@ -59,8 +62,9 @@ pub struct Namespaces {
     pub outer_pid: u32,
     /// Whether this process has capabilities only because it has created a user namespace.
     pub(crate) is_unprivileged: bool,
-    /// Becomes readable when a child or a traced thread has changed its state.
-    child_events: File,
+    /// A signalfd for SIGCHLD, which announces that a child or a traced thread has changed its
+    /// state, and for SIGTERM, SIGINT and SIGHUP.
+    signals: File,
     /// Set if the job has its own PID namespace.
     pub(crate) pid_blocks: Option<PidBlocks>,
 }
@@ -88,26 +92,25 @@ impl Namespaces {
 
     /// Returns the descriptor that is readable when a traced thread has an event.
     pub(crate) fn poll_children(&self) -> PollFd<'_> {
-        PollFd::new(&self.child_events, PollFlags::IN)
+        PollFd::new(&self.signals, PollFlags::IN)
     }
 
-    /// Drains the signalfd `child_events`, whose SIGCHLD announces events of traced threads, so
-    /// that `poll` blocks on it again. Call this before collecting the events with `waitpid`, so
-    /// that none is missed.
+    /// Consumes the pending signals, so that `poll` blocks on [`Self::poll_children`] again. Call
+    /// this before collecting the events of traced threads with `waitpid`, so that none is missed.
     ///
-    /// The signalfd also receives SIGTERM, SIGINT and SIGHUP. If one comes from outside the job, it
-    /// is passed on to the process that started this one.
-    pub(crate) fn reset_children(&self) {
+    /// A SIGTERM, SIGINT or SIGHUP from outside the job is sent on to the companion's parent.
+    pub(crate) fn drain_signals(&self) {
         // Room for one 128-byte `struct signalfd_siginfo` for each of the four signals. Unused
         // records stay zero, and so do all if the read fails because nothing is pending.
-        let mut signals = [[0_i32; 32]; 4];
-        let _ = (&self.child_events).read(signals.as_mut_bytes());
-        for [signal, _errno, _code, sender_pid, ..] in signals {
-            let is_termination_signal = ![0, libc::SIGCHLD].contains(&signal);
+        let mut records = [[0_i32; 32]; 4];
+        let _ = (&self.signals).read(records.as_mut_bytes());
+        for [signal, _errno, _code, sender_pid, ..] in records {
+            let is_termination_signal =
+                matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP);
             if is_termination_signal
                 && signal_origin::is_outside(std::process::id() as Pid, sender_pid)
             {
-                termination_signals::pass_on(signal);
+                termination_signals::send_to_parent(signal);
             }
         }
     }
@@ -121,7 +124,7 @@ impl Namespaces {
 /// status. Both die when `parent`, the process that started the original, exits.
 ///
 /// The companion also gets a helper thread without capabilities, and a signalfd for SIGCHLD,
-/// SIGTERM, SIGINT and SIGHUP. `Namespaces::reset_children` reads that signalfd, and redirects the
+/// SIGTERM, SIGINT and SIGHUP. `Namespaces::drain_signals` reads that signalfd, and redirects the
 /// latter three to the process group of the original if they come from outside the job.
 ///
 /// # Errors
@@ -137,17 +140,19 @@ pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces>
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
 
-    // A new PID namespace applies only to later children, so create it before the fork.
     ARE_PERMITTED.store(can_isolate(), Ordering::Relaxed);
     let is_isolated = isolation == Isolation::Private && are_permitted();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
-    let mut is_unprivileged = false;
-    let mut pid_blocks = None;
-    if is_isolated {
-        pid_blocks = Some(PidBlocks::new().context("read kernel.pid_max")?);
+
+    // A new PID namespace applies only to later children, so create it before the fork.
+    let (pid_blocks, privilege) = if is_isolated {
+        // This examines the host's ids, so it must precede the new namespace.
+        let pid_blocks = PidBlocks::new().context("read kernel.pid_max")?;
         let privilege = create_namespaces().context("create namespaces")?;
-        is_unprivileged = privilege == Privilege::FromUserNamespace;
-    }
+        (Some(pid_blocks), privilege)
+    } else {
+        (None, Privilege::Inherited)
+    };
 
     fork_and_continue_in_child(parent)?;
 
@@ -165,9 +170,9 @@ pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces>
     crate::procfs::UNPRIVILEGED_THREAD.get_or_init(|| thread);
     Ok(Namespaces {
         outer_pid,
-        is_unprivileged,
+        is_unprivileged: privilege == Privilege::FromUserNamespace,
         pid_blocks,
-        child_events: watch_children().context("create a signalfd")?.into(),
+        signals: create_signalfd().context("create a signalfd")?.into(),
     })
 }
 
@@ -220,15 +225,16 @@ fn succeeds_in_child(attempt: impl FnOnce() -> bool) -> bool {
     // SAFETY: the process has one thread.
     let child = unsafe { libc::fork() };
     if child == 0 {
+        let exit_code = if attempt() { 0 } else { 1 };
         // SAFETY: the child must not run the parent's exit handlers.
-        unsafe { libc::_exit((!attempt()).into()) }
+        unsafe { libc::_exit(exit_code) }
     }
-    let wait = |pid| {
-        rustix::io::retry_on_intr(|| process::waitpid(Some(pid), WaitOptions::empty())).ok()?
-    };
-    // A failed fork returned -1. That becomes 0, for which `from_raw` returns `None`.
-    let status = process::Pid::from_raw(child.max(0)).and_then(wait);
-    status.is_some_and(|(_, status)| status.exit_status() == Some(0))
+    if child < 0 {
+        return false;
+    }
+    let wait = || process::waitpid(process::Pid::from_raw(child), WaitOptions::empty());
+    let waited = rustix::io::retry_on_intr(wait);
+    matches!(waited, Ok(Some((_, status))) if status.exit_status() == Some(0))
 }
 
 /// The origin of the capabilities with which this process has created its namespaces.
@@ -296,14 +302,17 @@ fn mount(target: &CStr, flags: u64) -> io::Result<()> {
 /// The parent is covered with a writable tmpfs, on which its former entries and `directory` are
 /// bind-mounted. This is visible only in this process's mount namespace.
 pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
-    // The root directory cannot be covered in this way.
-    let parent = path.parent().filter(|it| it.parent().is_some());
-    let parent = parent.ok_or(io::ErrorKind::Unsupported)?;
+    let parent = path.parent().ok_or(io::ErrorKind::Unsupported)?;
+    // A mount on the root directory would not be visible.
+    let is_parent_root = parent.parent().is_none();
+    if is_parent_root {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
 
     // Cover the parent. Open both directories first, so that they stay reachable under the tmpfs
     // through their `/proc/PID/fd/N` paths, which `path_of` returns.
     let (covered, grafted) = (File::open(parent)?, File::open(directory)?);
-    mount_tmpfs_or_bind("tmpfs".as_ref(), parent, 0)?;
+    mount_tmpfs(parent)?;
 
     // Make the parent's former entries visible again, and then add the new one.
     for entry in fs::read_dir(crate::procfs::path_of(&covered))?.flatten() {
@@ -326,6 +335,11 @@ fn bind_mount(source: &Path, target: &Path) -> io::Result<()> {
         fs::write(target, "")?;
     }
     mount_tmpfs_or_bind(source, target, libc::MS_BIND | libc::MS_REC)
+}
+
+fn mount_tmpfs(target: &Path) -> io::Result<()> {
+    let no_flags = 0;
+    mount_tmpfs_or_bind("tmpfs".as_ref(), target, no_flags)
 }
 
 /// Mounts a tmpfs at `target`. With `MS_BIND` in `flags`, the kernel ignores the type and the
@@ -364,7 +378,7 @@ fn exit_like_child() -> ! {
 
 /// Blocks SIGCHLD and the stop signals in this thread and its future threads, and returns a
 /// signalfd for them.
-fn watch_children() -> io::Result<OwnedFd> {
+fn create_signalfd() -> io::Result<OwnedFd> {
     let mask = 1_u64 << (libc::SIGCHLD - 1) | termination_signals::STOP_SIGNALS;
     set_signal_mask(mask)?;
     super::descriptors::signalfd(mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
@@ -415,21 +429,26 @@ fn retain_capabilities(retained: CapabilitySet) -> io::Result<()> {
 /// Creates a time namespace for the future children of this thread, in which the monotonic clock
 /// and the boot clock are ahead of this thread's by the given numbers of nanoseconds.
 pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
-    const SECOND: i64 = 1_000_000_000;
     unshare(libc::CLONE_NEWTIME)?;
     let path = format!("/proc/{}/timens_offsets", thread::gettid().as_raw_nonzero());
     let mut offsets = String::new();
     // The new namespace has inherited the offsets of the current one, so add the shifts to those.
-    // Each line is `CLOCK SECONDS NANOSECONDS`.
     for (line, shift) in fs::read_to_string(&path)?.lines().zip(shifts) {
-        let mut words = line.split_whitespace();
-        let clock = words.next().unwrap_or_default();
-        let mut next_number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
-        let inherited_seconds = next_number();
-        let inherited_nanoseconds = next_number();
-        let total = inherited_seconds * SECOND + inherited_nanoseconds + shift;
+        let (clock, inherited) = parse_clock_offset(line);
+        let total = inherited + shift;
         let (seconds, nanoseconds) = (total.div_euclid(SECOND), total.rem_euclid(SECOND));
         offsets += &format!("{clock} {seconds} {nanoseconds}\n");
     }
     fs::write(path, offsets)
+}
+
+/// Parses a line `CLOCK SECONDS NANOSECONDS` of `timens_offsets`. Returns the clock's name, and its
+/// offset in nanoseconds.
+fn parse_clock_offset(line: &str) -> (&str, i64) {
+    let mut words = line.split_whitespace();
+    let clock = words.next().unwrap_or_default();
+    let mut next_number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
+    let seconds = next_number();
+    let nanoseconds = next_number();
+    (clock, seconds * SECOND + nanoseconds)
 }

@@ -36,6 +36,13 @@ enum Route {
     Forwarded,
 }
 
+/// Whether a process gets a signal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Deliver,
+    Withhold,
+}
+
 /// One signal on its way to a process.
 #[derive(Debug, Clone, Copy)]
 struct Arrival {
@@ -43,6 +50,15 @@ struct Arrival {
     signal: i32,
     route: Route,
     time: Instant,
+}
+
+impl Arrival {
+    /// Returns whether this is the same signal as `earlier`, arriving on the other route.
+    fn is_copy_of(&self, earlier: &Self) -> bool {
+        self.process == earlier.process
+            && self.signal == earlier.signal
+            && self.route != earlier.route
+    }
 }
 
 /// The signals from outside that the job has received.
@@ -60,21 +76,18 @@ impl Deliveries {
         }
     }
 
-    /// Records `arrival` and returns `true`, unless it is the copy of a delivered signal.
-    fn admit(&mut self, arrival: Arrival) -> bool {
+    /// Withholds `arrival` if it is the copy of a delivered signal, and otherwise records it as
+    /// delivered. Each delivered signal cancels at most one copy.
+    fn deduplicate(&mut self, arrival: Arrival) -> Verdict {
         self.unpaired
             .retain(|earlier| arrival.time - earlier.time < COPY_DELAY_MAX);
-        let original = self.unpaired.iter().position(|earlier| {
-            (earlier.process, earlier.signal) == (arrival.process, arrival.signal)
-                && earlier.route != arrival.route
-        });
-        if let Some(index) = original {
-            self.unpaired.remove(index);
-            return false;
+        if let Some(original) = self.unpaired.iter().position(|it| arrival.is_copy_of(it)) {
+            self.unpaired.remove(original);
+            return Verdict::Withhold;
         }
         self.unpaired.push(arrival);
         self.latest = Some(arrival.time);
-        true
+        Verdict::Deliver
     }
 }
 
@@ -83,18 +96,22 @@ impl Deliveries {
 /// a termination signal.
 pub(crate) fn intercept(recipient: Pid, info: &SignalInfo) -> bool {
     if termination_signals::is_external(recipient, info) {
-        termination_signals::pass_on(info.signal);
+        termination_signals::send_to_parent(info.signal);
         return true;
     }
-    let is_from_outside = matches!(info.code, SI_USER | SI_QUEUE)
-        && !NON_FATAL_SIGNALS.contains(&info.signal)
-        && signal_origin::is_outside(recipient, info.sender);
-    is_from_outside && !admit(recipient, info.signal, Route::Direct)
+    let is_from_kill_or_sigqueue = matches!(info.code, SI_USER | SI_QUEUE);
+    if !is_from_kill_or_sigqueue || NON_FATAL_SIGNALS.contains(&info.signal) {
+        return false;
+    }
+    if !signal_origin::is_outside(recipient, info.sender) {
+        return false;
+    }
+    decide(recipient, info.signal, Route::Direct) == Verdict::Withhold
 }
 
 /// Sends process `pid` a `signal` that `plurix run` has received, unless it must be withheld.
 pub(crate) fn forward(pid: Pid, signal: i32) {
-    if admit(pid, signal, Route::Forwarded) {
+    if decide(pid, signal, Route::Forwarded) == Verdict::Deliver {
         // The process may have exited.
         let _ = super::kill(pid, signal);
     }
@@ -105,20 +122,21 @@ pub(crate) fn latest_delivery() -> Option<Instant> {
     lock(&DELIVERIES).latest
 }
 
-/// Returns whether thread `recipient` may get `signal`. If the signal would end its process,
-/// requests a stop of the job instead.
-fn admit(recipient: Pid, signal: i32, route: Route) -> bool {
+/// Decides whether thread `recipient` gets `signal`, and records a delivery. If the signal would
+/// end its process, requests a stop of the job instead.
+fn decide(recipient: Pid, signal: i32, route: Route) -> Verdict {
     let Ok(status) = procfs::status(recipient) else {
-        return false;
+        return Verdict::Withhold;
     };
+    let caught_ignored_or_blocked = status.sigcgt | status.sigign | status.sigblk;
     // A thread does not appear to block the signals for which it is waiting in `sigwait`.
-    let is_survivable = (status.sigcgt | status.sigign | status.sigblk) & signal_bit(signal) != 0
+    let is_survivable = caught_ignored_or_blocked & signal_bit(signal) != 0
         || (route == Route::Forwarded && termination_signals::is_in_sigwait(recipient));
     if !is_survivable {
-        termination_signals::pass_on(SIGTERM);
-        return false;
+        termination_signals::send_to_parent(SIGTERM);
+        return Verdict::Withhold;
     }
-    lock(&DELIVERIES).admit(Arrival {
+    lock(&DELIVERIES).deduplicate(Arrival {
         process: status.tgid,
         signal,
         route,
@@ -155,7 +173,8 @@ mod tests {
                 route,
                 time,
             };
-            assert_eq!(deliveries.admit(arrival), is_delivered, "{case:?}");
+            let verdict = deliveries.deduplicate(arrival);
+            assert_eq!(verdict == Verdict::Deliver, is_delivered, "{case:?}");
         }
     }
 }

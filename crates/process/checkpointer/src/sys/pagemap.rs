@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 
-use linux_raw_sys::general::{PAGE_IS_WRITTEN, page_region, pm_scan_arg};
+use linux_raw_sys::general::{PAGE_IS_WRITTEN, PM_SCAN_WP_MATCHING, page_region, pm_scan_arg};
 
 use super::check;
 
@@ -28,7 +28,7 @@ pub(crate) struct Query {
     /// Categories of which a page must have one, unless this is zero.
     pub(crate) any_of: u32,
     /// Categories whose pages are reported as written, even if they are not.
-    pub(crate) suspect: u32,
+    pub(crate) also_written: u32,
     /// Whether to write-protect the selected pages. Mappings that are not tracked are then skipped.
     pub(crate) protects: bool,
     /// Maximum number of pages, or zero for no limit.
@@ -39,7 +39,7 @@ pub(crate) struct Query {
 /// process's `/proc/PID/pagemap`, and write-protects them if `query.protects` is set.
 ///
 /// Calls `visit` for each run of matching pages, with whether it was written since it was last
-/// protected. Pages in the categories `query.suspect` also count as written.
+/// protected. Pages in the categories `query.also_written` also count as written.
 pub(crate) fn scan(
     pagemap: &File,
     mut range: Range<u64>,
@@ -51,11 +51,15 @@ pub(crate) fn scan(
         end: 0,
         categories: 0,
     }; 1024];
+    let flags = if query.protects {
+        PM_SCAN_WP_MATCHING
+    } else {
+        0
+    };
     loop {
         let mut argument = pm_scan_arg {
             size: size_of::<pm_scan_arg>() as u64,
-            // The value 1 is `PM_SCAN_WP_MATCHING`.
-            flags: query.protects.into(),
+            flags: flags.into(),
             start: range.start,
             end: range.end,
             walk_end: 0,
@@ -67,7 +71,7 @@ pub(crate) fn scan(
             category_mask: (query.none_of | query.all_of).into(),
             category_anyof_mask: query.any_of.into(),
             // Only these categories are reported, so any reported one means "written".
-            return_mask: (PAGE_IS_WRITTEN | query.suspect).into(),
+            return_mask: (PAGE_IS_WRITTEN | query.also_written).into(),
         };
         // SAFETY: the kernel writes only to `argument` and to at most `found.len()` regions.
         let count = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut argument) };

@@ -68,21 +68,34 @@ impl PidBlocks {
     /// Makes the kernel assign ids from another block, and returns the first of them. Only that
     /// block and those with the job's `live_ids` stay reserved.
     pub(crate) fn advance(&mut self, live_ids: impl Iterator<Item = Pid>) -> io::Result<Pid> {
-        let occupied = BTreeSet::from_iter(live_ids.map(|id| id / BLOCK_IDS));
-        self.reservations
-            .retain(|block, _| occupied.contains(block));
-        for block in occupied {
-            // Another job may have reserved the block of a restored id.
-            self.try_reserve(block);
-        }
-
-        let candidates = self.blocks_by_preference();
-        let reserved = candidates.iter().find(|block| self.try_reserve(**block));
-        // If the host has more jobs than blocks, some must share one.
-        self.current = *reserved.or(candidates.first()).unwrap_or(&FIRST_BLOCK);
+        self.reserve_only_blocks_of(live_ids);
+        self.current = self.reserve_new_block();
         let first_id = self.current * BLOCK_IDS;
         set_last_pid(first_id - 1)?;
         Ok(first_id)
+    }
+
+    /// Reserves the blocks that contain `ids`, if possible, and releases all others.
+    fn reserve_only_blocks_of(&mut self, ids: impl Iterator<Item = Pid>) {
+        let occupied = BTreeSet::from_iter(ids.map(|id| id / BLOCK_IDS));
+        self.reservations
+            .retain(|block, _| occupied.contains(block));
+        for block in occupied {
+            // A failure is tolerated: another job may have reserved the block of a restored id.
+            self.try_reserve(block);
+        }
+    }
+
+    /// Reserves the best free block, and returns it. If the host has more jobs than blocks, some
+    /// must share one, so the result is then a block that another job may be using.
+    fn reserve_new_block(&mut self) -> Pid {
+        let candidates = self.blocks_by_preference();
+        for &block in &candidates {
+            if self.try_reserve(block) {
+                return block;
+            }
+        }
+        candidates.first().copied().unwrap_or(FIRST_BLOCK)
     }
 
     /// Returns the blocks that the host is not approaching, starting with those in which it has the
@@ -94,8 +107,10 @@ impl PidBlocks {
         }
         let mut blocks = Vec::from_iter(FIRST_BLOCK..self.block_count);
         blocks.retain(|block| !self.is_near_host(*block));
-        let random_index = RandomState::new().hash_one(()) as usize % blocks.len().max(1);
-        blocks.rotate_left(random_index);
+        let random_number = RandomState::new().hash_one(()) as usize;
+        let rotation = random_number % blocks.len().max(1);
+        blocks.rotate_left(rotation);
+        // The sort is stable, so it preserves the rotation. `None` (no processes) sorts first.
         blocks.sort_by_key(|block| process_counts.get(block));
         blocks
     }

@@ -162,19 +162,14 @@ pub(crate) fn wait_with_exit_hook(
     wait: Wait,
     before_exit: impl FnOnce(Pid),
 ) -> io::Result<Option<(Pid, Stop)>> {
-    // `WNOWAIT` peeks at the event without collecting it.
-    let flags = wait_flags(wait) | libc::WEXITED | libc::WNOWAIT;
-    let mut info = SignalInfo::new_zeroed();
-    // SAFETY: `info` has the size of `siginfo_t`.
-    check(unsafe { libc::waitid(libc::P_ALL, 0, (&raw mut info).cast(), flags) })?;
-    match (info.sender, info.code) {
-        // `sender` is the `si_pid` field, which stays zero if there is no event.
-        (0, _) => return Ok(None),
-        (tid, libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED) => before_exit(tid),
-        _ => {}
+    let Some(event) = peek_event(libc::P_ALL, 0, wait)? else {
+        return Ok(None);
+    };
+    if let libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED = event.code {
+        before_exit(event.tid);
     }
     // Now collect the same event.
-    wait_for(info.sender, Wait::Never)
+    wait_for(event.tid, Wait::Never)
 }
 
 /// Returns whether the traced thread `tid` has a pending stop, without blocking. The stop is not
@@ -184,28 +179,45 @@ pub(crate) fn wait_with_exit_hook(
 /// `ESRCH` if the thread no longer exists, or if its pending event is an exit or an `execve`. After
 /// either, the caller's view of the thread is obsolete. That event also remains pending.
 pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
-    let flags = wait_flags(Wait::Never) | libc::WEXITED | libc::WNOWAIT;
-    let mut info = SignalInfo::new_zeroed();
-    // SAFETY: `info` has the size of `siginfo_t`.
-    let result = unsafe { libc::waitid(libc::P_PID, tid as _, (&raw mut info).cast(), flags) };
     let obsolete = || io::Error::from_raw_os_error(libc::ESRCH);
-    if result != 0 {
-        return Err(obsolete());
-    }
-    // `sender` is the `si_pid` field, which stays zero if there is no event.
-    if info.sender == 0 {
+    let peeked = peek_event(libc::P_PID, tid, Wait::Never).map_err(|_| obsolete())?;
+    let Some(event) = peeked else {
         return Ok(false);
-    }
-
-    // Every ptrace stop has the code `CLD_TRAPPED`.
-    let is_exit = info.code != libc::CLD_TRAPPED;
-    // `rest` starts with `si_uid` and `si_status`, which has the ptrace event above its low byte.
-    let [_user, status, ..] = info.rest;
-    let is_exec = status as i32 >> 8 == libc::PTRACE_EVENT_EXEC;
+    };
+    let is_exit = event.code != libc::CLD_TRAPPED;
+    let is_exec = event.ptrace_event == libc::PTRACE_EVENT_EXEC;
     if is_exit || is_exec {
         return Err(obsolete());
     }
     Ok(true)
+}
+
+/// An event of a traced thread that has not been collected yet.
+struct PendingEvent {
+    tid: Pid,
+    /// A `CLD_*` value, which is `CLD_TRAPPED` for every ptrace stop.
+    code: i32,
+    /// The `PTRACE_EVENT_*` of a ptrace stop, or zero.
+    ptrace_event: i32,
+}
+
+/// Returns the next event of the threads that `id_type` and `id` select, as in `waitid(2)`, without
+/// collecting it. Returns `None` if there is none and `wait` forbids blocking.
+fn peek_event(id_type: libc::idtype_t, id: Pid, wait: Wait) -> io::Result<Option<PendingEvent>> {
+    let flags = wait_flags(wait) | libc::WEXITED | libc::WNOWAIT;
+    let mut info = SignalInfo::new_zeroed();
+    // SAFETY: `info` has the size of `siginfo_t`.
+    check(unsafe { libc::waitid(id_type, id as libc::id_t, (&raw mut info).cast(), flags) })?;
+    // `sender` is the `si_pid` field, which stays zero if there is no event.
+    if info.sender == 0 {
+        return Ok(None);
+    }
+    let [_si_uid, si_status, ..] = info.rest;
+    Ok(Some(PendingEvent {
+        tid: info.sender,
+        code: info.code,
+        ptrace_event: si_status as i32 >> 8,
+    }))
 }
 
 fn wait_flags(wait: Wait) -> libc::c_int {
@@ -246,9 +258,12 @@ fn track_syscall_entry(tid: Pid, stop: Stop) {
         // value rules out an entry.
         let has_no_result =
             || registers(tid).is_ok_and(|it| it.result() == -i64::from(libc::ENOSYS));
-        // A seccomp stop always precedes the execution of its call.
-        let is_entry =
-            stop == Stop::Seccomp || (stop == Stop::Syscall && !was_at_entry && has_no_result());
+        let is_entry = match stop {
+            // A seccomp stop always precedes the execution of its call.
+            Stop::Seccomp => true,
+            Stop::Syscall => !was_at_entry && has_no_result(),
+            _ => false,
+        };
         if is_entry {
             threads.insert(tid);
         }
@@ -333,10 +348,8 @@ static HAS_INHERITED_FILTER: LazyLock<bool> = LazyLock::new(|| {
 /// at the entry of a skipped call.
 fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
     let intended = registers(tid)?;
-    let is_syscall_stop = || signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
     let is_skipped = intended.syscall_number() == -1;
-    let is_at_skipped_entry = is_skipped && is_syscall_stop() && !syscall(tid)?.has_returned();
-    if !is_at_skipped_entry {
+    if !is_skipped || !is_at_syscall_entry(tid)? {
         return Ok(false);
     }
 
@@ -350,6 +363,12 @@ fn complete_skipped_call(tid: Pid) -> io::Result<bool> {
         std::thread::yield_now();
     }
     set_registers(tid, intended).map(|()| true)
+}
+
+/// Returns whether thread `tid` is at a [`Stop::Syscall`] for a call that has not returned.
+fn is_at_syscall_entry(tid: Pid) -> io::Result<bool> {
+    let is_syscall_stop = signal_info(tid).is_ok_and(|it| Stop::of(&it) == Stop::Syscall);
+    Ok(is_syscall_stop && !syscall(tid)?.has_returned())
 }
 
 /// Resumes a stopped thread for one instruction, after which it receives SIGTRAP.
@@ -392,19 +411,20 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
 
 /// Describes the system call at whose entry or exit the traced thread `tid` has stopped.
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    // The set of threads at an entry exists only if the kernel lacks `PTRACE_GET_SYSCALL_INFO`, so
-    // `None` means that the kernel can describe the call.
-    let tracked_stop = THREADS_AT_ENTRY.with_borrow(|threads| {
-        if threads.as_ref()?.contains(&tid) {
-            Some(SyscallStop::Entry)
-        } else {
-            Some(SyscallStop::Exit)
-        }
-    });
-    match tracked_stop {
-        None => get(libc::PTRACE_GET_SYSCALL_INFO, tid),
-        Some(stop) => syscall_from_registers(tid, stop),
+    let has_syscall_info = THREADS_AT_ENTRY.with_borrow(|threads| threads.is_none());
+    if has_syscall_info {
+        get(libc::PTRACE_GET_SYSCALL_INFO, tid)
+    } else {
+        syscall_from_registers(tid, tracked_syscall_stop(tid))
     }
+}
+
+/// Returns where in its system call thread `tid` is, according to [`track_syscall_entry`].
+fn tracked_syscall_stop(tid: Pid) -> SyscallStop {
+    THREADS_AT_ENTRY.with_borrow(|threads| match threads {
+        Some(threads) if threads.contains(&tid) => SyscallStop::Entry,
+        _ => SyscallStop::Exit,
+    })
 }
 
 /// Where in a system call a thread has stopped.

@@ -34,16 +34,21 @@ pub(crate) fn on_sending() {
 
 /// Returns whether the process that thread `recipient` knows as `sender` is outside the job.
 pub(crate) fn is_outside(recipient: Pid, sender: Pid) -> bool {
-    let is_anonymous = sender == 0;
+    let has_no_id = sender == 0;
     if is_in_container(recipient) {
-        // The job's other processes have no id in the container either.
-        let has_job_sent = lock(&LAST_SENT_AT).is_some_and(|at| at.elapsed() < DELIVERY_TIME_MAX);
-        is_anonymous && !has_job_sent
-    } else if namespaces::is_isolated() {
-        is_anonymous
-    } else {
-        is_anonymous || !is_member(sender)
+        // The job's processes outside the container have no id in it either, so attribute such a
+        // signal to the job if the job has just sent one.
+        return has_no_id && !has_job_sent_recently();
     }
+    if namespaces::is_isolated() {
+        // Exactly the job's processes have an id in its private PID namespace.
+        return has_no_id;
+    }
+    has_no_id || !is_member(sender)
+}
+
+fn has_job_sent_recently() -> bool {
+    lock(&LAST_SENT_AT).is_some_and(|at| at.elapsed() < DELIVERY_TIME_MAX)
 }
 
 /// Returns whether thread `tid` is in a PID namespace that the job has created.

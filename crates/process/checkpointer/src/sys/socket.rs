@@ -82,10 +82,11 @@ pub(crate) struct Peeked {
 pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
     let mut sender = [0_u8; size_of::<sockaddr_storage>()];
     let mut control = [0_u64; 512];
-    let address = buffer.as_mut_ptr() as u64;
-    let mut data = [super::iovec(address, buffer.len() as u64)];
+    let buffer_address = buffer.as_mut_ptr() as u64;
+    let mut data = [super::iovec(buffer_address, buffer.len() as u64)];
     let mut header = message_header(&mut data);
-    (header.msg_name, header.msg_namelen) = (sender.as_mut_ptr().cast(), sender.len() as u32);
+    header.msg_name = sender.as_mut_ptr().cast();
+    header.msg_namelen = sender.len() as u32;
     header.msg_control = control.as_mut_ptr().cast();
     header.msg_controllen = size_of_val(&control) as _;
     // With `MSG_TRUNC`, the result is a datagram's whole length even if `buffer` is smaller.

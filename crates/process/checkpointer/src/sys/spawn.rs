@@ -81,23 +81,8 @@ impl Spawn<'_> {
         process::fchdir(self.directory)?;
         process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
 
-        // The program gets only `self.descriptors`: all others close at `execve`, and `dup2` clears
-        // that flag for its target.
-        for number in inherited {
-            // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
-            unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
-        }
-        for (number, source) in &self.descriptors {
-            // SAFETY: the child does not use the descriptor that this replaces.
-            check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
-        }
-
-        // Ignored and blocked signals would survive `execve`, so reset both.
-        for signal in 1..libc::SIGRTMIN() {
-            // SAFETY: the default action needs no handler.
-            unsafe { libc::signal(signal, libc::SIG_DFL) };
-        }
-        set_signal_mask(0)?;
+        self.install_descriptors(inherited)?;
+        reset_signals()?;
 
         let personality = if self.has_fixed_layout {
             libc::ADDR_NO_RANDOMIZE as u64
@@ -107,18 +92,46 @@ impl Spawn<'_> {
         // SAFETY: the call takes no pointers.
         check(unsafe { libc::personality(personality) })?;
 
-        // This capability lets a restored program create threads with their old ids. It survives
-        // `execve` only in the ambient set, which requires it to be inheritable.
         if self.grants_capability {
-            let mut sets = thread::capabilities(None)?;
-            sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
-            thread::set_capabilities(None, sets)?;
-            thread::configure_capability_in_ambient_set(sets.inheritable, true)?;
+            keep_restore_capability_across_exec()?;
         }
         // SAFETY: both arrays are null-terminated, and point to NUL-terminated strings.
         unsafe { libc::execve(self.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
         Err(io::Error::last_os_error())
     }
+
+    /// Gives the program only `self.descriptors`. The `inherited` ones will close at `execve`,
+    /// except for those that `dup2` replaces, which clears the close-on-exec flag.
+    fn install_descriptors(&self, inherited: &[c_int]) -> io::Result<()> {
+        for number in inherited {
+            // SAFETY: the call only sets the close-on-exec flag. It fails for a closed descriptor.
+            unsafe { libc::fcntl(*number, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
+        for (number, source) in &self.descriptors {
+            // SAFETY: the child does not use the descriptor that this replaces.
+            check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
+        }
+        Ok(())
+    }
+}
+
+/// Resets the actions and the mask of signals, because ignored and blocked ones survive `execve`.
+fn reset_signals() -> io::Result<()> {
+    for signal in 1..libc::SIGRTMIN() {
+        // SAFETY: the default action needs no handler.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+    set_signal_mask(0)
+}
+
+/// Passes on the capability with which a restored program creates threads with their old ids. It
+/// survives `execve` only in the ambient set, which requires it to be inheritable.
+fn keep_restore_capability_across_exec() -> io::Result<()> {
+    let mut sets = thread::capabilities(None)?;
+    sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
+    thread::set_capabilities(None, sets)?;
+    thread::configure_capability_in_ambient_set(sets.inheritable, true)?;
+    Ok(())
 }
 
 /// Like `fork(2)`, but the child gets the id `wanted` if this host permits that, and any other id

@@ -22,9 +22,10 @@ pub(crate) fn is_external(recipient: Pid, info: &SignalInfo) -> bool {
 }
 
 /// Sends `signal` to the companion's parent, which can only be addressed by its process group.
-pub(crate) fn pass_on(signal: i32) {
+pub(crate) fn send_to_parent(signal: i32) {
+    const OWN_PROCESS_GROUP: Pid = 0;
     // The call cannot fail, because the companion is a member of the group.
-    let _ = super::kill(0, signal);
+    let _ = super::kill(OWN_PROCESS_GROUP, signal);
 }
 
 /// Changes the signals that the signalfd `file` accepts.
@@ -54,20 +55,26 @@ pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
             Stop::Signal(signal) => ptrace::resume_to_syscall(tid, signal)?,
             // The entry or exit of a system call, or the first stop after attaching.
             _ => {
-                // `sigwait` calls `rt_sigtimedwait`, whose result is the received signal. At the
-                // call's entry, the result register has `-ENOSYS`, which does not match.
-                let registers = ptrace::registers(tid)?;
-                if registers.syscall_number() == libc::SYS_rt_sigtimedwait
-                    && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32
-                {
-                    // At an exit, `skip_syscall` merely replaces the result. The child sees an
-                    // interrupted call instead of the signal, and waits again.
-                    ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
-                    super::kill(std::process::id() as i32, signal)?;
-                }
+                redirect_sigwait_result(tid)?;
                 ptrace::resume_to_syscall(tid, 0)?;
             }
         }
+    }
+    Ok(())
+}
+
+/// If the stopped thread `tid` is returning from `sigwait` with SIGTERM or SIGHUP, sends that
+/// signal to this process instead. The thread sees an interrupted call, and waits again.
+fn redirect_sigwait_result(tid: Pid) -> io::Result<()> {
+    // `sigwait` calls `rt_sigtimedwait`, whose result is the received signal. At the call's entry,
+    // the result register has `-ENOSYS`, which does not match.
+    let registers = ptrace::registers(tid)?;
+    if registers.syscall_number() == libc::SYS_rt_sigtimedwait
+        && let signal @ (SIGTERM | SIGHUP) = registers.result() as i32
+    {
+        // At an exit, `skip_syscall` merely replaces the result.
+        ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
+        super::kill(std::process::id() as i32, signal)?;
     }
     Ok(())
 }

@@ -37,7 +37,7 @@ pub enum Origin {
 #[derive(Debug, Default)]
 pub struct Allocations {
     ranges: RangeMap<u64, Origin>,
-    stacks: usize,
+    stack_count: usize,
     /// The end of the heap, once it is known.
     program_break: Option<u64>,
 }
@@ -72,27 +72,34 @@ impl Allocations {
         // An earlier allocation at these addresses is obsolete, even if no new one is recorded.
         self.ranges.remove(range.clone());
 
-        let [_, _, mmap_protection, mmap_flags, ..] = call.arguments;
-        let origin = match call.number {
-            SYS_mmap if mmap_flags as c_int & MAP_STACK != 0 => {
-                self.stacks += 1;
-                Some(Origin::Stack(self.stacks))
-            }
-            // An inaccessible mapping only reserves an allocator's arena, and is not a block.
-            SYS_mmap if mmap_protection as c_int == PROT_NONE => None,
-            _ => capture_call_stack(tracee),
+        let Some(origin) = self.new_origin(tracee, call) else {
+            return;
         };
         let end = match call.number {
             // glibc extends the heap by `TOP_PAD` extra bytes, which belong to later allocations.
             SYS_brk => range.end.saturating_sub(TOP_PAD),
             _ => range.end,
         };
-        if let Some(origin) = origin
-            && end > range.start
-            && self.ranges.len() < COUNT_MAX
-        {
+        if end > range.start && self.ranges.len() < COUNT_MAX {
             self.ranges.insert(range.start..end, origin);
         }
+    }
+
+    /// Describes the allocation that `tracee` has made with `call`. A stack gets the next number.
+    /// Returns `None` if the memory is neither a stack nor a block, or if the thread is unreadable.
+    fn new_origin(&mut self, tracee: Tracee, call: &Syscall) -> Option<Origin> {
+        if call.number == SYS_mmap {
+            let [_, _, protection, flags, ..] = call.arguments;
+            if flags as c_int & MAP_STACK != 0 {
+                self.stack_count += 1;
+                return Some(Origin::Stack(self.stack_count));
+            }
+            // An inaccessible mapping only reserves an allocator's arena, and is not a block.
+            if protection as c_int == PROT_NONE {
+                return None;
+            }
+        }
+        capture_call_stack(tracee)
     }
 
     /// Returns the addresses that an `mmap`, `mremap` or `brk` with `result` has allocated. For

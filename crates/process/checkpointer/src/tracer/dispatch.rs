@@ -5,7 +5,8 @@
 //!
 //! A call is *observed* if checkpoints must know its effect, *logged* if it changes a file that a
 //! rollback must revert, and *translated* if its arguments or results would reveal a restore. The
-//! resulting [`Outcome`] makes the thread execute the call, skip it, or repeat it.
+//! resulting [`Outcome`] makes the thread execute the call, skip it, or repeat it. Observed calls
+//! continue in [`observed_calls`](super::observed_calls).
 //!
 //! The *tracer* runs in the *companion* process. After each `execve`, it maps *injected code* into
 //! the process: the *stub*, which makes system calls for the tracer, and the *fast path* (from the
@@ -21,17 +22,13 @@ use libc::*;
 
 use super::reserved::{DATA, HANDLER};
 use super::syscall_policy::{Logged, Observed, Translated, Treatment};
-use super::termination_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
+use super::termination_signals::after_sigtimedwait;
 use super::translation::Translation;
-use super::{
-    Events, Host, Library, Process, ProcessTree, Tracee, fast_path, kernel_state, seccomp,
-    translation,
-};
+use super::{Events, Host, Library, Process, ProcessTree, Tracee, seccomp, translation};
 use crate::arch::{self, syscall_table};
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Result};
 use crate::files::{self, Outcome, inode_numbers};
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::signal_origin;
 use crate::{image, procfs};
 
 /// Pause before a call is retried while the output is congested or a disk is full.
@@ -157,16 +154,20 @@ impl ProcessTree {
             Outcome::Proceed => self.treat(host, tracee, call)?,
             refusal => refusal,
         };
+        if let Some(result) = self.events.completed_result {
+            self.translate_completed_call(tracee, result)?;
+        }
+        Ok(outcome)
+    }
 
-        // The ids and times of a translated call are normally converted back at the stop for its
-        // return. A completed call is past that stop, so convert them now.
-        if let Some(result) = self.events.completed_result
-            && let Some(translated) = self.tasks.get(tracee.tid).translated.take()
-        {
+    /// Converts the ids and times back for a call that a handler has run to its end with `result`.
+    /// That normally happens at the stop for the call's return, which the event loop will not see.
+    fn translate_completed_call(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+        if let Some(translated) = self.tasks.get(tracee.tid).translated.take() {
             translated.restore_arguments()?;
             translated.convert_results(result)?;
         }
-        Ok(outcome)
+        Ok(())
     }
 
     /// Classifies a system call that is about to start, and passes it to the handler for its class.
@@ -176,16 +177,13 @@ impl ProcessTree {
         let process = self.processes.get(tracee.pid);
         process.observed.note_map_flags(&call);
         let caller = Caller::of(&call, process);
+        // A job that has moved to another host still reads its former host name from files such as
+        // `/etc/hostname`. Redirecting the call needs the scratch memory of the injected code.
         if caller != Caller::Unprepared
             && let Some(file) = self.identity.substitute_file(tracee, &call)
         {
-            let path_index = syscall_table::policy(call.number).paths[0].path;
-            execute_with_path(
-                &mut self.events,
-                tracee,
-                path_index,
-                &procfs::path_of(&file),
-            )?;
+            execute_with_path(&mut self.events, tracee, &call, &procfs::path_of(&file))?;
+            // The thread is now at the call's exit, so `Proceed` does not execute the call again.
             return Ok(Outcome::Proceed);
         }
         match classify(&call, caller) {
@@ -205,139 +203,6 @@ impl ProcessTree {
         self.tasks.get(tracee.tid).awaited_call = Some(call);
     }
 
-    /// Updates the tracer's records for a system call that is about to start, and that it watches
-    /// for `reason`. If the effect depends on the result, `await_result` makes the thread stop
-    /// again when the call returns, and `observe_result` continues.
-    fn observe_entry(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        call: Syscall,
-        reason: Observed,
-    ) -> Result<()> {
-        let process = self.processes.get(tracee.pid);
-        match reason {
-            Observed::KernelState => self.observe_kernel_state(host, tracee, call)?,
-            // A call such as `setuid` or `capset`.
-            Observed::Credentials => {
-                process.observed.note_changed_credentials();
-                self.note_changed_file_access(tracee);
-            }
-            // A call such as `unshare` or `chroot`, whose success may prevent checkpoints.
-            Observed::Confinement => {
-                self.note_changed_file_access(tracee);
-                self.await_result(tracee, call);
-            }
-            Observed::SendSignal { argument } => {
-                let signal = call.arguments[argument] as c_int;
-                self.before_sending_signal(tracee, &call, signal);
-            }
-            // The result could reveal a termination signal from outside the job.
-            Observed::InspectSignals => {
-                if call.number == SYS_rt_sigtimedwait {
-                    // Ensure that the call gets a `siginfo_t` buffer, which will name the sender.
-                    before_sigtimedwait(tracee, &call, process)?;
-                }
-                self.await_result(tracee, call);
-            }
-            // Checkpoints need the main thread, so it sleeps instead of exiting before the others.
-            Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
-            // The kernel reads the owner's thread id from such a futex. A restored thread that
-            // knows itself by its former (`visible`) id would store the wrong one there.
-            Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
-                let text = "the restored program uses a priority-inheritance mutex, which requires \
-                            user namespaces; resume the job on a host that permits them";
-                return Err(Error::Incompatible(text.to_owned()));
-            }
-            Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
-            Observed::FileLock => self.await_result(tracee, call),
-            // Remember the path of an inotify watch, because `/proc` shows only its inode.
-            Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
-            // The tracer keeps mapped files open. The call may unmap one, or create a socket
-            // through which the job could pass one to an outside process.
-            Observed::SharedDescription => {
-                let needs_result = self.events.mapped.on_entry(tracee, &call);
-                if needs_result {
-                    self.await_result(tracee, call);
-                }
-            }
-            // Only the allocations of the job's first process are profiled.
-            Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
-            Observed::Allocation => {}
-            // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
-            Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
-            // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
-            Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
-        }
-        Ok(())
-    }
-
-    /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not
-    /// mistaken for one from outside the job. From outside, a termination signal would be hidden
-    /// from the program, and a SIGKILL would count as a failure that needs a rollback.
-    fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
-        signal_origin::on_sending();
-        // A signal from `sigqueue` names the id that a restored process knows, not the kernel's.
-        signal_origin::remember_member(translation::visible(sender.pid));
-
-        // The report of a death names no sender, so mark the recipients as expecting this one.
-        if signal == SIGKILL {
-            self.processes.before_kill(sender, call);
-        }
-
-        // The tracer has removed the termination signals from the masks of the job's signalfds. If
-        // `signal` is one of them, this restores the recipient's masks, so that it arrives.
-        let recipient = call.arguments[0] as i32;
-        self.stop_signals
-            .before_send(&self.tasks, recipient, signal);
-    }
-
-    /// Takes note of a call that is about to create [kernel state](kernel_state) which `/proc` does
-    /// not show, such as a sandbox or a System V object. Checkpoints must either save that state or
-    /// be refused while it exists.
-    fn observe_kernel_state(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        call: Syscall,
-    ) -> Result<()> {
-        if kernel_state::adds_seccomp_filter(&call) {
-            self.note_sandbox(tracee);
-            // The program's own filter could forbid the calls that the injected fast path makes.
-            if self.processes.get(tracee.pid).has_injected_code() {
-                fast_path::disable(tracee)?;
-            }
-        } else if call.number == SYS_landlock_restrict_self {
-            self.note_sandbox(tracee);
-        }
-
-        image::system_v::ownership::before_call(host, &call);
-
-        // Record the kind of state that the call creates. For some calls, only the result shows it.
-        let needs_result = self.processes.get(tracee.pid).observed.on_entry(&call);
-        if needs_result {
-            self.await_result(tracee, call);
-        }
-        Ok(())
-    }
-
-    /// Notes that `tracee` is entering a sandbox. The tracer then no longer changes files in a
-    /// thread's place, because that would bypass the sandbox's rules.
-    fn note_sandbox(&mut self, tracee: Tracee) {
-        self.file_calls.has_sandboxes = true;
-        self.note_changed_file_access(tracee);
-    }
-
-    /// Notes that a thread may no longer have the companion's rights to files. Disables the fast
-    /// path's mailbox, which assumes equal rights, and discards the cached comparison of them.
-    fn note_changed_file_access(&mut self, tracee: Tracee) {
-        self.file_calls.has_changed_rights = true;
-        if let Some(fast_path) = &self.events.fast_path {
-            fast_path.mailbox.disable();
-        }
-        self.tasks.get(tracee.tid).same_rights = Default::default();
-    }
-
     /// Passes a system call that may change a file to the handler for its kind of `change`. The
     /// handler saves the old state in the undo log first, so that a rollback can revert the change.
     fn log_change(
@@ -353,8 +218,8 @@ impl ProcessTree {
             Logged::Change => self.change_file(tracee, call),
             Logged::Bind => {
                 // Through a bound Unix socket, the job could pass a mapped file to an outside
-                // process, which `mapped` must know. It never needs the result of a `bind`.
-                self.events.mapped.on_entry(tracee, &call);
+                // process, which `mapped` must know.
+                self.events.mapped.on_bind(tracee, &call);
                 // The socket's path is a new directory entry, which is logged like any other.
                 self.change_file(tracee, call)
             }
@@ -411,10 +276,8 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
-        // The table of system calls knows which argument is the path.
-        let path_index = syscall_table::policy(call.number).paths[0].path;
         // An unreadable path is looked up as the empty path.
-        let path = tracee.read_path(call.arguments[path_index]);
+        let path = tracee.read_path(call.arguments[path_index(&call)]);
         let library = host.library(&path.unwrap_or_default())?;
 
         let substitute: PathBuf = match &library {
@@ -428,7 +291,7 @@ impl ProcessTree {
             Library::Stored(file) => procfs::path_of(file),
         };
 
-        execute_with_path(&mut self.events, tracee, path_index, &substitute)?;
+        execute_with_path(&mut self.events, tracee, &call, &substitute)?;
         // The thread is now at the call's exit, so `Proceed` does not execute the call again.
         Ok(Outcome::Proceed)
     }
@@ -476,55 +339,19 @@ impl ProcessTree {
         }
         Ok(())
     }
-
-    /// Records the effect of a system call that the tracer watches for `reason`, now that the call
-    /// has succeeded with `result`.
-    fn observe_result(
-        &mut self,
-        tracee: Tracee,
-        call: &Syscall,
-        reason: Observed,
-        result: i64,
-    ) -> Result<()> {
-        match reason {
-            // Record the new state for checkpoints. If it cannot be restored, this marks the
-            // affected threads, so that checkpoints are refused while they exist.
-            Observed::KernelState | Observed::Confinement => {
-                let observed = &mut self.processes.get(tracee.pid).observed;
-                observed.on_return(&mut self.tasks, tracee, call, result as u64);
-            }
-            // In the returned set, hide the termination signals that came from outside the job.
-            Observed::InspectSignals if call.number == SYS_rt_sigpending => {
-                after_sigpending(tracee, call)?;
-            }
-            // The only other call that gets here is `signalfd`, whose result is a descriptor. Its
-            // reads are not traced, so remove the termination signals from its mask.
-            Observed::InspectSignals => {
-                self.stop_signals
-                    .after_signalfd(tracee, call, result as i32)?
-            }
-            // Track an exclusive `flock`, in order to notice when the job releases a lock file.
-            Observed::FileLock => {
-                let descriptor = call.arguments[0] as i32;
-                self.file_calls.lock_files.on_locked(tracee, descriptor);
-            }
-            // The job has connected to a Unix socket, through which it could pass a mapped file to
-            // an outside process.
-            Observed::SharedDescription => self.events.mapped.may_be_shared = true,
-            // Save the allocating call stack for the memory profile.
-            Observed::Allocation => self.allocations.record(tracee, call, result as u64),
-            _ => unreachable!("{reason:?} does not await a result"),
-        }
-        Ok(())
-    }
 }
 
-/// Lets `tracee` execute the system call at whose entry it has stopped, but with `path` in place of
-/// its argument `path_index`. The thread then gets its own registers back, with the result.
+/// Returns the index of the first argument of `call` that is a path.
+fn path_index(call: &Syscall) -> usize {
+    syscall_table::policy(call.number).paths[0].path
+}
+
+/// Lets `tracee` execute the `call` at whose entry it has stopped, but with `path` in place of its
+/// first path argument. The thread then gets its own registers back, with the result.
 fn execute_with_path(
     events: &mut Events,
     tracee: Tracee,
-    path_index: usize,
+    call: &Syscall,
     path: &Path,
 ) -> Result<()> {
     // `DATA` is the address of the tracer's scratch memory in the process.
@@ -533,9 +360,10 @@ fn execute_with_path(
 
     let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
     let mut redirected = original;
-    redirected.set_argument(path_index, DATA);
+    redirected.set_argument(path_index(call), DATA);
     ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
-    original.set_result(events.complete_syscall(tracee.tid)?);
+    let result = events.complete_syscall(tracee.tid)?;
+    original.set_result(result);
     ptrace::set_registers(tracee.tid, original).context(ACTION)
 }
 

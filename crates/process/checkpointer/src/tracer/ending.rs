@@ -65,20 +65,8 @@ impl Ending {
     /// Once the grace period is over, warns of the remaining `tasks`, and kills them if the job
     /// does not await them. Call this after every event, because an orphan may have forked.
     pub(super) fn handle_orphans(&mut self, tasks: &Tasks, host: &mut dyn Host) {
-        let has_grace_ended = self
-            .grace_ends_at
-            .take_if(|at| Instant::now() >= *at)
-            .is_some();
-        if has_grace_ended && let Some(tid) = tasks.by_id.keys().next() {
-            self.is_killing_orphans = self.orphans == Orphans::Kill;
-            let action = match self.orphans {
-                Orphans::Await => "waiting for",
-                Orphans::Kill => "killing",
-            };
-            host.warn(format!(
-                "the program has exited; {action} the processes that it has left running ({})",
-                procfs::name(*tid)
-            ));
+        if self.grace_ends_at.is_some_and(|at| Instant::now() >= at) {
+            self.end_grace(tasks, host);
         }
         if self.is_killing_orphans {
             for task in tasks.iter() {
@@ -86,5 +74,22 @@ impl Ending {
                 let _ = sys::kill(task.id.pid, libc::SIGKILL);
             }
         }
+    }
+
+    /// Ends the grace period. If any `tasks` remain, warns of them and applies the job's policy.
+    fn end_grace(&mut self, tasks: &Tasks, host: &mut dyn Host) {
+        self.grace_ends_at = None;
+        let Some(orphan) = tasks.by_id.keys().next() else {
+            return;
+        };
+        self.is_killing_orphans = self.orphans == Orphans::Kill;
+        let action = match self.orphans {
+            Orphans::Await => "waiting for",
+            Orphans::Kill => "killing",
+        };
+        host.warn(format!(
+            "the program has exited; {action} the processes that it has left running ({})",
+            procfs::name(*orphan)
+        ));
     }
 }

@@ -45,7 +45,7 @@ impl ProcessTree {
                 last_event_at = Instant::now();
             }
 
-            match self.events.try_next()? {
+            let is_woken = match self.events.try_next()? {
                 Some((tid, stop)) => {
                     // This sets `polling.is_active` if events are frequent and a core is free.
                     self.events.polling.on_event(last_event_at);
@@ -57,23 +57,21 @@ impl ProcessTree {
 
                     // Check `wake` now and then, so that many events cannot starve the caller.
                     let must_check_wake = handled_events % EVENTS_PER_POLL == 0;
-                    let is_woken = must_check_wake && self.wait(wake, Some(Duration::ZERO))?;
-                    if is_woken {
-                        break;
-                    }
+                    must_check_wake && self.wait_for_activity(wake, Some(Duration::ZERO))?
                 }
                 // The next event is likely to come soon, so look again without sleeping.
                 None if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW => {
                     self.events.polling.yield_core(last_event_at);
+                    false
                 }
                 // The job is quiet, so sleep.
                 None => {
                     self.drain_output_if_due(host)?;
-                    let is_woken = self.wait(wake, self.time_until_due())?;
-                    if is_woken {
-                        break;
-                    }
+                    self.wait_for_activity(wake, self.time_until_due())?
                 }
+            };
+            if is_woken {
+                break;
             }
         }
         Ok(self.ending.final_exit(&self.tasks))
@@ -108,7 +106,7 @@ impl ProcessTree {
 
     /// Sleeps until a traced thread has an event, an I/O thread has replied, `wake` is readable, or
     /// `timeout` has passed. `None` means no timeout. Returns whether `wake` is readable.
-    fn wait(&self, wake: BorrowedFd<'_>, timeout: Option<Duration>) -> Result<bool> {
+    fn wait_for_activity(&self, wake: BorrowedFd<'_>, timeout: Option<Duration>) -> Result<bool> {
         let mut sources = [
             PollFd::new(&wake, PollFlags::IN),
             self.namespaces.poll_children(),
@@ -120,7 +118,7 @@ impl ProcessTree {
 
         // Consume the notifications, so that the next poll sleeps again. The caller fetches the
         // events and replies themselves.
-        self.namespaces.reset_children();
+        self.namespaces.drain_signals();
         if has_reply {
             self.io_threads.reset();
         }

@@ -107,7 +107,7 @@ impl Events {
 
     /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
     pub(crate) fn leave_handler(&self, tid: Pid, stop: Stop) -> Stop {
-        fast_path::on_event(self.fast_path.as_ref(), tid, stop)
+        fast_path::leave_handler(self.fast_path.as_ref(), tid, stop)
     }
 
     /// Returns whether the mailbox is still recording the call of a thread that has stopped.
@@ -157,17 +157,21 @@ impl Events {
     /// Fails with `Error::Gone` if the thread has ended or has executed another program. That event
     /// also stays queued, so that the event loop still handles it.
     pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
-        // Scan the queue, and extend it with a new event whenever the scan reaches its end.
+        let (position, stop) = self.receive_until_event_of(tid)?;
+        if let Stop::Exited(_) | Stop::Killed(_) | Stop::Executed = stop {
+            return Err(Error::Gone);
+        }
+        self.deferred.remove(position);
+        Ok(stop)
+    }
+
+    /// Queues events until `deferred` has one of thread `tid`. Returns the first such event, with
+    /// its position in the queue.
+    fn receive_until_event_of(&mut self, tid: Pid) -> Result<(usize, Stop)> {
         let mut position = 0;
         loop {
             match self.deferred.get(position) {
-                Some((id, Stop::Exited(_) | Stop::Killed(_) | Stop::Executed)) if *id == tid => {
-                    return Err(Error::Gone);
-                }
-                Some(&(id, stop)) if id == tid => {
-                    self.deferred.remove(position);
-                    return Ok(stop);
-                }
+                Some(&(id, stop)) if id == tid => return Ok((position, stop)),
                 Some(_) => position += 1,
                 // Accept any thread's event. Waiting only for `tid` could deadlock, because the
                 // exit of a main thread is reported after all other threads have been reaped.
@@ -196,19 +200,24 @@ impl Events {
     /// meanwhile.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
         ptrace::resume_to_syscall(tid, 0).context("resume the program")?;
-
-        // Poll briefly before blocking, because most calls return sooner than a sleeping core would
-        // wake up. Polling is active only while events are frequent and a core is free.
-        let start = Instant::now();
-        while self.polling.is_active && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
-            std::thread::yield_now();
-        }
+        self.poll_briefly_for(tid)?;
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
         // The event loop will not see the stop at this return, where it would convert a restored
         // job's ids and times. Leave the result for `check_and_treat`, which converts them instead.
         self.completed_result = Some(result);
         Ok(result)
+    }
+
+    /// Polls for an event of thread `tid` for a moment, and leaves it queued. Most system calls
+    /// return sooner than a sleeping core would wake up, so this is faster than blocking. Does
+    /// nothing unless events are frequent and a core is free.
+    fn poll_briefly_for(&mut self, tid: Pid) -> Result<()> {
+        let start = Instant::now();
+        while self.polling.is_active && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
+            std::thread::yield_now();
+        }
+        Ok(())
     }
 
     /// Returns the time until [`drain_output`](Self::drain_output) is due.

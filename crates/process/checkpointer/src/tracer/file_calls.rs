@@ -21,7 +21,7 @@ use super::{Host, ProcessTree, Tracee, Writers};
 use crate::arch::syscall_table;
 use crate::error::{Error, Result};
 use crate::files::splice::{Readiness, Splice};
-use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, Thread};
+use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, SameRights, Thread};
 use crate::sys::ptrace::Syscall;
 
 /// Converts `error` to the result of a system call.
@@ -49,14 +49,7 @@ impl ProcessTree {
         // The undo log needs to know whether output will repeat in the same order after a rollback,
         // which it assumes only for a single thread.
         let is_alone = self.tasks.by_id.len() == 1;
-        // The undo log acts in a thread's place only if both have the same rights, and caches that
-        // comparison here. `/proc` does not show which threads are in a sandbox, so once the job
-        // has a sandbox, assume different rights for every thread.
-        let same_rights = if self.file_calls.has_sandboxes {
-            Arc::new(OnceLock::from(false))
-        } else {
-            Arc::clone(&self.tasks.get(tracee.tid).same_rights)
-        };
+        let same_rights = self.same_rights_cache(tracee);
 
         // `execute` lets the stopped thread make its call, and returns the result.
         let work: Work = Box::new(move |execute| {
@@ -72,6 +65,16 @@ impl ProcessTree {
         self.run_on_io_thread(tracee, call.number, work)
     }
 
+    /// Returns the cell that caches whether `tracee` has the tracer's rights to files. Only then
+    /// does the undo log act in the thread's place.
+    fn same_rights_cache(&mut self, tracee: Tracee) -> SameRights {
+        // `/proc` does not show which threads are in a sandbox, so assume that any may be.
+        if self.file_calls.has_sandboxes {
+            return Arc::new(OnceLock::from(false));
+        }
+        Arc::clone(&self.tasks.get(tracee.tid).same_rights)
+    }
+
     /// Handles a system call that may change a file other than by writing to it, such as `rename`,
     /// `chmod`, or `open` with `O_CREAT`. The undo log records the old state first. A `chown` that
     /// changes nothing, but would fail in the job's user namespace, is skipped instead.
@@ -85,19 +88,15 @@ impl ProcessTree {
 
         let is_in_user_namespace = self.namespaces.is_unprivileged;
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {
-            // `None` and `&[]`: only the mailbox has cached directories and copied paths. No
-            // operation results if the call will fail or change nothing.
-            let Some(operation) = request.resolve(tracee, None, &[])? else {
+            // Only the calls that arrive through the mailbox have these.
+            let (directory_cache, copied_paths) = (None, &[]);
+            let Some(operation) = request.resolve(tracee, directory_cache, copied_paths)? else {
+                // The call will fail, or change nothing.
                 return Ok(Outcome::Proceed);
             };
             // In the job's user namespace, a `chown` to a supplementary group fails. If the file
             // has that owner already, skip the call and report success, as it would natively.
-            if let Operation::SetAttributes(file) = &operation
-                && let Some(owner) = files::chown::new_owner(&call)
-                && is_in_user_namespace
-                && thread.has_same_rights()
-                && files::chown::is_redundant(recorder, file, owner)
-            {
+            if is_in_user_namespace && is_redundant_chown(recorder, thread, &call, &operation) {
                 return Ok(Outcome::Return(0));
             }
             Ok(recorder.perform(thread, &operation)?)
@@ -133,15 +132,21 @@ impl ProcessTree {
         let Some(fast_path) = &mut self.events.fast_path else {
             return;
         };
-        let may_use_mailbox = syscall_table::policy(call.number).has_fast_path
-            // Any process can write to the mailbox, so none may have given up access to files.
-            && !self.file_calls.has_changed_rights
-            // After a restore, paths or process ids may need corrections, which require a stop.
-            && !self.files.checks_paths() && !self.files.checks_reads()
-            && !super::translation::translates_ids();
-        if may_use_mailbox {
-            fast_path.mailbox.on_stop(tracee.tid);
+        if !syscall_table::policy(call.number).has_fast_path {
+            return;
         }
+        // Any process can write to the mailbox, so none may have given up access to files.
+        if self.file_calls.has_changed_rights {
+            return;
+        }
+        // After a restore, paths or process ids may need corrections, which require a stop.
+        let needs_corrections = self.files.checks_paths()
+            || self.files.checks_reads()
+            || super::translation::translates_ids();
+        if needs_corrections {
+            return;
+        }
+        fast_path.mailbox.note_stopped_call(tracee.tid);
     }
 
     /// Handles a call of `write` or one of its variants. A write to a regular file is recorded in
@@ -188,8 +193,8 @@ impl ProcessTree {
             return Ok(Outcome::Retry);
         }
         // More output is likely to follow, so let the program buffer it without further stops.
-        if let Some(shared) = &mut self.events.fast_path {
-            shared.output.open();
+        if let Some(fast_path) = &mut self.events.fast_path {
+            fast_path.output.open();
         }
         let writers = self.tasks.writers();
         let result = write.emulate(|bytes| {
@@ -357,6 +362,23 @@ impl ProcessTree {
     }
 }
 
+/// Returns whether `call`, resolved to `operation`, is a `chown` that leaves the owner unchanged,
+/// by a `thread` that has the tracer's rights.
+fn is_redundant_chown(
+    recorder: &Recorder,
+    thread: &mut Thread<'_>,
+    call: &Syscall,
+    operation: &Operation,
+) -> bool {
+    let Operation::SetAttributes(file) = operation else {
+        return false;
+    };
+    let Some(owner) = files::chown::new_owner(call) else {
+        return false;
+    };
+    thread.has_same_rights() && files::chown::is_redundant_or_warn(recorder, file, owner)
+}
+
 /// Returns the outcome for a call such as `sendfile` whose descriptors or other arguments the
 /// tracer could not obtain.
 fn outcome_of_undecodable_splice() -> Outcome {
@@ -420,7 +442,7 @@ fn splice_to_file(recorder: &Recorder, thread: &Thread<'_>, mut splice: Splice) 
         Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     }
     // The undo log treats the copy like a write of the same bytes to the target.
-    let write = match splice.as_write() {
+    let write = match splice.prepare_write() {
         Ok(write) => write,
         Err(error) => return Ok(Outcome::Return(negative_errno(error))),
     };

@@ -21,30 +21,37 @@ pub(crate) fn fork_with_id(
 ) -> Result<Pid> {
     let creator = Tracee::main(creator);
     // In the job's own PID namespace, `clone3` can request the id directly.
-    let mut batch = clone_with_id(flags, wanted);
-    let has_cloned = namespaces::is_isolated() && events.run(creator, &mut batch).is_ok();
-    if !has_cloned {
-        // Fall back to a plain `clone`. The kernel assigns the id after `ns_last_pid`, which
-        // `set_last_pid` sets only in the job's own PID namespace.
-        batch = Batch::default();
-        batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
-        namespaces::set_last_pid(wanted - 1).context(ACTION)?;
-        events.run(creator, &mut batch)?;
-        // Rewind the counter, so that new threads of the tracer get low ids, and not the
-        // following ones that the restore may still need.
-        namespaces::set_last_pid(1).context(ACTION)?;
-    }
+    let mut clone3 = clone3_batch(flags, wanted);
+    let has_cloned = namespaces::is_isolated() && events.run(creator, &mut clone3).is_ok();
+    let completed_batch = if has_cloned {
+        clone3
+    } else {
+        run_plain_clone(events, creator, flags, wanted)?
+    };
 
     // Either batch has only one call, whose result is the child's id.
-    let child = batch.result(0).context(ACTION)? as Pid;
+    let child = completed_batch.result(0).context(ACTION)? as Pid;
     // The child is traced from its start. Wait for its first ptrace stop.
     events.wait_for(child)?;
     Ok(child)
 }
 
+/// Makes `creator` call `clone(2)`, and returns the completed batch. The kernel assigns the id
+/// after `ns_last_pid`, which is set to precede `wanted` only in the job's own PID namespace.
+fn run_plain_clone(events: &mut Events, creator: Tracee, flags: i32, wanted: Pid) -> Result<Batch> {
+    let mut batch = Batch::default();
+    batch.call(ACTION, libc::SYS_clone, &[flags as u64]);
+    namespaces::set_last_pid(wanted - 1).context(ACTION)?;
+    events.run(creator, &mut batch)?;
+    // Rewind the counter, so that new threads of the tracer get low ids, and not the following ones
+    // that the restore may still need.
+    namespaces::set_last_pid(1).context(ACTION)?;
+    Ok(batch)
+}
+
 /// Returns a batch of system calls for a traced process. Its only call is a `clone3(2)` that
 /// creates a child with the given `id` (`set_tid`), and with the `flags` of `clone(2)`.
-fn clone_with_id(flags: i32, id: Pid) -> Batch {
+fn clone3_batch(flags: i32, id: Pid) -> Batch {
     let mut batch = Batch::default();
     let options = CloneArguments {
         // `clone` has the exit signal in the low byte of its flags, and `clone3` in its own field.

@@ -57,12 +57,14 @@ impl Identity {
         if pid == first_pid {
             return Some(self.parent);
         }
-        let (_, parent) = procfs::process_and_parent(pid)?;
-        if parent as u32 == std::process::id() {
+        let (_, real_parent) = procfs::process_and_parent(pid)?;
+        if real_parent as u32 == std::process::id() {
             // The companion adopts orphans, which recognize their state by the id of `init`.
             return Some(1);
         }
-        Some(translation::visible(parent)).filter(|visible| *visible != parent)
+        // The job still sees a parent's former id if a restore has had to give it another.
+        let visible_parent = translation::visible(real_parent);
+        (visible_parent != real_parent).then_some(visible_parent)
     }
 
     /// Puts the job's host name into the result of a successful `call` of `uname`. A container
@@ -75,8 +77,8 @@ impl Identity {
         Ok(())
     }
 
-    /// If the job has moved, and `call` opens a file with the host's name for reading, returns the
-    /// file to open instead.
+    /// If the job has moved, and `call` opens a file that contains the host name, such as
+    /// `/etc/hosts`, for reading, returns the file to open instead.
     pub(super) fn substitute_file(&self, tracee: Tracee, call: &Syscall) -> Option<File> {
         let call = arch::to_portable(call);
         let [_, path, flags, ..] = call.arguments;

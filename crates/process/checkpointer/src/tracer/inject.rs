@@ -15,7 +15,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::reserved::{DATA, HANDLER, OVERFLOW, RESERVED};
 use super::{Events, Tracee};
-use crate::arch::{handler, stub};
+use crate::arch::{Registers, handler, stub};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
@@ -25,6 +25,7 @@ use crate::sys::{self, Pid};
 const ARGUMENTS: usize = 1;
 const RESULT: usize = 7;
 const RUN: &str = "run system calls in the program";
+const INSTALL: &str = "map the stub into the program";
 
 /// A list of system calls, with the memory that their arguments point to.
 #[derive(Debug, Default)]
@@ -99,6 +100,17 @@ impl Batch {
             value => Ok(value as u64),
         }
     }
+
+    /// Returns the error of the first call that has failed although it must succeed.
+    fn check_required_calls(&self) -> Result<()> {
+        for (index, action) in self.actions.iter().enumerate() {
+            if let (Some(action), Err(source)) = (action, self.result(index)) {
+                let action = (*action).to_owned();
+                return Err(Error::System { action, source });
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Events {
@@ -108,31 +120,22 @@ impl Events {
     /// Only the process itself can map the memory for that code. A temporary copy of the stub
     /// therefore runs first, in the page of the program's entry point.
     pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
-        const ACTION: &str = "map the stub into the program";
         // The calls that the temporary stub will make: map the code, and the memory for batches.
         let mut batch = Batch::default();
-        batch.map(ACTION, RESERVED.start..DATA, libc::PROT_EXEC);
-        batch.map(ACTION, DATA..OVERFLOW.start, libc::PROT_WRITE);
+        batch.map(INSTALL, RESERVED.start..DATA, libc::PROT_EXEC);
+        batch.map(INSTALL, DATA..OVERFLOW.start, libc::PROT_WRITE);
 
-        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-        if !registers.is_64_bit() {
-            return unsupported("runs 32-bit code");
-        }
-        // The thread is still inside `execve`, and will return from it straight into the stub. The
-        // registers that it gets back afterwards must therefore contain the result already.
-        registers.set_result(0);
-        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-
-        // Borrow the page of the entry point for the code, and unused stack for the list of calls.
-        let code = registers.instruction_pointer() & !(PAGE_BYTES - 1);
-        let table = registers.stack_pointer() - PAGE_BYTES;
-        let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
-        let memory = tracee.open_memory().context(ACTION)?;
-        let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(ACTION);
-        write(code, &stub::CODE)?;
-        let mapped = self.run_at(tracee, &mut batch, code, table);
+        let registers = store_execve_result(tracee)?;
+        let entry_page = registers.instruction_pointer() & !(PAGE_BYTES - 1);
+        let unused_stack = registers.stack_pointer() - PAGE_BYTES;
+        let program_code: [u8; stub::BYTES] = tracee.read(entry_page).context(INSTALL)?;
+        let memory = tracee.open_memory().context(INSTALL)?;
+        let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(INSTALL);
+        write(entry_page, &stub::CODE)?;
+        let mapped = self.run_at(tracee, &mut batch, entry_page, unused_stack);
         // Restore the program's code even if the mapping has failed.
-        mapped.and(write(code, &original))?;
+        let restored = write(entry_page, &program_code);
+        mapped.and(restored)?;
 
         // Fill the new mapping. Writes through `/proc/PID/mem` ignore its lack of write permission.
         write(HANDLER, &handler::CODE)?;
@@ -145,32 +148,34 @@ impl Events {
     /// The batch is copied to the address `DATA` in the process. Only a small area is always mapped
     /// there, so a large batch temporarily extends it into `OVERFLOW`.
     pub(crate) fn run(&mut self, tracee: Tracee, batch: &mut Batch) -> Result<()> {
-        const ACTION: &str = "map memory for system calls in the program";
         let end = DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64;
-        let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
         let is_empty = end == DATA;
         if is_empty {
-            return Ok(());
+            Ok(())
+        } else if end <= OVERFLOW.start {
+            self.run_at(tracee, batch, RESERVED.start, DATA)
+        } else if end <= OVERFLOW.end {
+            self.run_with_overflow(tracee, batch, end)
+        } else {
+            unsupported("has too many kernel objects")
         }
-        if end <= OVERFLOW.start {
-            return run(batch);
-        }
-        if end > OVERFLOW.end {
-            return unsupported("has too many kernel objects");
-        }
+    }
 
+    /// Runs a large `batch`, and keeps `OVERFLOW` mapped up to the address `end` meanwhile.
+    fn run_with_overflow(&mut self, tracee: Tracee, batch: &mut Batch, end: u64) -> Result<()> {
+        const ACTION: &str = "map memory for system calls in the program";
         let mut extend = Batch::default();
         extend.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
         let mut shrink = Batch::default();
-        shrink.call(
-            ACTION,
-            libc::SYS_munmap,
-            &[OVERFLOW.start, end - OVERFLOW.start],
-        );
+        let length = end - OVERFLOW.start;
+        shrink.call(ACTION, libc::SYS_munmap, &[OVERFLOW.start, length]);
+
+        let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
         run(&mut extend)?;
         let result = run(batch);
         // Unmap the extension even if the batch has failed.
-        result.and(run(&mut shrink))
+        let unmapped = run(&mut shrink);
+        result.and(unmapped)
     }
 
     /// Makes a stopped thread execute the system calls of `batch`, with the injected stub whose
@@ -192,15 +197,7 @@ impl Events {
         let results = memory.split_off(batch.data.len());
         batch.data = memory;
         batch.calls.as_mut_bytes().copy_from_slice(&results);
-
-        // Only the calls that must succeed have an action, which describes them in the error.
-        for (index, action) in batch.actions.iter().enumerate() {
-            if let (Some(action), Err(source)) = (action, batch.result(index)) {
-                let action = (*action).to_owned();
-                return Err(Error::System { action, source });
-            }
-        }
-        Ok(())
+        batch.check_required_calls()
     }
 
     /// Makes a stopped thread run the injected stub at the address `code`, which executes the
@@ -248,12 +245,8 @@ impl Events {
                 Stop::Signal(libc::SIGSTOP) => has_discarded_sigstop = true,
                 // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
                 // gone, waiting for it would never end.
-                Stop::Interrupted if is_at_end()? => {
-                    let pending =
-                        ptrace::pending_signals(tid, ptrace::Queue::Thread).context(RUN)?;
-                    if pending.iter().all(|info| info.signal != libc::SIGSTOP) {
-                        return Ok(has_discarded_sigstop);
-                    }
+                Stop::Interrupted if is_at_end()? && !has_pending_sigstop(tid)? => {
+                    return Ok(has_discarded_sigstop);
                 }
                 // All other signals are blocked, so the stub has faulted.
                 Stop::Signal(signal) => {
@@ -263,4 +256,25 @@ impl Events {
             }
         }
     }
+}
+
+/// Stores the result of a successful `execve` in the registers of a thread that is still inside
+/// that call, and returns them. The thread will return from the call straight into the stub, so the
+/// registers that it gets back afterwards must contain the result already.
+///
+/// Fails for a 32-bit program, which cannot run the stub.
+fn store_execve_result(tracee: Tracee) -> Result<Registers> {
+    let mut registers = ptrace::registers(tracee.tid).context(INSTALL)?;
+    if !registers.is_64_bit() {
+        return unsupported("runs 32-bit code");
+    }
+    registers.set_result(0);
+    ptrace::set_registers(tracee.tid, registers).context(INSTALL)?;
+    Ok(registers)
+}
+
+/// Returns whether a SIGSTOP is in the signal queue of thread `tid` itself.
+fn has_pending_sigstop(tid: Pid) -> Result<bool> {
+    let pending = ptrace::pending_signals(tid, ptrace::Queue::Thread).context(RUN)?;
+    Ok(pending.iter().any(|info| info.signal == libc::SIGSTOP))
 }

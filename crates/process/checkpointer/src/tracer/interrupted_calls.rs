@@ -28,16 +28,16 @@ impl Task {
     /// The original call is unknown if the kernel has restarted it without a ptrace stop, as the
     /// cgroup freezer does. It then fails with `EINTR`, as in CRIU.
     pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
-        if registers.next_syscall_number() == SYS_restart_syscall {
-            // The kernel has moved the thread back to its `syscall` instruction, in order to start
-            // `restart_syscall`. If the original is unknown, nothing needs to change: after a
-            // restore, the kernel has nothing to restart, and fails the call with `EINTR` itself.
+        let is_about_to_restart = registers.next_syscall_number() == SYS_restart_syscall;
+        let is_restart_interrupted =
+            registers.needs_restart_block() && registers.syscall_number() == SYS_restart_syscall;
+        if is_about_to_restart {
+            // The kernel has moved the thread back to its `syscall` instruction. If the original is
+            // unknown, nothing needs to change: after a restore, the kernel has nothing to restart,
+            // and fails the call with `EINTR` itself.
             let return_address = registers.instruction_pointer() + SYSCALL_BYTES;
             self.show_original_call(registers, return_address);
-        } else if registers.needs_restart_block()
-            && registers.syscall_number() == SYS_restart_syscall
-        {
-            // The thread was interrupted inside `restart_syscall`, and would have to restart again.
+        } else if is_restart_interrupted {
             let return_address = registers.instruction_pointer();
             let is_original_known = self.show_original_call(registers, return_address);
             if !is_original_known {
@@ -152,15 +152,15 @@ impl TimeLimit {
             Err(_) => Duration::MAX,
         };
         // This is `None` unless the descriptor is a socket with a timeout.
-        let of_socket = |direction| {
+        let timeout_of_socket = |direction| {
             let socket = tracee.descriptor(arguments[0] as c_int).ok()?;
             socket_timeout(socket, direction).ok()?
         };
         let timeout = match number {
             SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_accept | SYS_accept4 => {
-                of_socket(Timeout::Recv)?
+                timeout_of_socket(Timeout::Recv)?
             }
-            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => of_socket(Timeout::Send)?,
+            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => timeout_of_socket(Timeout::Send)?,
             // A negative number of milliseconds means no timeout.
             SYS_epoll_pwait => match u64::try_from(arguments[3] as c_int) {
                 Ok(milliseconds) => Duration::from_millis(milliseconds),

@@ -78,7 +78,7 @@ pub(super) struct IoThreads {
     command_senders: Vec<Sender<Command>>,
     /// The calls in progress, by the indexes of their I/O threads.
     calls_by_index: BTreeMap<usize, Call>,
-    sender: Sender<(usize, Reply)>,
+    reply_sender: Sender<(usize, Reply)>,
     replies: Receiver<(usize, Reply)>,
     /// Becomes readable with each reply.
     wake: Arc<OwnedFd>,
@@ -88,14 +88,14 @@ impl IoThreads {
     /// Creates an empty pool of I/O threads, which do the file I/O for system calls so that the
     /// tracer never waits for a disk. Threads are started on demand.
     pub(super) fn new() -> Result<Self> {
-        let (sender, replies) = channel();
+        let (reply_sender, replies) = channel();
         // The tracer sleeps in `poll`, which cannot wait for a channel, hence this eventfd.
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .context("create an eventfd")?;
         Ok(Self {
             command_senders: Vec::new(),
             calls_by_index: BTreeMap::new(),
-            sender,
+            reply_sender,
             replies,
             wake: wake.into(),
         })
@@ -134,20 +134,27 @@ impl IoThreads {
             index += 1;
         }
         if index == self.command_senders.len() {
-            let (commands, receiver) = channel();
-            let sender = self.sender.clone();
-            let wake = Arc::clone(&self.wake);
-            let reply = move |reply| {
-                // Both fail only if the tracer has ended.
-                let _ = sender.send((index, reply));
-                let _ = rustix::io::write(&wake, &1_u64.to_ne_bytes());
-            };
-            std::thread::Builder::new()
-                .name("plurix-files".to_owned())
-                .spawn(move || serve(&receiver, &reply))?;
-            self.command_senders.push(commands);
+            self.start_thread()?;
         }
         Ok(index)
+    }
+
+    /// Starts an I/O thread with the next index.
+    fn start_thread(&mut self) -> std::io::Result<()> {
+        let index = self.command_senders.len();
+        let (command_sender, commands) = channel();
+        let reply_sender = self.reply_sender.clone();
+        let wake = Arc::clone(&self.wake);
+        let send_reply = move |reply| {
+            // Both fail only if the tracer has ended.
+            let _ = reply_sender.send((index, reply));
+            let _ = rustix::io::write(&wake, &1_u64.to_ne_bytes());
+        };
+        std::thread::Builder::new()
+            .name("plurix-files".to_owned())
+            .spawn(move || serve(&commands, &send_reply))?;
+        self.command_senders.push(command_sender);
+        Ok(())
     }
 
     /// Makes the idle I/O thread `index` run the `work` for system call `number` of `tracee`, which
@@ -166,7 +173,7 @@ impl IoThreads {
     }
 
     /// Lets the parked thread that I/O thread `index` serves execute its system call. When the call
-    /// returns, `on_event` sends the result to the I/O thread.
+    /// returns, `intercept_event` sends the result to the I/O thread.
     fn execute_parked_call(&mut self, index: usize) {
         let Some(call) = self.calls_by_index.get_mut(&index) else {
             return;
@@ -195,31 +202,29 @@ impl IoThreads {
     ///
     /// Returns `true` if the thread must stay stopped until the I/O thread has finished. After
     /// `false`, the caller handles the event as usual.
-    pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> bool {
+    pub(super) fn intercept_event(&mut self, tid: Pid, stop: Stop) -> bool {
         let mut calls = self.calls_by_index.iter_mut();
         let Some((index, call)) = calls.find(|(_, call)| call.parks(tid)) else {
             return false;
         };
         // The thread is past the call's entry, so a system call stop is the exit. Any other event
         // means that the thread has died.
-        let has_returned = stop == Stop::Syscall;
+        let new_stage = match stop {
+            Stop::Syscall => Stage::AtExit,
+            _ => Stage::Dead,
+        };
 
-        // In this stage, the I/O thread is blocked until it gets the result, or `None` for a death.
-        if call.stage == Stage::Executing {
-            let result = if has_returned {
-                ptrace::syscall(tid).ok().map(|exit| exit.result())
-            } else {
-                None
+        let io_thread_awaits_result = call.stage == Stage::Executing;
+        if io_thread_awaits_result {
+            let result = match new_stage {
+                Stage::AtExit => ptrace::syscall(tid).ok().map(|exit| exit.result()),
+                _ => None,
             };
             // This fails only if the I/O thread has ended.
             let _ = self.command_senders[*index].send(Command::Executed(result));
         }
-        call.stage = if has_returned {
-            Stage::AtExit
-        } else {
-            Stage::Dead
-        };
-        has_returned
+        call.stage = new_stage;
+        call.parks(tid)
     }
 }
 
@@ -268,24 +273,26 @@ impl ProcessTree {
         );
         // A job whose threads may run on other hosts uses no I/O threads. Its event loops expect
         // each event to be handled completely, so they cannot leave a thread parked.
-        let io_thread = if self.may_distribute {
-            None
-        } else {
-            self.io_threads.find_or_start_idle().ok()
-        };
-        let Some(index) = io_thread else {
-            // Running the work here could deadlock: it may wait for another call in progress, which
-            // in turn waits for the tracer.
-            if !self.io_threads.is_idle() {
-                return Ok(Outcome::Retry);
-            }
-            // `work` calls this to let the stopped thread execute its call, and gets the result.
-            let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
-            return work(&mut execute_call);
+        if self.may_distribute {
+            return self.run_on_main_thread(tracee, work);
+        }
+        let Ok(index) = self.io_threads.find_or_start_idle() else {
+            return self.run_on_main_thread(tracee, work);
         };
         self.io_threads.submit(index, tracee, number, work)?;
         // `Proceed` leaves the registers unchanged. The tracer does not resume a parked thread.
         Ok(Outcome::Proceed)
+    }
+
+    /// Runs the `work` for a system call of `tracee` without an I/O thread.
+    fn run_on_main_thread(&mut self, tracee: Tracee, work: Work) -> Result<Outcome> {
+        // Avoid a deadlock: the work may wait for another call in progress, which in turn waits for
+        // the tracer.
+        if !self.io_threads.is_idle() {
+            return Ok(Outcome::Retry);
+        }
+        let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
+        work(&mut execute_call)
     }
 
     /// Handles the pending replies of the I/O threads, each of which serves the system call of one

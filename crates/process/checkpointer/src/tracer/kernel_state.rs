@@ -83,6 +83,13 @@ enum Object {
     },
 }
 
+/// Whether the effect of a system call could be noted at the call's entry.
+#[derive(Debug, PartialEq, Eq)]
+enum Effect {
+    Noted,
+    DependsOnResult,
+}
+
 fn inode_of(pid: Pid, descriptor: c_int) -> Option<u64> {
     let metadata = fs::metadata(format!("/proc/{pid}/fd/{descriptor}"));
     Some(metadata.ok()?.ino())
@@ -185,18 +192,16 @@ impl Observed {
         if requests_kill(call) {
             self.has_requested_kill = true;
         }
-        let is_fully_noted = self.try_note_at_entry(call);
-        !is_fully_noted
+        self.note_from_arguments(call) == Effect::DependsOnResult
     }
 
-    /// Notes the state that `call` may change, and returns `true`. Returns `false`, and notes
-    /// nothing, if the call's result is needed. Most notes only make checkpoints read the current
-    /// state from the kernel, so they are harmless if the call fails.
-    fn try_note_at_entry(&mut self, call: &Syscall) -> bool {
+    /// Notes the state that `call` may change, if its arguments show that. Most notes only make
+    /// checkpoints read the current state from the kernel, so they are harmless if the call fails.
+    fn note_from_arguments(&mut self, call: &Syscall) -> Effect {
         // A setting is, for example, the scheduling policy.
         if let Some(setting) = Setting::changed_by(call) {
             self.settings.insert(setting);
-            return true;
+            return Effect::Noted;
         }
         match (call.number, call.arguments) {
             (SYS_madvise, [address, length, advice, ..])
@@ -223,9 +228,9 @@ impl Observed {
             // A checkpoint lists all objects of the job's own IPC namespace, so none needs a note.
             (SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat, _)
                 if system_v::ownership::has_own_namespace() => {}
-            _ => return false,
+            _ => return Effect::DependsOnResult,
         }
-        true
+        Effect::Noted
     }
 
     /// Records the lasting effect of a system `call` that has succeeded with `result`.
@@ -269,16 +274,17 @@ impl Observed {
         }
     }
 
+    /// Forgets the unrestorable objects of the paused process `pid` that no longer exist, so that
+    /// `check_objects` does not look for them again.
+    pub(super) fn forget_deleted_objects(&mut self, pid: Pid) {
+        self.unrestorable_objects
+            .retain(|object| object.may_exist(pid));
+    }
+
     /// Fails with `Error::Unsupported` if a restore could not reproduce the paused `threads` of
     /// process `pid`. Restored threads all have the job's original credentials, and share one
     /// descriptor table and one working directory.
-    ///
-    /// Also uses the pause to forget the unrestorable kernel objects that no longer exist.
-    pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
-        // This saves later calls of `check_objects` from looking for those objects again.
-        self.unrestorable_objects
-            .retain(|object| object.may_exist(pid));
-
+    pub(super) fn check_threads(&self, pid: Pid, threads: &[Pid]) -> Result<()> {
         for &tid in threads {
             // Read the thread's credentials only if the program has made a call that changes them.
             if self.has_set_credentials && credentials(tid)? != self.credentials {
@@ -322,7 +328,9 @@ impl Observed {
     /// Tracks the kernel objects that a restore could not re-create, and that therefore prevent
     /// checkpoints while they exist. Adds or removes the one that `call` has created or deleted.
     fn update_unrestorable_objects(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        if system_v::ownership::claim_result(call, result as c_int) {
+        // Checkpoints save the System V objects that the job owns, such as those it has created.
+        let is_owned_by_job = system_v::ownership::claim_result(call, result as c_int);
+        if is_owned_by_job {
             return;
         }
         let queue_named_at = |address: u64| {

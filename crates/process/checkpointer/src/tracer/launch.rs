@@ -134,8 +134,7 @@ impl ProcessTree {
         // The process was executed through a descriptor, but must see its usual path and name.
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
-        // Install the seccomp filter.
-        tree.confine(launch, Start::Fresh)?;
+        tree.finish_setup(launch, Start::Fresh)?;
         tree.tasks.get(pid).detect_script_or_mpi_launch();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
@@ -170,19 +169,26 @@ impl ProcessTree {
         tree.wait_for_execve(&launch.path)?;
         // Use this first stop to find out whether the kernel can describe system calls.
         ptrace::probe_syscall_info(pid);
+        tree.register_first_process()?;
+        Ok(tree)
+    }
 
-        // Register the main thread, which `get` does as a side effect, and then its process.
-        tree.tasks.get(pid);
+    /// Adds the job's first process and its main thread to the tracer's state after their `execve`,
+    /// injects the tracer's code, and records the memory layout.
+    fn register_first_process(&mut self) -> Result<()> {
+        let pid = self.first_pid;
+        // `get` registers an unknown thread.
+        self.tasks.get(pid);
         let mut process = Process {
             pid,
             ..Process::default()
         };
-        // Inject the code, and record the memory layout. Each address space of the job gets a
-        // unique number, and this one takes the initial value of the counter.
-        let first_space_number = tree.processes.last_space;
-        process.on_executed(&mut tree.events, first_space_number)?;
-        tree.processes.by_id.insert(pid, process);
-        Ok(tree)
+        // Each address space of the job gets a unique number, and this one takes the initial value
+        // of the counter.
+        let first_space_number = self.processes.last_space;
+        process.on_executed(&mut self.events, first_space_number)?;
+        self.processes.by_id.insert(pid, process);
+        Ok(())
     }
 
     /// Returns the tracer's initial state for a job whose first process, `pid`, has yet to execute
@@ -249,7 +255,7 @@ impl ProcessTree {
     /// 3. Makes the kernel give new threads and processes ids that other jobs do not use.
     /// 4. Drops the capabilities that the companion has in its own user namespace, if it has one.
     /// 5. Starts the thread that flushes the undo log, which records the job's changes to files.
-    pub(crate) fn confine(&mut self, launch: &Launch, start: Start) -> Result<()> {
+    pub(crate) fn finish_setup(&mut self, launch: &Launch, start: Start) -> Result<()> {
         // A job normally sees the former inode numbers of files that a restore has re-created. A
         // job whose threads may run on other hosts sees the real ones, so discard that mapping.
         if launch.is_distributed {
@@ -262,7 +268,10 @@ impl ProcessTree {
             }
         }
         let identity = self.identity.clone();
-        self.for_each(|process| confine_process(process, launch, start, &identity))?;
+        self.for_each(|process| {
+            note_host_register_layout(process.state);
+            confine_process(process, launch, start, &identity)
+        })?;
         self.namespaces
             .choose_new_ids(self.tasks.by_id.keys().copied())?;
         // The companion changes files on the program's behalf, so it must have the same rights.
@@ -273,21 +282,25 @@ impl ProcessTree {
     }
 }
 
+/// Adds this CPU's layout of saved vector registers to those that `process` has run with.
+///
+/// The seccomp filter depends on that list. With several layouts, the process must stop at
+/// `sigreturn`, because a signal frame from before the restore may need converting.
+fn note_host_register_layout(process: &mut Process) {
+    let layouts = &mut process.executable.register_layouts;
+    if !layouts.contains(&HOST_LAYOUT) {
+        layouts.push(HOST_LAYOUT.clone());
+    }
+}
+
 /// Compiles and installs the seccomp filter of one stopped `process`, and records the credentials
-/// with which it starts, so that checkpoints can detect a change. Also adds this CPU's layout of
-/// saved vector registers to those that the process has run with.
+/// with which it starts, so that checkpoints can detect a change.
 fn confine_process(
     process: &mut Target<'_>,
     launch: &Launch,
     start: Start,
     identity: &Identity,
 ) -> Result<()> {
-    // The filter depends on this list. With several layouts, the process must stop at `sigreturn`,
-    // because a signal frame from before the restore may need converting.
-    let layouts = &mut process.state.executable.register_layouts;
-    if !layouts.contains(&HOST_LAYOUT) {
-        layouts.push(HOST_LAYOUT.clone());
-    }
     let filter = seccomp::Filter::new(process, launch, start, identity).compile();
     process.state.observed.credentials = kernel_state::credentials(process.pid)?;
     install_filter(process.events, process.pid, &filter)
@@ -363,16 +376,7 @@ fn create_child(
     launch: &Launch,
     skeleton: &Skeleton<'_>,
 ) -> Result<(Pid, io::PipeWriter)> {
-    // Duplicate the descriptors to numbers above all of their targets, so that the child can move
-    // each into place without overwriting another.
-    let target_ends = skeleton.descriptors.iter().map(|(number, _)| number + 1);
-    let first_free = target_ends.max().unwrap_or(0);
-    let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
-        let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
-        Ok((number, file.context("pass a descriptor to the program")?))
-    };
     let c_strings = |all: &[OsString]| all.iter().map(c_string).collect::<Result<_>>();
-    let descriptors = skeleton.descriptors.iter().map(duplicate);
 
     // Only a restored process has clock shifts.
     let is_restore = skeleton.clock_shifts.is_some();
@@ -382,7 +386,7 @@ fn create_child(
         path: c_string(procfs::path_of(&launch.executable))?,
         arguments: c_strings(&launch.arguments)?,
         environment: c_strings(&launch.environment)?,
-        descriptors: descriptors.collect::<Result<_>>()?,
+        descriptors: duplicate_above_targets(&skeleton.descriptors)?,
         directory: skeleton.directory,
         umask: skeleton.umask,
         starts_session: true,
@@ -392,6 +396,18 @@ fn create_child(
         grants_capability: namespaces.is_unprivileged && is_restore,
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())
+}
+
+/// Duplicates `descriptors`, each of which has a target number in a new child, to numbers above all
+/// targets. The child can then move each into place without overwriting another.
+fn duplicate_above_targets(descriptors: &[(i32, BorrowedFd<'_>)]) -> Result<Vec<(i32, OwnedFd)>> {
+    let highest_target = descriptors.iter().map(|(target, _)| *target).max();
+    let first_free = highest_target.map_or(0, |target| target + 1);
+    let duplicate = |&(target, file): &(i32, BorrowedFd<'_>)| {
+        let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
+        Ok((target, file.context("pass a descriptor to the program")?))
+    };
+    descriptors.iter().map(duplicate).collect()
 }
 
 /// Creates the child that `spawn` describes, and attaches to it with ptrace. Returns its id, and a

@@ -22,6 +22,7 @@ mod io_threads;
 pub(crate) mod kernel_state;
 mod launch;
 mod mpi_launch;
+mod observed_calls;
 mod old_kernels;
 mod pause;
 mod polling;
@@ -139,7 +140,8 @@ impl ProcessTree {
     }
 
     /// Passes a `signal` from outside the job to the program. It is dropped if the program has just
-    /// received it directly. If it would end the program, this process's group gets SIGTERM instead.
+    /// received it directly. If it would end the program, this process's group gets SIGTERM
+    /// instead.
     pub fn forward_signal(&self, signal: i32) {
         // After the program's exit, its id may belong to an unrelated process.
         if self.ending.exit.is_none() {

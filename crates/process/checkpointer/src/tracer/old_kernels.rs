@@ -84,14 +84,21 @@ pub(super) fn pass_descriptor(tracee: Tracee, number: c_int) -> io::Result<File>
 /// it at an equivalent ptrace stop. Works even if the process has reached its soft limit on open
 /// files, although the thread needs a descriptor for the sending socket.
 fn make_thread_send(tracee: Tracee, number: c_int, address: &[u8]) -> io::Result<()> {
-    let attempt = || preserving_stop(tracee, |events| send(events, tracee, number, address));
+    let attempt = || {
+        preserving_stop(tracee, |events| {
+            inject_send(events, tracee, number, address)
+        })
+    };
 
     let limit = sys::prlimit(tracee.pid, RLIMIT_NOFILE, None)?;
     let mut sent = attempt();
     if sent.as_ref().is_err_and(is_out_of_descriptors) {
         // Raise the soft limit for a second attempt only.
-        let soft = limit.hard;
-        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&Limit { soft, ..limit }))?;
+        let raised = Limit {
+            soft: limit.hard,
+            ..limit
+        };
+        sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&raised))?;
         sent = attempt();
         sys::prlimit(tracee.pid, RLIMIT_NOFILE, Some(&limit))?;
     }
@@ -142,7 +149,7 @@ fn refusal(reason: &str) -> io::Error {
 
 /// Makes a stopped thread send its descriptor `number` to the Unix socket at `address`, by
 /// injecting `socket`, `sendmsg` and `close`.
-fn send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> Result<()> {
+fn inject_send(events: &mut Events, tracee: Tracee, number: c_int, address: &[u8]) -> Result<()> {
     let mut batch = Batch::default();
     // A `struct cmsghdr` with one descriptor, in 32-bit words: the 64-bit length of 20 bytes, the
     // level, the type, the descriptor, and padding.
@@ -194,10 +201,13 @@ fn receive(socket: &OwnedFd, sender: Pid) -> io::Result<Option<OwnedFd>> {
 /// code that is handling that stop must not notice.
 fn preserving_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()>) -> Result<()> {
     let mut events = Events::of_thread(tracee.tid);
-    let info = ptrace::signal_info(tracee.tid).context(ACTION)?;
-    let stop = Stop::of(&info);
-    let call = match stop {
-        Stop::Seccomp | Stop::Syscall => Some(ptrace::syscall(tracee.tid).context(ACTION)?),
+    let signal_info = ptrace::signal_info(tracee.tid).context(ACTION)?;
+    let stop = Stop::of(&signal_info);
+    let call_at_entry = match stop {
+        Stop::Seccomp | Stop::Syscall => {
+            let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+            (!call.has_returned()).then_some(call)
+        }
         _ => None,
     };
 
@@ -206,14 +216,11 @@ fn preserving_stop(tracee: Tracee, inject: impl FnOnce(&mut Events) -> Result<()
 
     // The injection restores the registers and leaves the thread stopped, which suffices for all
     // but two kinds of stop.
-    if let Some(call) = call
-        && !call.has_returned()
-    {
-        // The thread was at the entry of a call, so run it up to that entry again.
+    if let Some(call) = call_at_entry {
         enter_again(&mut events, tracee, call.number, stop)?;
     } else if let Stop::Signal(_) = stop {
         // The thread was about to receive a signal, whose details the injection has replaced.
-        ptrace::set_signal_info(tracee.tid, info).context(ACTION)?;
+        ptrace::set_signal_info(tracee.tid, signal_info).context(ACTION)?;
     }
     result
 }
@@ -257,7 +264,7 @@ pub(crate) fn is_same_description(processes: [Pid; 2], numbers: [u64; 2]) -> io:
     }
     let one = Tracee::main(processes[0]).descriptor(numbers[0] as c_int)?;
     let other = Tracee::main(processes[1]).descriptor(numbers[1] as c_int)?;
-    descriptors::share_signal([one.as_fd(), other.as_fd()])
+    descriptors::share_description([one.as_fd(), other.as_fd()])
 }
 
 /// Returns whether two threads share the resource `kind`: their memory ([`abi::KCMP_VM`]), their

@@ -140,10 +140,12 @@ impl ProcessTree {
     fn find_transaction(&self) -> Option<Transaction> {
         let processes = self.ids();
         let lock_files = &self.file_calls.lock_files;
-        let is_locked = lock_files.is_any_held(&processes, SHARED_TRANSACTION_TIMEOUT);
+        let holds_recent_lock = lock_files.is_any_held(&processes, SHARED_TRANSACTION_TIMEOUT);
+        let on_lock_file = holds_recent_lock.then_some(Transaction::SharedRead);
         let descriptors = processes.into_iter().flat_map(procfs::descriptors);
         let on_database = self.files.find_transaction(descriptors);
-        on_database.max(is_locked.then_some(Transaction::SharedRead))
+        // Transactions are ordered by how critical they are, and `None` is the least.
+        on_database.max(on_lock_file)
     }
 
     /// If the paused job is in a transaction on a database, lets it run briefly and pauses it
@@ -194,9 +196,7 @@ impl ProcessTree {
             // Continue the parked threads whose I/O threads have replied, then take a ptrace event.
             let has_reply = self.handle_replies(host).map_err(make_fatal)?;
             match self.events.try_next()? {
-                Some((tid, stop)) => {
-                    ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)?
-                }
+                Some((tid, stop)) => self.handle_or_fail_fatally(host, tid, stop)?,
                 // An I/O thread's reply may have changed `condition`, so check it before sleeping.
                 None if has_reply => {}
                 None => self.wait_for_event(time_left),
@@ -210,7 +210,7 @@ impl ProcessTree {
         let mut sources = [self.namespaces.poll_children(), self.io_threads.poll_fd()];
         // The result is irrelevant, because the callers check all conditions again.
         let _ = poll(&mut sources, timeout.try_into().ok().as_ref());
-        self.namespaces.reset_children();
+        self.namespaces.drain_signals();
         self.io_threads.reset();
     }
 
@@ -284,13 +284,14 @@ impl ProcessTree {
 
             // No thread may continue in the vDSO, because that code differs between kernels.
             let threads = process.tasks.threads(pid);
-            let vdso = &state.kernel_code;
+            let vdso = &state.vdso_code;
             for tid in &threads {
                 process.tasks.get(*tid).check_vdso(vdso)?;
             }
 
             // No SIGSTOP or SIGCONT may be about to take effect.
             process.tasks.check_job_control(pid)?;
+            state.observed.forget_deleted_objects(pid);
             // The threads must have their original credentials, and share their descriptor table
             // and working directory.
             state.observed.check_threads(pid, &threads)
@@ -316,9 +317,7 @@ impl ProcessTree {
                 // A thread can post a change to a directory in shared memory (the mailbox), without
                 // a stop. No event announces that the change has been recorded, so poll.
                 self.wait_for_event(super::SPIN);
-            } else if self.tasks.iter().all(|it| it.is_paused) && self.io_threads.is_idle() {
-                // No thread can be missing, because a thread reports the threads that it has
-                // created before it stops.
+            } else if self.are_all_threads_paused() {
                 return Ok(());
             } else {
                 self.wait_for_event(check_interval);
@@ -337,6 +336,12 @@ impl ProcessTree {
         Err(Error::Gone)
     }
 
+    /// Returns whether every thread is paused, and no I/O thread still serves a call. No thread can
+    /// be unknown then, because a thread reports the threads that it has created before it stops.
+    fn are_all_threads_paused(&self) -> bool {
+        self.tasks.iter().all(|task| task.is_paused) && self.io_threads.is_idle()
+    }
+
     /// Handles an event of thread `tid` while the job is being paused. If a checkpoint can capture
     /// the thread at this `stop`, it stays stopped and is marked as paused. Otherwise it runs on
     /// and is interrupted again.
@@ -344,16 +349,16 @@ impl ProcessTree {
         // A thread can be captured only at the requested interrupt or a group stop (`Suspended`). A
         // system call, a signal or a similar event needs its usual handling first.
         if !matches!(stop, Stop::Interrupted | Stop::Suspended) {
-            return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
+            return self.handle_and_interrupt(host, tid, stop);
         }
         // Do the bookkeeping that every stop needs. The thread stays stopped.
-        let tracee = self.on_stop(tid, stop)?;
+        let tracee = self.note_stop(tid, stop)?;
         let process = self.processes.get(tracee.pid);
         let registers = ptrace::registers(tid).context(ACTION)?;
 
         // The vDSO differs between kernels, so a restored thread could not continue in it. A
         // suspended thread must not run, so `check_stopped` refuses the checkpoint in that case.
-        let vdso = &process.kernel_code;
+        let vdso = &process.vdso_code;
         let is_in_vdso = vdso.contains(&registers.instruction_pointer());
         if is_in_vdso && stop == Stop::Interrupted {
             return self.leave_vdso(host, tracee, registers);
@@ -362,7 +367,7 @@ impl ProcessTree {
         // executed a program or exited. `Tasks::interrupt` skips such a child, so this only resumes
         // it.
         if process.vfork_child_since.is_some() {
-            return self.handle_and_interrupt_after(host, tid, stop, Duration::ZERO);
+            return self.handle_and_interrupt(host, tid, stop);
         }
         self.tasks.get(tid).is_paused = true;
         // Make a system call that the interrupt has ended restart when the thread is resumed.
@@ -377,12 +382,12 @@ impl ProcessTree {
         tracee: Tracee,
         registers: Registers,
     ) -> Result<()> {
-        let vdso = &self.processes.get(tracee.pid).kernel_code;
+        let vdso = &self.processes.get(tracee.pid).vdso_code;
         // After a system call in the vDSO, only a few instructions remain, so single-step them.
-        // The number is negative if the thread has not stopped at a system call. `step_out` returns
-        // whether the thread has left the vDSO.
-        let has_completed_call = registers.syscall_number() >= 0 && !registers.is_restarting();
-        if has_completed_call && vdso_exit::step_out(&mut self.events, tracee, vdso)? {
+        let is_at_syscall = registers.syscall_number() >= 0;
+        let has_completed_call = is_at_syscall && !registers.is_restarting();
+        let has_left = has_completed_call && vdso_exit::step_out(&mut self.events, tracee, vdso)?;
+        if has_left {
             // With the interrupt pending, the thread stops again before its next instruction.
             self.tasks.interrupt(&mut self.processes, tracee.tid)?;
             return self.tasks.resume(tracee.tid, 0);
@@ -391,21 +396,22 @@ impl ProcessTree {
         // Otherwise let the thread run briefly, in the hope that the next interrupt finds it
         // outside. The time grows while unchanged `registers` show that the thread has not run.
         let run_time = self.tasks.get(tracee.tid).vdso_backoff.next(registers);
-        self.handle_and_interrupt_after(host, tracee.tid, Stop::Interrupted, run_time)
+        self.handle_or_fail_fatally(host, tracee.tid, Stop::Interrupted)?;
+        std::thread::sleep(run_time);
+        self.tasks.interrupt(&mut self.processes, tracee.tid)
     }
 
-    /// Handles a `stop` at which thread `tid` cannot be paused, which normally resumes the thread.
-    /// Then sleeps for `run_time`, and interrupts the thread to try again.
-    fn handle_and_interrupt_after(
-        &mut self,
-        host: &mut dyn Host,
-        tid: Pid,
-        stop: Stop,
-        run_time: Duration,
-    ) -> Result<()> {
-        ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)?;
-        std::thread::sleep(run_time);
+    /// Handles a `stop` at which thread `tid` cannot be paused, which normally resumes the thread,
+    /// and interrupts the thread to try again.
+    fn handle_and_interrupt(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        self.handle_or_fail_fatally(host, tid, stop)?;
         self.tasks.interrupt(&mut self.processes, tid)
+    }
+
+    /// Handles a `stop` of thread `tid` as the event loop does. Any error other than the thread's
+    /// death is fatal, because it leaves the thread at that stop.
+    fn handle_or_fail_fatally(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        ignore_gone(self.handle(host, tid, stop)).map_err(make_fatal)
     }
 }
 

@@ -73,8 +73,8 @@ pub(super) struct StatText {
 }
 
 /// Returns whether the contents of a file in `/proc` with this name need corrections.
-fn is_corrected(path: &Path) -> bool {
-    path.ends_with("stat") || path.ends_with("status") && translation::translates_ids()
+fn needs_correction(path: &Path) -> bool {
+    path.ends_with("stat") || (path.ends_with("status") && translation::translates_ids())
 }
 
 /// Converts the real id in `text` to the visible one.
@@ -98,7 +98,7 @@ fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{tid}/fd/{number}")).ok()?;
     // `/proc/stat` describes the whole host.
     let is_of_task = path.starts_with("/proc") && path.parent()? != Path::new("/proc");
-    (is_of_task && is_corrected(&path)).then_some(path)
+    (is_of_task && needs_correction(&path)).then_some(path)
 }
 
 impl Tasks {
@@ -125,9 +125,13 @@ impl StartTimes {
     pub(super) fn before_open(&self, task: &mut Task, call: &Syscall) {
         let call = arch::to_portable(call);
         let [_, path, ..] = call.arguments;
+        let is_restored_job = !self.original.is_empty();
         task.is_opening_stat = call.number == SYS_openat
-            && !self.original.is_empty()
-            && task.id.read_path(path).is_ok_and(|it| is_corrected(&it));
+            && is_restored_job
+            && task
+                .id
+                .read_path(path)
+                .is_ok_and(|it| needs_correction(&it));
     }
 
     /// Tracks the use of `/proc/PID/stat` files after a system call of `tracee` has returned. After
@@ -195,17 +199,16 @@ impl StartTimes {
         tracee: Tracee,
         registers: &Registers,
     ) -> Option<i64> {
-        let [descriptor, _, _, offset, ..] = registers.arguments();
+        let [descriptor, _, _, pread_offset, ..] = registers.arguments();
         let path = stat_path(tracee.tid, descriptor as i32)?;
         // This duplicate shares its file offset with the program's descriptor.
         let mut file = tracee.descriptor(descriptor as i32).ok()?;
-        let is_sequential = matches!(registers.syscall_number(), SYS_read | SYS_readv);
+        let advances_offset = matches!(registers.syscall_number(), SYS_read | SYS_readv);
         let kernel_bytes = registers.result() as u64;
-        // Find the offset at which the read began. A sequential read has advanced the offset.
-        let start = if is_sequential {
+        let start = if advances_offset {
             file.stream_position().ok()?.checked_sub(kernel_bytes)?
         } else {
-            offset
+            pread_offset
         };
 
         // As in the kernel, a read at offset zero generates the text, and later reads continue in
@@ -217,7 +220,7 @@ impl StartTimes {
         };
         let unread = text.get(start as usize..).unwrap_or_default();
         let corrected_bytes = overwrite_read_buffers(tracee, registers, unread)?;
-        if is_sequential {
+        if advances_offset {
             file.seek(SeekFrom::Start(start + corrected_bytes)).ok()?;
         }
         tasks.get(tracee.pid).stat_text = Some(StatText { path, text });

@@ -54,7 +54,7 @@ pub(crate) struct Process {
     /// Whether the latest signal that stops a process has come from outside the job.
     pub(crate) is_stopped_externally: bool,
     /// The code of the kernel's vDSO, in which no thread may be paused.
-    pub(crate) kernel_code: Range<u64>,
+    pub(crate) vdso_code: Range<u64>,
     /// The CPU time that the process has used before it was restored, or on other hosts.
     pub(crate) cpu_time: CpuTime,
     /// The CPU time of its exited children that the kernel does not know.
@@ -105,7 +105,7 @@ impl Process {
             // A SIGKILL that the job has sent to a process group also reaches a child that is being
             // created.
             expects_kill: self.expects_kill,
-            kernel_code: self.kernel_code.clone(),
+            vdso_code: self.vdso_code.clone(),
             ..Self::default()
         }
     }
@@ -137,7 +137,7 @@ impl Process {
         };
         self.unprepared_reason = inherited.unprepared_reason;
         self.vfork_child_since = inherited.vfork_child_since;
-        self.kernel_code = inherited.kernel_code;
+        self.vdso_code = inherited.vdso_code;
     }
 
     /// Returns whether the tracer could prepare the process for checkpoints after its `execve`.
@@ -151,12 +151,8 @@ impl Process {
         let auxiliary_vector = procfs::read(self.pid, "auxv")?;
         let maps = procfs::maps(self.pid)?;
 
-        // The vector consists of pairs of 64-bit words: a key and a value.
-        let (words, _) = auxiliary_vector.as_chunks();
-        let (entries, _) = words.as_chunks();
-        let mut entries = entries.iter().map(|entry| entry.map(u64::from_ne_bytes));
         // The loader starts at `AT_BASE`, and extends to the last mapping of the same file.
-        if let Some([_, base]) = entries.find(|[key, _]| *key == libc::AT_BASE)
+        if let Some(base) = auxiliary_value(&auxiliary_vector, libc::AT_BASE)
             && let Some(first) = maps.iter().find(|it| it.range.start == base)
             && let Some(last) = maps.iter().rfind(|it| it.inode == first.inode)
         {
@@ -169,13 +165,8 @@ impl Process {
     /// `execve` discards, installs the tracer's injected code, and records the new memory layout.
     /// `space` is the unique number of the new address space.
     pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
-        // Reset the state. Only the former path is needed again, if the program executes itself.
-        let former = std::mem::take(&mut self.executable);
-        self.observed.memory = Default::default();
-        self.mapping_flags = None;
-        self.stops_by_site.clear();
-        self.space = space;
-        self.vfork_child_since = None;
+        let former_path = std::mem::take(&mut self.executable).path;
+        self.reset_address_space(space);
 
         let main = Tracee::main(self.pid);
         events.install_stub(main)?;
@@ -188,27 +179,32 @@ impl Process {
         if super::translation::shifts_clocks() {
             vdso.shift_clocks(main)?;
         }
-        self.kernel_code = vdso.range.clone();
+        self.vdso_code = vdso.range.clone();
 
         // Record the memory layout, which a restore reproduces.
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
-        // The kernel places new mappings downward from a base, which is the end of the highest
-        // mapping below the stack. The lower bound excludes the executable's own mappings.
-        let mut mapping_ends = maps.iter().map(|vma| vma.range.end);
-        let mmap_base = mapping_ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end));
         self.executable = Executable {
             stack_end,
-            mmap_base,
+            mmap_base: find_mmap_base(&maps, stack_end),
             // Forks inherit this number, so it identifies the processes that may share pages.
             family: space,
-            path: executed_path(self.pid, former.path),
+            path: executed_path(self.pid, former_path),
             vdso,
             cpu: CpuFeatures::of_host(),
             register_layouts: vec![HOST_LAYOUT.clone()],
             ..Executable::default()
         };
         Ok(())
+    }
+
+    /// Forgets the state of the address space that `execve` has replaced with `new_space`.
+    fn reset_address_space(&mut self, new_space: u64) {
+        self.observed.memory = Default::default();
+        self.mapping_flags = None;
+        self.stops_by_site.clear();
+        self.space = new_space;
+        self.vfork_child_since = None;
     }
 
     /// Handles `exit(2)`, which ends one thread.
@@ -233,6 +229,22 @@ impl Process {
         }
         ptrace::set_registers(tracee.tid, registers).context(ACTION)
     }
+}
+
+/// Looks up `key` in an auxiliary `vector`, which consists of pairs of 64-bit keys and values.
+fn auxiliary_value(vector: &[u8], key: u64) -> Option<u64> {
+    let (words, _) = vector.as_chunks::<8>();
+    let (entries, _) = words.as_chunks::<2>();
+    let mut entries = entries.iter().map(|entry| entry.map(u64::from_ne_bytes));
+    let [_, value] = entries.find(|[entry_key, _]| *entry_key == key)?;
+    Some(value)
+}
+
+/// Returns the address from which the kernel places new mappings downward. In the `maps` of a new
+/// program, that is the end of the highest mapping below the stack, other than the executable's.
+fn find_mmap_base(maps: &[procfs::Vma], stack_end: u64) -> Option<u64> {
+    let mut mapping_ends = maps.iter().map(|vma| vma.range.end);
+    mapping_ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end))
 }
 
 /// Returns the path of the file that process `pid` has just executed. A program that executes

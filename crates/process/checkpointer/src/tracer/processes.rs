@@ -27,11 +27,13 @@ pub(crate) struct Processes {
 }
 
 impl Processes {
-    /// Returns the state of process `pid`. The first event of a new process may precede that of its
-    /// creator.
+    /// Returns the state of process `pid`, and registers the process first if it is unknown. The
+    /// first event of a new process may precede that of its creator.
     pub(crate) fn get(&mut self, pid: Pid) -> &mut Process {
         if !self.by_id.contains_key(&pid) {
-            self.on_forked(procfs::stat(pid).map_or(0, |it| it.ppid), pid);
+            // A process that is gone gets the parent 0, which has no record.
+            let parent = procfs::stat(pid).map_or(0, |it| it.ppid);
+            self.on_forked(parent, pid);
         }
         self.by_id.entry(pid).or_default()
     }
@@ -94,9 +96,13 @@ impl Processes {
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         child.pid = pid;
         child.parent = parent;
-        self.last_space += 1;
-        child.space = self.last_space;
+        child.space = self.new_space_number();
         child
+    }
+
+    fn new_space_number(&mut self) -> u64 {
+        self.last_space += 1;
+        self.last_space
     }
 
     /// Counts a fork in all processes of a `family`, which are those that descend from one
@@ -115,8 +121,7 @@ impl Processes {
     /// If the preparation fails, the program still runs. The stored reason then prevents
     /// checkpoints.
     pub(super) fn on_executed(&mut self, pid: Pid, events: &mut Events) -> Result<()> {
-        self.last_space += 1;
-        let space = self.last_space;
+        let space = self.new_space_number();
         let process = self.get(pid);
         let prepared = process.on_executed(events, space);
         process.unprepared_reason = match prepared {

@@ -50,6 +50,13 @@ impl Script {
         matches!(self, Self::Opening { .. })
     }
 
+    /// Returns the state after a stop for a `call` that does not open the script, or `None` once
+    /// the limit is reached. Each call counts once, at its return.
+    fn after_other_call(paths: Vec<PathBuf>, calls: u32, call: &Syscall) -> Option<Self> {
+        let calls = calls + u32::from(call.has_returned());
+        (calls < CALLS_MAX).then_some(Self::Expected { paths, calls })
+    }
+
     /// Returns the initial state for following program `name`, if it is an interpreter that keeps
     /// reading its script while executing it. The state lists all `arguments` that may be the
     /// script's path, because this does not parse the interpreter's options exactly.
@@ -96,12 +103,7 @@ impl Task {
                 Some(path) if paths.contains(&path) => {
                     open_copy(host, files, tracee, &call, &path)?
                 }
-                // Any other call counts toward the limit, at its return.
-                _ if call.has_returned() => {
-                    let calls = calls + 1;
-                    (calls < CALLS_MAX).then_some(Script::Expected { paths, calls })
-                }
-                _ => Some(Script::Expected { paths, calls }),
+                _ => Script::after_other_call(paths, calls, &call),
             },
             // The redirected call has returned.
             Script::Opening { original, .. } => {
@@ -163,19 +165,24 @@ fn open_copy(
     let Some(copy) = copy else {
         return Ok(None);
     };
-
-    // Write the copy's `/proc` path to unused stack, and point the call's argument to it.
-    let original = ptrace::registers(tracee.tid).context(ACTION)?;
-    let address = original.stack_pointer() - STACK_OFFSET;
-    let path_of_copy = [procfs::path_of(&copy).as_os_str().as_bytes(), &[0]].concat();
-    tracee.write(address, &path_of_copy[..]).context(ACTION)?;
-    let mut redirected = original;
-    redirected.set_argument(path_index, address);
-    ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
+    let original = redirect_path_argument(tracee, path_index, &copy)?;
     Ok(Some(Script::Opening {
         _copy: copy,
         original: Box::new(original),
     }))
+}
+
+/// Points argument `index` of the thread's system call to the `/proc` path of `file`, which is
+/// written to unused stack. Returns the thread's original registers.
+fn redirect_path_argument(tracee: Tracee, index: usize, file: &File) -> Result<Registers> {
+    let original = ptrace::registers(tracee.tid).context(ACTION)?;
+    let address = original.stack_pointer() - STACK_OFFSET;
+    let path = [procfs::path_of(file).as_os_str().as_bytes(), &[0]].concat();
+    tracee.write(address, &path[..]).context(ACTION)?;
+    let mut redirected = original;
+    redirected.set_argument(index, address);
+    ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
+    Ok(original)
 }
 
 /// Copies the file whose path is at `address` in the memory of `tracee` to a new memfd. Returns

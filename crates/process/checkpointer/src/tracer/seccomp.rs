@@ -86,7 +86,18 @@ impl Filter {
     /// Compiles the table of system calls into the BPF program of the seccomp filter. The program
     /// finds the code for a call's number by binary search.
     pub(super) fn compile(&self) -> Vec<BpfInstruction> {
-        // Consecutive numbers with the same code share one segment, which shortens the search.
+        let segments = self.compile_segments();
+        // Calls of another ABI have other numbers, so they always stop for the tracer.
+        let is_foreign = Comparison::equals(ARCHITECTURE, AUDIT_ARCH).negated();
+        let mut program = compile_clause(&[is_foreign], Action::Stop);
+        program.push(load(NUMBER));
+        program.extend(compile_search(&segments));
+        program
+    }
+
+    /// Returns the code for all call numbers, in ascending order. Consecutive numbers with the same
+    /// code share one segment, which shortens the search.
+    fn compile_segments(&self) -> Vec<Segment> {
         let mut segments: Vec<Segment> = Vec::new();
         // One more policy after the table covers all higher numbers.
         let unlisted = [&Policy::REFUSED];
@@ -101,15 +112,9 @@ impl Filter {
         // The tracer skips a call by setting its number to -1, which the filter must allow.
         segments.push(Segment {
             first_number: SKIPPED_CALL,
-            code: compile_clause(&[], Action::Allow),
+            code: compile_unconditional(Action::Allow),
         });
-
-        // Calls of another ABI have other numbers, so they always stop for the tracer.
-        let is_foreign = Comparison::equals(ARCHITECTURE, AUDIT_ARCH).negated();
-        let mut program = compile_clause(&[is_foreign], Action::Stop);
-        program.push(load(NUMBER));
-        program.extend(compile_search(&segments));
-        program
+        segments
     }
 
     /// Returns the BPF code that decides whether one system call, which has `policy`, stops for the
@@ -117,23 +122,30 @@ impl Filter {
     /// the call's own rules, a stop to check its paths, and the rules for translating ids and
     /// clocks. If nothing matches, the call is allowed.
     fn compile_policy(&self, policy: &Policy) -> Vec<BpfInstruction> {
-        let mut code = self.compile_rules(policy.rules);
+        let mut rules = self.compile_rules(policy.rules);
         if self.modes.contains(&Mode::CheckedPaths) && !policy.paths.is_empty() {
-            code.extend(compile_clause(&[], Action::Stop));
+            rules.extend(compile_unconditional(Action::Stop));
         }
-        code.extend(self.compile_rules(policy.translations));
+        rules.extend(self.compile_rules(policy.translations));
 
-        // Put the exemption in front, but only if some rule applies. The kernel does not run the
-        // filter for a call that is allowed unconditionally, and a test of the instruction pointer
-        // would defeat that optimization.
-        let may_stop_or_fail = !code.is_empty();
-        if may_stop_or_fail && let Some(exempt) = self.exempt_addresses(policy) {
-            let clauses = clauses_for_caller_in(exempt).into_iter();
-            let exemption = clauses.flat_map(|clause| compile_clause(&clause, Action::Allow));
-            code = exemption.chain(code).collect();
+        let allow = compile_unconditional(Action::Allow);
+        // The kernel does not run the filter for a call that is allowed unconditionally. The
+        // exemption's test of the instruction pointer would defeat that optimization.
+        if rules.is_empty() {
+            return allow;
         }
-        code.extend(compile_clause(&[], Action::Allow));
-        code
+        [self.compile_exemption(policy), rules, allow].concat()
+    }
+
+    /// Returns code that allows a call with `policy` from exempt code, and otherwise falls through.
+    fn compile_exemption(&self, policy: &Policy) -> Vec<BpfInstruction> {
+        let Some(addresses) = self.exempt_addresses(policy) else {
+            return Vec::new();
+        };
+        clauses_for_caller_in(addresses)
+            .iter()
+            .flat_map(|clause| compile_clause(clause, Action::Allow))
+            .collect()
     }
 
     /// Returns the address range of the tracer's injected code (the stub, or the fast path's
@@ -316,6 +328,10 @@ fn compile_clause(clause: &[Comparison], action: Action) -> Vec<BpfInstruction> 
     }
     code.push(statement(BPF_RET, return_value(action)));
     code
+}
+
+fn compile_unconditional(action: Action) -> Vec<BpfInstruction> {
+    compile_clause(&[], action)
 }
 
 fn return_value(action: Action) -> u32 {

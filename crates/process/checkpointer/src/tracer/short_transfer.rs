@@ -22,7 +22,7 @@ use crate::sys::ptrace::{self, ERESTARTNOHAND, Syscall};
 
 const ACTION: &str = "continue an interrupted transfer";
 
-/// The program's registers, while its thread makes another call for the next part of the data.
+/// The program's registers, while its thread makes an *extra call* for the next part of the data.
 #[derive(Debug)]
 pub(super) struct Transfer {
     original: Registers,
@@ -45,28 +45,28 @@ impl Transfer {
         exit.instruction == self.original.instruction_pointer()
     }
 
-    /// Ends the extra system call with which a thread continues a read or write that a ptrace stop
-    /// has cut short. The thread gets its `original` registers back, with the bytes of the
-    /// extra call added to the result.
-    ///
-    /// `result` is that of the extra call, or `None` if the thread has not made it.
-    pub(super) fn end(mut self, tracee: Tracee, result: Option<i64>) -> Result<()> {
+    /// Gives the thread its `original` registers back before it has made the extra call. They show
+    /// the program's call with its short count, so a later resumption can continue the transfer.
+    pub(super) fn cancel(self, tracee: Tracee) -> Result<()> {
+        ptrace::set_registers(tracee.tid, self.original).context(ACTION)
+    }
+
+    /// Gives the thread its `original` registers back after the extra call has returned `result`,
+    /// and adds the bytes of that call to the program's count.
+    pub(super) fn on_result(mut self, tracee: Tracee, result: i64) -> Result<()> {
         match result {
-            // The registers still show the program's call with its short count, so the transfer can
-            // continue when the thread is resumed.
-            None => {}
             // More bytes may remain. Force another stop, at which the tracer continues with them.
-            Some(bytes @ 1..) => {
+            bytes @ 1.. => {
                 self.original.set_result(self.original.result() + bytes);
                 ptrace::interrupt(tracee.tid).context(ACTION)?;
             }
             // The extra call has moved nothing yet. Force another stop to try again.
-            Some(error) if is_interruption(error) => {
+            error if is_interruption(error) => {
                 ptrace::interrupt(tracee.tid).context(ACTION)?;
             }
             // After an error or the end of the data, the short count is final. Clear the call's
             // number, so that no later stop tries to continue it.
-            Some(_) => self.original.cancel_syscall(),
+            _ => self.original.cancel_syscall(),
         }
         ptrace::set_registers(tracee.tid, self.original).context(ACTION)
     }
@@ -76,6 +76,16 @@ impl Transfer {
 fn is_interruption(result: i64) -> bool {
     // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.
     result == -i64::from(EINTR) || result <= -ptrace::ERESTARTSYS
+}
+
+/// The system call that transfers the next part of the data.
+struct ExtraCall {
+    /// `write`, `sendto` or `recvfrom`. A vectored call continues with a single buffer.
+    number: c_long,
+    /// The `MSG_*` flags of the program's call, or zero if it takes none.
+    flags: c_int,
+    /// The rest of the buffer in which the program's call has stopped.
+    buffer: Buffer,
 }
 
 /// Prepares the continuation of a blocking read or write that a ptrace stop has cut short. Returns
@@ -91,33 +101,27 @@ fn continuation_registers(tracee: Tracee, mut registers: Registers) -> Option<Re
     }
     let done = registers.result() as u64;
 
-    let (number, flags, rest) = remaining_part(tracee, &registers, done)?;
+    let next = extra_call(tracee, &registers, done)?;
     let descriptor = registers.argument(0);
     let file = tracee.descriptor(descriptor as c_int).ok()?;
-    if !blocks_until_complete(&file, number, flags) {
+    if !blocks_until_complete(&file, next.number, next.flags) {
         return None;
     }
 
     // On a broken socket, the original call would return its partial count without a SIGPIPE.
     // If the next call is `write`, it ignores this fourth argument.
-    let next_flags = (flags | MSG_NOSIGNAL) as u64;
-    registers.set_syscall_number(number);
-    registers.set_arguments([descriptor, rest.address, rest.length, next_flags, 0, 0]);
+    let flags = (next.flags | MSG_NOSIGNAL) as u64;
+    registers.set_syscall_number(next.number);
+    let Buffer { address, length } = next.buffer;
+    registers.set_arguments([descriptor, address, length, flags, 0, 0]);
     // This result makes the kernel "restart" the call, with the new number and arguments.
     registers.set_result(-ERESTARTNOHAND);
     Some(registers)
 }
 
-/// Determines what remains of the read or write in `registers` after its first `done` bytes.
-///
-/// Returns the number and the flags of a call that continues it, and the rest of the buffer in
-/// which it has stopped. A vectored call thus continues as its counterpart for a single buffer.
+/// Returns the call that continues the read or write in `registers` after its first `done` bytes.
 /// Returns `None` if nothing remains, or for any other call.
-fn remaining_part(
-    tracee: Tracee,
-    registers: &Registers,
-    done: u64,
-) -> Option<(c_long, c_int, Buffer)> {
+fn extra_call(tracee: Tracee, registers: &Registers, done: u64) -> Option<ExtraCall> {
     let in_buffer = |address, length| rest_of_current_buffer([Buffer { address, length }], done);
     let in_iovecs =
         |address, count| rest_of_current_buffer(tracee.read_buffers(address, count), done);
@@ -126,18 +130,23 @@ fn remaining_part(
         let [address, count]: [u64; 2] = tracee.read(iovecs_field).ok()?;
         in_iovecs(address, count)
     };
-    let number = registers.syscall_number();
-    Some(match (number, registers.arguments()) {
+    let original_number = registers.syscall_number();
+    let (number, flags, buffer) = match (original_number, registers.arguments()) {
         (SYS_write, [_, address, length, ..]) => (SYS_write, 0, in_buffer(address, length)?),
         (SYS_writev, [_, address, count, ..]) => (SYS_write, 0, in_iovecs(address, count)?),
         (SYS_sendto | SYS_recvfrom, [_, address, length, flags, ..]) => {
-            (number, flags as c_int, in_buffer(address, length)?)
+            (original_number, flags as c_int, in_buffer(address, length)?)
         }
         (SYS_sendmsg, [_, header, flags, ..]) => (SYS_sendto, flags as c_int, in_message(header)?),
         (SYS_recvmsg, [_, header, flags, ..]) => {
             (SYS_recvfrom, flags as c_int, in_message(header)?)
         }
         _ => return None,
+    };
+    Some(ExtraCall {
+        number,
+        flags,
+        buffer,
     })
 }
 

@@ -7,9 +7,8 @@
 //! rest of Plurix. Its *I/O threads* do the file I/O for system calls, while the calling thread
 //! stays stopped (*parked*). A thread is *held* while it waits for pages that a restore is loading.
 //! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
-//!
-//! The last argument of `resume` and `hold` is the signal to deliver, or zero for none.
 
+use super::tasks::NO_SIGNAL;
 use super::{Allocations, Exit, Host, ProcessTree, Tracee, translation};
 use crate::error::{Context as _, Result};
 use crate::procfs;
@@ -24,7 +23,7 @@ impl ProcessTree {
         self.events.drain_output(host, &self.tasks)?;
 
         // A thread stays parked at the return of a call that an I/O thread is still recording.
-        let stays_parked = self.io_threads.on_event(tid, stop);
+        let stays_parked = self.io_threads.intercept_event(tid, stop);
         if stays_parked {
             // `follow_script` must see each call of an interpreter that has yet to open its script.
             // Call it now, because `unpark` later passes this stop directly to `on_syscall_stop`.
@@ -35,7 +34,7 @@ impl ProcessTree {
             return Ok(());
         }
 
-        let tracee = self.on_stop(tid, stop)?;
+        let tracee = self.note_stop(tid, stop)?;
         match stop {
             // Leave the thread in its group stop, but let it report a SIGCONT.
             Stop::Suspended => ptrace::listen(tid).context("suspend the program"),
@@ -48,7 +47,7 @@ impl ProcessTree {
             // The tracer has caused this stop, so restart the call that it may have ended.
             Stop::Interrupted => {
                 self.hide_interruption(tracee)?;
-                self.tasks.resume_interrupted(tid, 0)
+                self.tasks.resume_interrupted(tid, NO_SIGNAL)
             }
             Stop::Executed => self.on_executed(tid),
             Stop::Spawned => self.on_spawned(tracee),
@@ -58,32 +57,23 @@ impl ProcessTree {
 
     /// Does the bookkeeping that every ptrace stop of thread `tid` needs, before the stop itself is
     /// handled. Returns the ids of the thread and of its process.
-    ///
-    /// Records whether the thread is suspended, has answered an interrupt, or is in a signal
-    /// handler that has interrupted the vDSO. Also cancels the pending continuation of a short
-    /// read or write, and translates the id of a new thread.
-    pub(super) fn on_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
+    pub(super) fn note_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
         let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
 
-        // The tracer may have set up the registers for an extra call that continues a short read or
-        // write. At these stops, that call has not run (`None`). Restore the program's registers,
-        // because a signal handler or a checkpoint may see them next.
-        if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
-            && let Some(transfer) = task.short_transfer.take()
-        {
-            transfer.end(task.id, None)?;
+        // After these stops, a signal handler or a checkpoint may see the registers, so they must
+        // be the program's own.
+        if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop {
+            task.cancel_short_transfer()?;
         }
         if let Stop::Interrupted | Stop::Suspended = stop {
             // Either stop answers a `PTRACE_INTERRUPT`.
             task.has_pending_interrupt = false;
-            // A new thread's first stop is also one of these. Before that thread runs, translate
-            // the id that `clone` has stored in memory. This does nothing for other threads.
-            translation::correct_new_thread(task.id)?;
+            // A new thread's first stop is also one of these.
+            translation::correct_id_if_new_thread(task.id)?;
         }
 
-        // Track signal handlers that have interrupted the vDSO, which checkpoints must wait for.
-        let vdso = &self.processes.get(task.id.pid).kernel_code;
+        let vdso = &self.processes.get(task.id.pid).vdso_code;
         task.update_vdso_signal(stop, vdso)?;
         Ok(task.id)
     }
@@ -102,7 +92,7 @@ impl ProcessTree {
         if self.io_threads.is_parked(tracee.tid) {
             return Ok(());
         }
-        self.tasks.resume(tracee.tid, 0)
+        self.tasks.resume(tracee.tid, NO_SIGNAL)
     }
 
     /// Handles the entry or the exit of a system call, for a thread that the tracer
@@ -119,15 +109,15 @@ impl ProcessTree {
 
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
-        } else if let Some(loading) = &self.tasks.loading
-            && !loading.admit(&call)
-        {
-            // `admit` waits for the pages that a common call touches. It has returned `false`
-            // because it cannot determine which pages this call touches.
-            self.tasks.hold(tid, 0);
-            return Ok(());
+        } else if let Some(loading) = &self.tasks.loading {
+            // This waits for the pages that the call touches, if it can determine them.
+            let are_pages_loaded = loading.try_load_pages_for(&call);
+            if !are_pages_loaded {
+                self.tasks.hold(tid, NO_SIGNAL);
+                return Ok(());
+            }
         }
-        self.tasks.resume(tid, 0)
+        self.tasks.resume(tid, NO_SIGNAL)
     }
 
     /// Completes all work that has waited for the return of a system call of `tracee`. `exit`
@@ -150,10 +140,11 @@ impl ProcessTree {
             .short_transfer
             .take_if(|transfer| transfer.is_result(exit))
         {
-            transfer.end(tracee, Some(result))?;
+            transfer.on_result(tracee, result)?;
         }
 
-        self.prepare_restart_and_renew_interrupt(tracee, result)?;
+        self.remember_call_if_interrupted(tracee, result)?;
+        self.interrupt_again_if_needed(tracee, result)?;
 
         // Correct a read of `/proc/PID/stat`, whose times would reveal a restore.
         self.start_times
@@ -167,18 +158,22 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// At the exit of a system call with `result`, prepares the call's restart if it was
-    /// interrupted, and renews any interrupt that the tracer is waiting for.
-    fn prepare_restart_and_renew_interrupt(&mut self, tracee: Tracee, result: i64) -> Result<()> {
-        let task = self.tasks.get(tracee.tid);
-        // The kernel will continue this call as `restart_syscall`, which a checkpoint cannot save.
-        // Remember the original call.
+    /// Remembers the call that has returned `result` if the kernel will continue it as
+    /// `restart_syscall`, which a checkpoint cannot save.
+    fn remember_call_if_interrupted(&mut self, tracee: Tracee, result: i64) -> Result<()> {
         if result == -ptrace::ERESTART_RESTARTBLOCK {
-            task.note_interruption(ptrace::registers(tracee.tid).context("read a system call")?);
+            let registers = ptrace::registers(tracee.tid).context("read a system call")?;
+            self.tasks.get(tracee.tid).note_interruption(registers);
         }
+        Ok(())
+    }
 
-        // The tracer restarts a call that a stop has ended with `EINTR`, but does so only at an
-        // interrupt or a signal, so it requests an interrupt. `timed_wait` marks such a call.
+    /// At the exit of a system call with `result`, requests an interrupt stop if the tracer needs
+    /// one for this thread.
+    fn interrupt_again_if_needed(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+        let task = self.tasks.get(tracee.tid);
+        // A stop may have ended this call early. The tracer restarts such a call only at an
+        // interrupt stop or a signal stop.
         let may_need_restart = task.timed_wait.is_some() || result == -i64::from(libc::EINTR);
         // This exit stop has canceled any pending `PTRACE_INTERRUPT`.
         let has_lost_interrupt = task.has_pending_interrupt;
@@ -198,7 +193,7 @@ impl ProcessTree {
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
         if sys::outside_signals::intercept(tid, &info) {
-            return self.tasks.resume_interrupted(tid, 0);
+            return self.tasks.resume_interrupted(tid, NO_SIGNAL);
         }
 
         // Remember whether a suspension comes from outside the job. A checkpoint saves a process as
@@ -239,7 +234,7 @@ impl ProcessTree {
             Some(obstacle) => self.processes.get(pid).unprepared_reason = Some(obstacle),
         }
         self.tasks.get(pid).detect_script_or_mpi_launch();
-        self.tasks.resume(pid, 0)
+        self.tasks.resume(pid, NO_SIGNAL)
     }
 
     /// Registers the thread or process that `parent` has just created, and resumes `parent`.
@@ -247,20 +242,26 @@ impl ProcessTree {
         let child = ptrace::child(parent.tid).context("find a new thread")?;
         // The child's events, even its exit, can arrive before this one. Registering a dead child
         // would leave an entry that nothing removes.
-        let is_alive = procfs::stat(child).is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'));
-        if is_alive {
+        if is_alive(child) {
             self.tasks.on_spawned(parent.tid, child);
             let is_process = self.tasks.get(child).id.pid == child;
             if is_process {
                 self.processes.on_forked(parent.pid, child);
             }
         }
+        self.keep_new_ids_unique(child)?;
+        self.tasks.resume(parent.tid, NO_SIGNAL)
+    }
+
+    /// In a PID namespace, the job takes its ids from a block that other jobs do not use. Switches
+    /// to another block if that has become necessary with the creation of `child`.
+    fn keep_new_ids_unique(&mut self, child: Pid) -> Result<()> {
         let blocks = self.namespaces.pid_blocks.as_mut();
         if blocks.is_some_and(|blocks| blocks.must_advance_after(child)) {
             self.namespaces
                 .choose_new_ids(self.tasks.by_id.keys().copied())?;
         }
-        self.tasks.resume(parent.tid, 0)
+        Ok(())
     }
 
     /// Forgets thread `tid`, which has ended with `stop`. If that was the end of a process, also
@@ -273,15 +274,17 @@ impl ProcessTree {
         let Some(process) = self.processes.on_exit(tid) else {
             return;
         };
-        sys::signal_origin::remember_member(tid);
+        let pid = tid;
+        // A signal that the process has sent may still be pending, and is not from outside the job.
+        sys::signal_origin::remember_member(pid);
         // Stop watching for its reads of `/proc/PID/stat`.
-        self.tasks.stat_files.remove(&tid);
+        self.tasks.stat_files.remove(&pid);
 
         // Any obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
         let may_be_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
         let ended = EndedProcess {
             // Once the job has a status, a process that reuses the first id must not replace it.
-            is_first: tid == self.first_pid && self.ending.exit.is_none(),
+            is_first: pid == self.first_pid && self.ending.exit.is_none(),
             is_killed_by_job: process.expects_kill,
             may_be_killed_by_kernel: process.observed.has_requested_kill || may_be_sandboxed,
         };
@@ -296,6 +299,11 @@ impl ProcessTree {
         self.stop_signals.examine_pending(tracee)?;
         self.tasks.get(tracee.tid).restart_blocking_call()
     }
+}
+
+/// Returns whether thread `tid` exists, and is neither a zombie (`Z`) nor dead (`X`).
+fn is_alive(tid: Pid) -> bool {
+    procfs::stat(tid).is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'))
 }
 
 /// The facts about a process that decide what its end means for the job.

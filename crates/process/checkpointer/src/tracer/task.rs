@@ -39,6 +39,8 @@ use crate::procfs;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::signal_bit;
 
+const FOLLOW_HANDLER: &str = "follow a signal handler";
+
 /// A traced thread of the program or of one of its descendants.
 #[derive(Debug, Default)]
 pub(crate) struct Task {
@@ -101,28 +103,39 @@ impl Task {
         self.vdso_signal.is_some()
     }
 
+    /// Gives the thread the program's registers back, if they are set up for an extra call that
+    /// continues a short read or write. That call must not have started.
+    pub(super) fn cancel_short_transfer(&mut self) -> Result<()> {
+        match self.short_transfer.take() {
+            Some(transfer) => transfer.cancel(self.id),
+            None => Ok(()),
+        }
+    }
+
     /// Tracks whether the thread is in a signal handler that has interrupted code in the `vdso`. A
     /// checkpoint must wait for such a handler, because it returns to code that differs between
     /// kernels. Call this at each `stop`.
     pub(super) fn update_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {
-        const ACTION: &str = "follow a signal handler";
-        // `vdso_signal` is the signal of that handler. A signal is blocked while its handler runs,
-        // so the handler has ended once the signal is unblocked.
-        if let Some(signal) = self.vdso_signal
-            && ptrace::signal_mask(self.id.tid).context(ACTION)? & signal_bit(signal) == 0
-        {
-            self.vdso_signal = None;
-        }
-
-        // Note a signal that is about to be delivered in the vDSO. An earlier one takes precedence,
-        // because its handler ends last. A signal without a handler is not blocked, so the test
-        // above clears it at the next stop.
+        self.clear_vdso_signal_if_handled()?;
+        // An earlier signal takes precedence, because its handler ends last.
         if self.vdso_signal.is_none()
             && let Stop::Signal(signal) = stop
         {
-            let registers = ptrace::registers(self.id.tid).context(ACTION)?;
+            let registers = ptrace::registers(self.id.tid).context(FOLLOW_HANDLER)?;
             if vdso.contains(&registers.instruction_pointer()) {
                 self.vdso_signal = Some(signal);
+            }
+        }
+        Ok(())
+    }
+
+    /// Clears `vdso_signal` if its handler has ended, or if it has none. The signal mask shows
+    /// that, because a signal is blocked while its handler runs.
+    fn clear_vdso_signal_if_handled(&mut self) -> Result<()> {
+        if let Some(signal) = self.vdso_signal {
+            let blocked = ptrace::signal_mask(self.id.tid).context(FOLLOW_HANDLER)?;
+            if blocked & signal_bit(signal) == 0 {
+                self.vdso_signal = None;
             }
         }
         Ok(())
@@ -140,9 +153,7 @@ impl Task {
             return unsupported("was stopped by a signal while it was reading a clock");
         }
 
-        // Refresh `vdso_signal`, because its handler may have ended since the previous stop.
-        // `Interrupted` stands for any stop that delivers no new signal.
-        self.update_vdso_signal(Stop::Interrupted, vdso)?;
+        self.clear_vdso_signal_if_handled()?;
         if self.vdso_signal.is_some() {
             let text = "is in a signal handler that has interrupted the reading of a clock";
             return unsupported(text);

@@ -18,11 +18,14 @@ use crate::memory::Progress;
 use crate::procfs;
 use crate::sys::{Pid, ptrace, signal_bit};
 
+/// The `signal` argument that resumes a thread without delivering a signal.
+pub(super) const NO_SIGNAL: i32 = 0;
+
 /// A stopped thread that waits until all pages are loaded.
 #[derive(Debug)]
 struct HeldThread {
     tid: Pid,
-    /// The signal to deliver, or zero if the thread has stopped at a system call.
+    /// The signal to deliver, or [`NO_SIGNAL`] if the thread has stopped at a system call.
     signal: i32,
 }
 
@@ -128,18 +131,8 @@ impl Tasks {
         if task.is_suspended {
             // This makes the thread report its group stop again before it executes an instruction.
             ptrace::interrupt(tid).context("suspend the program")?;
-        } else if let Some(transfer) = Transfer::set_up_continuation(task.id)? {
-            // The stop has cut a transfer short, and the registers are now set up for an extra call
-            // that moves the rest. Natively, only a signal with a handler causes a short count.
-            let has_handler = signal != 0 && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
-            if has_handler {
-                // Restore the registers without the extra call, so that the short count stands.
-                transfer.end(task.id, None)?;
-            } else {
-                // Keep the program's registers until the extra call returns.
-                let previous = task.short_transfer.replace(transfer);
-                assert!(previous.is_none(), "T2: thread {tid} has two transfers");
-            }
+        } else {
+            continue_short_transfer(task, signal)?;
         }
         self.resume(tid, signal)
     }
@@ -152,8 +145,8 @@ impl Tasks {
             .filter(|task| task.is_paused && Some(task.id.pid) != pid);
         for tid in Vec::from_iter(paused.map(|task| task.id.tid)) {
             self.get(tid).is_paused = false;
-            // Zero means that no signal is delivered. A thread may have been killed while paused.
-            ignore_gone(self.resume_interrupted(tid, 0))?;
+            // A thread may have been killed while paused.
+            ignore_gone(self.resume_interrupted(tid, NO_SIGNAL))?;
         }
         Ok(())
     }
@@ -181,7 +174,7 @@ impl Tasks {
         for HeldThread { tid, signal } in std::mem::take(&mut self.held) {
             ignore_gone(match signal {
                 // Without a signal, the thread was held at the entry of a system call.
-                0 => self.resume(tid, 0),
+                NO_SIGNAL => self.resume(tid, NO_SIGNAL),
                 _ => self.resume_interrupted(tid, signal),
             })?;
         }
@@ -277,19 +270,36 @@ impl Tasks {
         let suspended_threads = self.of_process(pid).filter(|it| it.is_suspended).count() as u64;
         let sigstop = signal_bit(libc::SIGSTOP);
         let sigcont = signal_bit(libc::SIGCONT);
+        // `shdpnd` has the signals that are pending for the whole process.
         let is_changing = if suspended_threads == 0 {
-            // The process runs, but one of the two signals is pending (`shdpnd`) and not blocked.
             let deliverable = status.shdpnd & !status.sigblk;
             deliverable & (sigstop | sigcont) != 0
         } else {
-            // Only some threads have stopped so far, or a SIGCONT is about to continue them.
-            suspended_threads < status.threads || status.shdpnd & sigcont != 0
+            let is_partly_suspended = suspended_threads < status.threads;
+            let is_about_to_continue = status.shdpnd & sigcont != 0;
+            is_partly_suspended || is_about_to_continue
         };
         if is_changing {
             return unsupported("is being stopped or continued by a signal");
         }
         Ok(())
     }
+}
+
+/// If a stop has cut a read or write of `task` short, sets the thread up to transfer the rest. The
+/// short count stands if the thread is about to run a handler for `signal`, as without a tracer.
+fn continue_short_transfer(task: &mut Task, signal: i32) -> Result<()> {
+    let Some(transfer) = Transfer::set_up_continuation(task.id)? else {
+        return Ok(());
+    };
+    let tid = task.id.tid;
+    let has_handler = signal != NO_SIGNAL && procfs::status(tid)?.sigcgt & signal_bit(signal) != 0;
+    if has_handler {
+        return transfer.cancel(task.id);
+    }
+    let previous = task.short_transfer.replace(transfer);
+    assert!(previous.is_none(), "T2: thread {tid} has two transfers");
+    Ok(())
 }
 
 #[cfg(test)]

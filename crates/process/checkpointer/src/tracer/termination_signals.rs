@@ -19,11 +19,15 @@ use crate::procfs;
 use crate::sys::abi::SignalInfo;
 use crate::sys::outside_signals::intercept;
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::termination_signals::{STOP_SIGNALS, is_external, pass_on, set_signalfd_mask};
+use crate::sys::termination_signals::{
+    STOP_SIGNALS, is_external, send_to_parent, set_signalfd_mask,
+};
 use crate::sys::{Pid, signal_bit};
 
 const ACTION: &str = "examine a signal";
 const INFO_BYTES: u64 = size_of::<SignalInfo>() as u64;
+/// Index of the argument of `rt_sigtimedwait` that points to a `siginfo_t`.
+const INFO_ARGUMENT: usize = 1;
 /// Number of `siginfo_t` buffers at the end of the stub's permanently mapped data.
 const INFO_SLOTS: u64 = 256;
 
@@ -121,19 +125,34 @@ impl StopSignals {
         let recipient_process = tasks.by_id.get(&recipient).map(|task| task.id.pid);
 
         for (&(creator, descriptor), requested_mask) in &self.signalfds {
-            let holder = match recipient_process {
-                // The signal may reach any process, so restore the signalfd of each creator.
-                None => creator,
-                Some(pid) if pid == creator => creator,
-                // The recipient has created its own signalfd under this number, with its own mask.
-                Some(pid) if self.signalfds.contains_key(&(pid, descriptor)) => continue,
-                // The recipient may have inherited the signalfd, which is not tracked.
-                Some(pid) => pid,
+            let Some(holder) = self.signalfd_holder(recipient_process, creator, descriptor) else {
+                continue;
             };
             // This fails harmlessly if the process has no such signalfd.
             let file = Tracee::main(holder).descriptor(descriptor);
             let _ = file.and_then(|file| set_signalfd_mask(&file, *requested_mask));
         }
+    }
+
+    /// Returns the process in which the signalfd `descriptor` of `creator` could report a signal
+    /// for process `recipient`, if there is one.
+    fn signalfd_holder(
+        &self,
+        recipient: Option<Pid>,
+        creator: Pid,
+        descriptor: i32,
+    ) -> Option<Pid> {
+        let Some(recipient) = recipient else {
+            // The signal may reach any process, including the creator.
+            return Some(creator);
+        };
+        if recipient == creator {
+            return Some(creator);
+        }
+        // Inheritance is not tracked. Assume it, unless the recipient has created its own signalfd
+        // under this number.
+        let has_own_signalfd = self.signalfds.contains_key(&(recipient, descriptor));
+        (!has_own_signalfd).then_some(recipient)
     }
 
     /// Looks for a pending SIGTERM, SIGINT or SIGHUP that causes no ptrace event, because the
@@ -162,41 +181,52 @@ impl StopSignals {
     /// to stop the job. Does nothing unless `poll_blocked` has interrupted the program to read the
     /// senders of its pending signals, and the stopped `tracee` is one of its threads.
     pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
-        if tracee.pid == self.pid && self.blocked == BlockedSignal::AwaitingStop {
-            self.blocked = BlockedSignal::Examined;
-            let pending =
-                ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
-            for info in pending {
-                if is_external(tracee.tid, &info) {
-                    pass_on(info.signal);
-                }
-            }
+        if tracee.pid != self.pid || self.blocked != BlockedSignal::AwaitingStop {
+            return Ok(());
+        }
+        self.blocked = BlockedSignal::Examined;
+        for info in pending_external_signals(tracee)? {
+            send_to_parent(info.signal);
         }
         Ok(())
     }
+}
+
+/// Iterates over the stop signals from outside the job that are pending for the process of the
+/// stopped `tracee`.
+fn pending_external_signals(tracee: Tracee) -> Result<impl Iterator<Item = SignalInfo>> {
+    let tid = tracee.tid;
+    let pending = ptrace::pending_signals(tid, ptrace::Queue::Process).context(ACTION)?;
+    Ok(pending
+        .into_iter()
+        .filter(move |info| is_external(tid, info)))
 }
 
 /// Gives a `call` of `rt_sigtimedwait` a `siginfo_t` buffer if the program has passed none.
 /// `after_sigtimedwait` needs the sender from it, to hide termination signals that come from
 /// outside the job, and restores the argument.
 pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Process) -> Result<()> {
-    let has_own_buffer = call.arguments[1] != 0;
+    let has_own_buffer = call.arguments[INFO_ARGUMENT] != 0;
     if has_own_buffer {
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
     let buffer = if process.has_injected_code() {
-        // The data area that the tracer has mapped along with its code ends with `INFO_SLOTS`
-        // buffers. The thread id selects one of them, counting from the end.
-        let slot = tracee.tid as u64 % INFO_SLOTS;
-        let end_of_mapped_data = OVERFLOW.start;
-        end_of_mapped_data - (slot + 1) * INFO_BYTES
+        info_slot_address(tracee.tid)
     } else {
         // The stack is a last resort, because it may be distributed memory on another host.
         registers.stack_pointer() - RED_ZONE_BYTES - INFO_BYTES
     };
-    registers.set_argument(1, buffer);
+    registers.set_argument(INFO_ARGUMENT, buffer);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)
+}
+
+/// Returns the address of the `siginfo_t` buffer for thread `tid`. The data area that the tracer
+/// has mapped along with its code ends with [`INFO_SLOTS`] such buffers.
+fn info_slot_address(tid: Pid) -> u64 {
+    let slot = tid as u64 % INFO_SLOTS;
+    let end_of_mapped_data = OVERFLOW.start;
+    end_of_mapped_data - (slot + 1) * INFO_BYTES
 }
 
 /// Hides a SIGTERM, SIGINT or SIGHUP from outside the job that a `call` of `rt_sigtimedwait` has
@@ -205,8 +235,8 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
     // `before_sigtimedwait` may have substituted a `siginfo_t` buffer. Note its address, and give
     // the thread its own argument back.
-    let info_address = registers.argument(1);
-    registers.set_argument(1, call.arguments[1]);
+    let info_address = registers.argument(INFO_ARGUMENT);
+    registers.set_argument(INFO_ARGUMENT, call.arguments[INFO_ARGUMENT]);
     ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
 
     let has_received_signal = result > 0;
@@ -222,16 +252,11 @@ pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) ->
 /// stored, if they come from outside the job. The program must not react to them before its final
 /// checkpoint.
 pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
-    let pending = ptrace::pending_signals(tracee.tid, ptrace::Queue::Process).context(ACTION)?;
-    for info in pending
-        .into_iter()
-        .filter(|info| is_external(tracee.tid, info))
-    {
-        let set: u64 = tracee.read(call.arguments[0]).context(ACTION)?;
+    let set_address = call.arguments[0];
+    for info in pending_external_signals(tracee)? {
+        let set: u64 = tracee.read(set_address).context(ACTION)?;
         let remaining = set & !signal_bit(info.signal);
-        tracee
-            .write(call.arguments[0], &remaining)
-            .context(ACTION)?;
+        tracee.write(set_address, &remaining).context(ACTION)?;
     }
     Ok(())
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use super::{Events, Tracee};
 use crate::arch::Registers;
 use crate::error::{Context as _, Result};
+use crate::procfs;
 use crate::sys::ptrace::{self, Stop};
-use crate::{procfs, sys};
+use crate::sys::{self, Pid};
 
 const RUN_TIME_MIN: Duration = Duration::from_micros(10);
 const RUN_TIME_MAX: Duration = Duration::from_millis(20);
@@ -65,28 +66,39 @@ pub(super) fn step_out(events: &mut Events, tracee: Tracee, vdso: &Range<u64>) -
     // its action if a step raised it while it is blocked.
     let program_mask = ptrace::signal_mask(tid).context(ACTION)?;
     ptrace::set_signal_mask(tid, !TRAP).context(ACTION)?;
+    let outcome = step_until_outside(events, tid, vdso)?;
+    ptrace::set_signal_mask(tid, program_mask).context(ACTION)?;
+    if outcome.has_discarded_sigstop {
+        sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
+    }
+    Ok(outcome.has_left_vdso)
+}
+
+#[derive(Default)]
+struct SteppingOutcome {
+    has_left_vdso: bool,
+    /// Whether a SIGSTOP has arrived, which cannot be blocked. It must be sent again.
+    has_discarded_sigstop: bool,
+}
+
+/// Single-steps thread `tid` until it has left the `vdso`, but at most [`STEPS_MAX`] times. All
+/// signals except SIGTRAP must be blocked.
+fn step_until_outside(events: &mut Events, tid: Pid, vdso: &Range<u64>) -> Result<SteppingOutcome> {
+    let mut outcome = SteppingOutcome::default();
     let mut steps = 0;
-    let mut has_left = false;
-    let mut has_discarded_sigstop = false;
-    while steps < STEPS_MAX && !has_left {
+    while steps < STEPS_MAX && !outcome.has_left_vdso {
         ptrace::step(tid).context(ACTION)?;
         match events.wait_for(tid)? {
-            // SIGSTOP cannot be blocked, so it is discarded here and sent again at the end.
-            Stop::Signal(libc::SIGSTOP) => has_discarded_sigstop = true,
+            Stop::Signal(libc::SIGSTOP) => outcome.has_discarded_sigstop = true,
             // This is the SIGTRAP of a completed step.
             Stop::Signal(_) => {
                 steps += 1;
                 let registers = ptrace::registers(tid).context(ACTION)?;
-                has_left = !vdso.contains(&registers.instruction_pointer());
+                outcome.has_left_vdso = !vdso.contains(&registers.instruction_pointer());
             }
             // Any other stop has preceded the step, so retry.
             _ => {}
         }
     }
-
-    ptrace::set_signal_mask(tid, program_mask).context(ACTION)?;
-    if has_discarded_sigstop {
-        sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
-    }
-    Ok(has_left)
+    Ok(outcome)
 }

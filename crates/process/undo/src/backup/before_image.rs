@@ -47,6 +47,16 @@ impl Extent {
         self.range.end - self.range.start
     }
 
+    /// Returns the offsets at which the current contents of `file` can differ from this extent.
+    fn possibly_changed_in(&self, file: &File) -> RangeSet {
+        let range = self.range.clone();
+        match self.source {
+            // Where the file had a hole, only the pages that have data by now can differ.
+            Source::Hole => data_pages(file, range.clone()).within(range).collect(),
+            Source::Inline(_) | Source::Backup(..) => range.into(),
+        }
+    }
+
     /// Returns the part of this saved extent that lies within the file offsets `range`. The two
     /// must overlap.
     fn slice(&self, range: &Range<u64>) -> Self {
@@ -124,29 +134,31 @@ impl BeforeImage {
 
     /// Returns the unsaved bytes to save before `range` is overwritten. Each save costs a sync, so
     /// `range` is widened to aligned blocks, in the hope that later writes hit them.
-    ///
-    /// The block size is the largest for which the earlier saves nearby have cost as much as
-    /// copying one block, as in the ski rental problem. The blocks of a sequential overwrite
-    /// therefore double in size, while scattered writes copy little.
     pub(crate) fn ranges_to_save(&self, range: Range<u64>) -> RangeSet {
         if self.unsaved(range.clone()).is_empty() {
             return RangeSet::default();
         }
-        let widened_to =
-            |size: u64| range.start / size * size..range.end.div_ceil(size).saturating_mul(size);
+        let block_size = self.block_size_for(&range);
+        self.unsaved(whole_blocks(&range, block_size))
+    }
 
-        // Try the powers of two as block sizes, from the largest down.
-        for bits in (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2()).rev() {
-            let block_size: u64 = 1 << bits;
-            let widened = widened_to(block_size);
+    /// Chooses the size of the blocks that are saved before `range` is overwritten.
+    ///
+    /// It is the largest power of two for which the earlier saves nearby have cost as much as
+    /// copying one block, as in the ski rental problem. The blocks of a sequential overwrite
+    /// therefore double in size, while scattered writes copy little.
+    fn block_size_for(&self, range: &Range<u64>) -> u64 {
+        let is_worthwhile = |size: u64| {
+            let blocks = whole_blocks(range, size);
             // Include the preceding block, which a sequential overwrite has just saved.
-            let nearby = widened.start.saturating_sub(block_size)..widened.end;
-            if self.cost_of_saves(nearby) >= block_size {
-                return self.unsaved(widened);
-            }
-        }
-        // Too little is saved nearby for any size, so start with the smallest blocks.
-        self.unsaved(widened_to(BLOCK_BYTES_MIN))
+            let nearby = blocks.start.saturating_sub(size)..blocks.end;
+            self.cost_of_saves(nearby) >= size
+        };
+        (BLOCK_BYTES_MIN.ilog2()..=BLOCK_BYTES_MAX.ilog2())
+            .rev()
+            .map(|bits| 1_u64 << bits)
+            .find(|size| is_worthwhile(*size))
+            .unwrap_or(BLOCK_BYTES_MIN)
     }
 
     /// Returns what the saves within `range` have cost, as a number of copied bytes.
@@ -167,26 +179,26 @@ impl BeforeImage {
     ) -> io::Result<RangeSet> {
         let mut reader = Reader::new(root);
         let mut different = RangeSet::default();
-        let mut buffer = Vec::new();
+        let mut current = Vec::new();
         for extent in candidates.iter().flat_map(|range| self.within(range)) {
-            let range = extent.range.clone();
-            let compared: RangeSet = match extent.source {
-                // Where the file had a hole, only the pages that have data by now can differ.
-                Source::Hole => data_pages(file, range.clone()).within(range).collect(),
-                Source::Inline(_) | Source::Backup(..) => range.into(),
-            };
+            let compared = extent.possibly_changed_in(file);
             // Compare in parts, to bound the size of the buffers.
             let chunks = compared.chunks(COMPARED_BYTES);
             for part in chunks.iter().flat_map(RangeSet::iter) {
                 let old = reader.read(&extent.slice(&part))?;
-                buffer.resize(old.len(), 0);
+                current.resize(old.len(), 0);
                 // If the file has shrunk, the read is short, and the missing pages differ.
-                let count = file.read_at(&mut buffer, part.start)?;
-                different.extend(different_pages(part.start, old, &buffer[..count]));
+                let count = file.read_at(&mut current, part.start)?;
+                different.extend(different_pages(part.start, old, &current[..count]));
             }
         }
         Ok(different)
     }
+}
+
+/// Widens `range` to aligned blocks of `size` bytes.
+fn whole_blocks(range: &Range<u64>, size: u64) -> Range<u64> {
+    range.start / size * size..range.end.div_ceil(size).saturating_mul(size)
 }
 
 /// Iterates over the pages of the `old` bytes at `offset` that `current` lacks or has changed.

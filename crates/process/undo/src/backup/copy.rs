@@ -58,10 +58,11 @@ fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -
         let start = range.start + copied;
         // Direct I/O needs aligned lengths, so round down to whole pages.
         let length = DIRECT_BYTES_MAX.min(range.end - start) / PAGE_BYTES * PAGE_BYTES;
-        if length < DIRECT_BYTES_MIN
-            || sys::write_from_mapping(source, start..start + length, target, offset + copied)
-                .is_err()
-        {
+        if length < DIRECT_BYTES_MIN {
+            return copied;
+        }
+        let part = start..start + length;
+        if sys::write_from_mapping(source, part, target, offset + copied).is_err() {
             return copied;
         }
         copied += length;
@@ -105,12 +106,18 @@ pub(crate) fn duplicate(source: &File, target: &Path) -> io::Result<()> {
         }
     }
     let copy = open(&draft, OFlags::PATH | OFlags::NOFOLLOW)?;
+    copy_metadata(source, &stat, &copy)?;
+    fs::rename(draft, target)
+}
 
+/// Gives `copy` the attributes and the modification time of `source`, which has `stat`.
+fn copy_metadata(source: &File, stat: &Stat, copy: &File) -> io::Result<()> {
+    let has_attributes = Attributes::read(source, stat).restore(copy).is_ok();
     // Restoring the attributes fails if another user owns the original. The copy then belongs to
     // this user, so it gets only the permission bits, without set-user-ID or set-group-ID.
-    if Attributes::read(source, &stat).restore(&copy).is_err() && stat.is_file() {
-        rustix::fs::chmod(procfs::path_of(&copy), (stat.mode & 0o777).into())?;
+    if !has_attributes && stat.is_file() {
+        rustix::fs::chmod(procfs::path_of(copy), (stat.mode & 0o777).into())?;
     }
-    set_times(&copy, None, Some(stat.version.modified));
-    fs::rename(draft, target)
+    set_times(copy, None, Some(stat.version.modified));
+    Ok(())
 }

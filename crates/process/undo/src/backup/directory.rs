@@ -162,7 +162,7 @@ pub(crate) struct Backups {
     /// The position at which the epoch has started. The lock is held while a directory is created.
     epoch_start: Mutex<u64>,
     /// The directories that were due for deletion. On NFS, one remains while it has an open file.
-    expired: Mutex<Vec<PathBuf>>,
+    undeleted: Mutex<Vec<PathBuf>>,
 }
 
 impl Backups {
@@ -232,20 +232,19 @@ impl Backups {
     /// Stops tracking the backup directories of the epochs before the log `position`, and returns
     /// their paths for the caller to delete. The result also has the directories from earlier calls
     /// that still exist, so that their deletion is retried.
-    pub(crate) fn take(&self, position: u64) -> Vec<PathBuf> {
+    pub(crate) fn take_expired(&self, position: u64) -> Vec<PathBuf> {
         let is_expired = |directory: &mut Arc<BackupDirectory>| directory.position < position;
-        let taken = Vec::from_iter(lock(&self.directories).extract_if(.., is_expired));
+        let newly_expired = Vec::from_iter(lock(&self.directories).extract_if(.., is_expired));
 
-        // `expired` remembers each returned path until its directory is gone.
-        let mut expired = lock(&self.expired);
-        expired.retain(|path| path.exists());
-        for directory in &taken {
+        let mut undeleted = lock(&self.undeleted);
+        undeleted.retain(|path| path.exists());
+        for directory in &newly_expired {
             // Ask the kernel for the current path, since the job may have renamed a parent.
             if let Ok(path) = procfs::path_of(&directory.handle).read_link() {
-                expired.push(path);
+                undeleted.push(path);
             }
         }
-        expired.clone()
+        undeleted.clone()
     }
 
     /// Finds a backup directory for `file`, which is on `device`, and calls `put_backup` with it.
@@ -275,26 +274,39 @@ impl Backups {
             let mut candidates = self.all();
             candidates.retain(|it| it.position >= *epoch_start && it.device == device);
 
-            if let Some(directory) = candidates.get(tried) {
-                drop(epoch_start);
-                match put_backup(directory) {
-                    Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
-                    result => return Ok(result),
+            let Some(directory) = candidates.get(tried) else {
+                match self.add_directory(root, journal, file, device, &candidates, *epoch_start)? {
+                    Ok(()) => continue,
+                    Err(error) => return Ok(Err(error)),
                 }
-                continue;
-            }
-
-            // No candidate is left. Create one for the next iteration, in a parent directory that
-            // has none yet. Give up if there is no such parent.
-            let Some(parent) = unused_parent(root, file, device, &candidates) else {
-                return Ok(Err(ErrorKind::CrossesDevices.into()));
             };
-            let location = record_new_directory(root, journal, &parent)?;
-            match create(root, location, *epoch_start) {
-                Ok(directory) => lock(&self.directories).push(directory.into()),
-                Err(error) => return Ok(Err(error)),
+            drop(epoch_start);
+            match put_backup(directory) {
+                Err(error) if error.kind() == ErrorKind::CrossesDevices => tried += 1,
+                result => return Ok(result),
             }
         }
+    }
+
+    /// Creates another backup directory for `file`, which is on `device`, in a parent that has none
+    /// of the `existing` ones. The caller must hold the lock of `epoch_start`.
+    ///
+    /// The outer error is a failure of the log. The inner error is `EXDEV` if no parent is left.
+    fn add_directory(
+        &self,
+        root: &Root,
+        journal: &Journal,
+        file: &Location,
+        device: u64,
+        existing: &[Arc<BackupDirectory>],
+        epoch_start: u64,
+    ) -> Result<io::Result<()>> {
+        let Some(parent) = unused_parent(root, file, device, existing) else {
+            return Ok(Err(ErrorKind::CrossesDevices.into()));
+        };
+        let location = record_new_directory(root, journal, &parent)?;
+        let created = create(root, location, epoch_start);
+        Ok(created.map(|directory| lock(&self.directories).push(directory.into())))
     }
 }
 
@@ -335,10 +347,15 @@ fn candidate_parents(root: &Root, file: &Location, device: u64) -> impl Iterator
         top_down.rotate_left(1);
     }
 
-    // The directory must be on the file's `device`, not deleted, and writable.
     let is_usable = move |directory: &Location| {
-        matches!(root.stat(directory), Ok(Some(stat)) if stat.id.device == device && stat.links > 0)
-            && access(root.resolve(directory), Access::WRITE_OK | Access::EXEC_OK).is_ok()
+        let Ok(Some(stat)) = root.stat(directory) else {
+            return false;
+        };
+        let is_deleted = stat.links == 0;
+        if stat.id.device != device || is_deleted {
+            return false;
+        }
+        access(root.resolve(directory), Access::WRITE_OK | Access::EXEC_OK).is_ok()
     };
 
     let working_directory = Location::default();
@@ -382,8 +399,7 @@ pub(crate) fn delete(path: &Path) {
 }
 
 /// Deletes the entries of the directory `path` whose names start with `prefix`, and ignores
-/// failures. Deletions mostly wait for the disk, so a large directory is shared among several
-/// threads.
+/// failures.
 fn delete_entries(path: &Path, prefix: &str) {
     let Ok(directory) = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW) else {
         return;
@@ -393,12 +409,18 @@ fn delete_entries(path: &Path, prefix: &str) {
     // Deleting in the order of inode numbers follows the order of the blocks on disk.
     entries.sort_by_key(std::os::unix::fs::DirEntryExt::ino);
     entries.retain(|it| it.file_name().as_bytes().starts_with(prefix.as_bytes()));
+    delete_in_parallel(&directory, &entries);
+}
+
+/// Deletes the `entries` of `directory`, and ignores failures. Deletions mostly wait for the disk,
+/// so several threads share a long list.
+fn delete_in_parallel(directory: &File, entries: &[fs::DirEntry]) {
     let batches = Mutex::new(entries.chunks(DELETED_PER_BATCH));
     let next_batch = || lock(&batches).next();
-    let delete_all = || {
+    let delete_batches = || {
         while let Some(batch) = next_batch() {
             for entry in batch {
-                delete_entry(&directory, entry);
+                delete_entry(directory, entry);
             }
         }
     };
@@ -407,9 +429,9 @@ fn delete_entries(path: &Path, prefix: &str) {
         // The range starts at 1 because this thread works too.
         for _ in 1..threads {
             // The other threads do the work of one that cannot be started.
-            let _ = std::thread::Builder::new().spawn_scoped(scope, delete_all);
+            let _ = std::thread::Builder::new().spawn_scoped(scope, delete_batches);
         }
-        delete_all();
+        delete_batches();
     });
 }
 

@@ -1,5 +1,6 @@
 //! Tracks the scratch files that the job leaves behind when it moves to another host, and deletes
-//! these outdated copies if it returns. A *scratch* file is local to one host, as in `/tmp`.
+//! these *abandoned* files if it returns. A *scratch* file is local to one host, as in `/tmp`. An
+//! *outdated copy* is an abandoned file on this host that is unmodified, and belongs to this user.
 //!
 //! The `Catalog` is a checkpoint's list of files. A `Scan` compares the undo log, which has the
 //! job's changes after that checkpoint, with this host's disk. It has one *node* for each file or
@@ -9,6 +10,7 @@
 use std::fs;
 use std::time::SystemTime;
 
+use super::recreate::AbandonedCopy;
 use super::{Catalog, Entry, Relocation, Role, Status, is_own};
 use crate::error::Result;
 use crate::rollback::Context;
@@ -42,7 +44,7 @@ impl Catalog {
             return false;
         }
         let path = root.resolve(file);
-        let is_unchanged = |now| self.compare_abandoned(file, &now) == Some(true);
+        let is_unchanged = |now| self.abandoned_copy(file, &now) == Some(AbandonedCopy::Unmodified);
         Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
     }
 
@@ -59,8 +61,8 @@ impl Catalog {
         self.limit_abandoned();
         self.log_upcoming_ctime_changes(context, scan)?;
 
-        let abandoned = self.find_files_left_behind(context.root, scan);
-        self.log_relocation(context, &abandoned, |batch| {
+        let newly_abandoned = self.find_newly_abandoned(context.root, scan);
+        self.log_relocation(context, &newly_abandoned, |batch| {
             Relocation::Abandoned(batch, SystemTime::now())
         })
     }
@@ -101,33 +103,24 @@ impl Catalog {
     /// Returns the scratch files that the job has created or changed on a previous host, and that
     /// this host does not see. The rollback cannot reach them, so the caller records them for
     /// deletion in case the job returns to that host.
-    fn find_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
-        let mut files = self.listed_files_left_behind(root, scan);
+    fn find_newly_abandoned(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+        let mut files = self.abandoned_checkpoint_files(root, scan);
         // If the job has renamed a file after the checkpoint, the other host may have either name.
         let renamed = files
             .iter()
             .filter_map(|(file, id)| Some((new_name(scan, file)?, *id)));
         files.extend(Vec::from_iter(renamed));
 
-        files.extend(new_files_left_behind(scan));
+        files.extend(abandoned_new_files(scan));
         files.retain(|(file, _)| self.scratch_space.is_scratch(file));
         files
     }
 
-    /// Returns the job's own scratch files in the checkpoint whose inodes are not on this host.
-    /// They are deleted if the job returns to their host, so this omits those that the checkpoint
-    /// cannot re-create.
-    fn listed_files_left_behind(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
+    /// Returns the disposable scratch files in the checkpoint whose inodes are not on this host.
+    fn abandoned_checkpoint_files(&self, root: &Root, scan: &Scan) -> Vec<(Location, FileId)> {
         let mut files = Vec::new();
         for (file, entry) in &self.entries {
-            // A file that the job has only changed counts if the checkpoint has its contents.
-            let belongs_to_job = match entry.role {
-                Role::Created => true,
-                Role::Changed => entry.stored.is_some(),
-                Role::Input | Role::Parent => false,
-            };
-            let is_disposable = belongs_to_job && entry.can_be_recreated();
-            if !is_disposable || !self.scratch_space.is_scratch(file) {
+            if !entry.is_disposable() || !self.scratch_space.is_scratch(file) {
                 continue;
             }
 
@@ -143,20 +136,36 @@ impl Catalog {
     }
 }
 
+impl Entry {
+    /// Returns whether an abandoned copy of this file may be deleted: it belongs to the job, and
+    /// the checkpoint can re-create it.
+    fn is_disposable(&self) -> bool {
+        let belongs_to_job = match self.role {
+            Role::Created => true,
+            // A file that the job has only changed counts if the checkpoint has its contents.
+            Role::Changed => self.stored.is_some(),
+            Role::Input | Role::Parent => false,
+        };
+        belongs_to_job && self.can_be_recreated()
+    }
+}
+
 /// Returns the names of the objects that the job has created after the checkpoint, and that `scan`
 /// has not found on this host.
-fn new_files_left_behind(scan: &Scan) -> Vec<(Location, FileId)> {
+fn abandoned_new_files(scan: &Scan) -> Vec<(Location, FileId)> {
     let mut files = Vec::new();
     for (node_id, node) in scan.changes.iter() {
-        if node.is_new()
-            && !scan.found.contains_key(&node_id)
-            && let Some(file_id) = node.id
-        {
-            // With hard links, a file has several names.
-            for name in &node.names {
-                if let Some(location) = scan.changes.location_of(name) {
-                    files.push((location, file_id));
-                }
+        let is_on_this_host = scan.found.contains_key(&node_id);
+        if !node.is_new() || is_on_this_host {
+            continue;
+        }
+        let Some(file_id) = node.id else {
+            continue;
+        };
+        // With hard links, a file has several names.
+        for name in &node.names {
+            if let Some(location) = scan.changes.location_of(name) {
+                files.push((location, file_id));
             }
         }
     }

@@ -101,19 +101,23 @@ impl Changes {
             self.droppable_events += 1;
         }
         self.events.push(event);
-        // `retain` visits the whole queue, so it runs only when it can drop a constant fraction of
+        // Dropping visits the whole queue, so it waits until it can remove a constant fraction of
         // it. That keeps the amortized cost per event constant.
         let limit = (2 * CLOSED_FILES_MAX).max(self.events.len() / 2);
         if self.droppable_events > limit {
-            // Drop the oldest droppable events, until `CLOSED_FILES_MAX` of them remain.
-            self.events.retain(|event| {
-                let is_dropped = !event.is_scratch && self.droppable_events > CLOSED_FILES_MAX;
-                if is_dropped {
-                    self.droppable_events -= 1;
-                }
-                !is_dropped
-            });
+            self.drop_oldest_events();
         }
+    }
+
+    /// Drops the oldest events outside scratch space, until `CLOSED_FILES_MAX` of them remain.
+    fn drop_oldest_events(&mut self) {
+        self.events.retain(|event| {
+            if event.is_scratch || self.droppable_events <= CLOSED_FILES_MAX {
+                return true;
+            }
+            self.droppable_events -= 1;
+            false
+        });
     }
 
     /// Drops the assumption that stores change all of a mapped file in the new epoch.
@@ -218,18 +222,19 @@ impl Files {
         // An empty file is a lock file, not a database.
         let metadata = fs::metadata(&link).ok().filter(|file| file.len() > 0)?;
         let location = self.root.locate(&fs::read_link(&link).ok()?);
-        // The user has named the file with `--shared`, or another process was seen to change it.
-        let is_shared = self.recorder.shared_paths.contains(&location)
-            || self
-                .recorder
-                .state()
-                .other_writers
-                .is_contended(FileId::of(&metadata));
+        let is_shared = self.is_used_by_others(&location, FileId::of(&metadata));
         Some(if is_shared {
             kind_if_shared
         } else {
             Transaction::Private
         })
+    }
+
+    /// Returns whether the user has named the file `id` at `location` with `--shared`, or another
+    /// process was seen to change it.
+    fn is_used_by_others(&self, location: &Location, id: FileId) -> bool {
+        self.recorder.shared_paths.contains(location)
+            || self.recorder.state().other_writers.is_contended(id)
     }
 
     /// Updates the inventory, the list of files that the next checkpoint depends on, with the files
@@ -284,8 +289,19 @@ impl Files {
                 .or_default()
                 .add(Usage::MappedForWriting, S_IWUSR);
         }
-        // Add the files on standard output and standard error. In reverse order, standard output
-        // prevails if both are the same file.
+        self.add_output_files(&mut used);
+
+        for (location, file) in &mut used {
+            if file.access & S_IWUSR != 0 {
+                self.add_write_history(location, file);
+            }
+        }
+        used
+    }
+
+    /// Adds the files on standard output and standard error to `used`.
+    fn add_output_files(&self, used: &mut BTreeMap<Location, Used>) {
+        // In reverse order, standard output prevails if both are the same file.
         for (stream, output) in self.root.outputs.iter().enumerate().rev() {
             if let Some(output) = output
                 && let Some(location) = output.location(&self.root)
@@ -295,13 +311,6 @@ impl Files {
                 file.output = Some(stream);
             }
         }
-
-        for (location, file) in &mut used {
-            if file.access & S_IWUSR != 0 {
-                self.add_write_history(location, file);
-            }
-        }
-        used
     }
 
     /// Returns a name of the file that a symbolic `link` in `/proc/PID` leads to.
@@ -335,9 +344,8 @@ impl Files {
 
 impl Entry {
     /// Discards this file's checksums and stored pages where the program may have written according
-    /// to `changes`. Also resets the entry to closed. The caller then marks the files that are
-    /// still open with `apply_use`.
-    fn apply_writes_and_close(&mut self, changes: &Changes) {
+    /// to `changes`. This reads the previous `usage`, so it must precede `mark_closed`.
+    fn apply_writes(&mut self, changes: &Changes) {
         let id = self.status.id;
         let was_mapped = self.usage == Usage::MappedForWriting;
         let written = changes.written.get(&id);
@@ -351,6 +359,9 @@ impl Entry {
         }
         // A touched entry has its metadata read again.
         self.is_touched |= was_mapped || written.is_some();
+    }
+
+    fn mark_closed(&mut self) {
         self.usage = Usage::Closed;
         self.access = 0;
         self.lock = RangeLock::None;
@@ -390,11 +401,12 @@ impl Inventory {
 
         // Mark all entries as closed, and then those that are in use as open again.
         for entry in self.catalog.entries.values_mut() {
-            entry.apply_writes_and_close(&changes);
+            entry.apply_writes(&changes);
+            entry.mark_closed();
         }
-        for (file, used) in used {
+        for (file, current_use) in used {
             let entry = self.catalog.entries.entry(file).or_default();
-            entry.apply_use(used);
+            entry.apply_use(current_use);
         }
         self.catalog.remove_unneeded_entries();
 

@@ -102,10 +102,14 @@ impl Checksums {
         size: u64,
         budget: &mut u64,
     ) -> io::Result<()> {
-        let missing = self.prune_and_list_missing_blocks(size);
+        let stride = sampling_stride(size);
+        // The stride grows with the file, so some earlier samples may no longer be needed.
+        self.blocks.retain(|index, _| index % stride == 0);
+        let missing = self.missing_blocks(size, stride);
         // A large file gets one checksum even without budget, so that its replacement is noticed.
         let needs_sample = size > BLOCK_BYTES && self.blocks.is_empty();
-        if missing.is_empty() || (*budget == 0 && !needs_sample) {
+        let may_read = *budget > 0 || needs_sample;
+        if missing.is_empty() || !may_read {
             return Ok(());
         }
         let file = open()?;
@@ -123,13 +127,10 @@ impl Checksums {
         Ok(())
     }
 
-    /// Returns the indices of the blocks that still need a checksum in a file of `size` bytes. In a
-    /// huge file, only every `stride`-th block gets one, and the other checksums are dropped.
-    fn prune_and_list_missing_blocks(&mut self, size: u64) -> Vec<u64> {
+    /// Returns the indices that still need a checksum, among every `stride`-th block of a file with
+    /// `size` bytes.
+    fn missing_blocks(&self, size: u64, stride: u64) -> Vec<u64> {
         let block_count = size.div_ceil(BLOCK_BYTES);
-        let stride = block_count.div_ceil(BLOCKS_MAX).next_power_of_two();
-        self.blocks.retain(|index, _| index % stride == 0);
-
         let mut missing: Vec<_> = (0..block_count).step_by(stride as usize).collect();
         missing.retain(|index| !self.blocks.contains_key(index));
         // In bit-reversed order, the blocks are spread evenly even if the caller stops early.
@@ -153,27 +154,34 @@ impl Checksums {
         } else {
             Likeness::SamplesEqual
         };
-        for (&index, &[old_own, old_rest]) in &self.blocks {
+        for (&index, &saved) in &self.blocks {
             let range = block(index, size);
-            let [own, rest] = self.checksum_own_and_rest(range.clone(), &read(range)?);
-            if own != old_own {
-                return Ok(Likeness::Different);
-            }
-            if rest == old_rest {
-                continue;
-            }
-
-            // Only the rest differs. A file that the program has not written is an input, and must
-            // be equal entirely.
-            if self.own.is_empty() {
-                return Ok(Likeness::Different);
-            }
-            // In a log, the rest is what others have appended after the program, and is ignored.
-            if !self.is_log {
-                likeness = Likeness::OwnPartsEqual;
+            let current = self.checksum_own_and_rest(range.clone(), &read(range)?);
+            likeness = likeness.max(self.compare_block(saved, current));
+            if likeness == Likeness::Different {
+                break;
             }
         }
         Ok(likeness)
+    }
+
+    /// Compares the `saved` checksums of a block with the `current` ones.
+    fn compare_block(&self, saved: [u32; 2], current: [u32; 2]) -> Likeness {
+        let [saved_own, saved_rest] = saved;
+        let [own, rest] = current;
+        if own != saved_own {
+            Likeness::Different
+        } else if rest == saved_rest {
+            Likeness::Equal
+        } else if self.own.is_empty() {
+            // A file that the program has not written is an input, and must be equal entirely.
+            Likeness::Different
+        } else if self.is_log {
+            // The rest is what other processes have appended after the program, and is ignored.
+            Likeness::Equal
+        } else {
+            Likeness::OwnPartsEqual
+        }
     }
 
     /// Returns the checksums of the program's own part of the `bytes` in `block`, and of the rest.
@@ -189,6 +197,13 @@ impl Checksums {
             crc.finalize()
         })
     }
+}
+
+/// Returns the distance between the blocks that get a checksum in a file of `size` bytes. It is one
+/// unless the file has more than [`BLOCKS_MAX`] blocks.
+fn sampling_stride(size: u64) -> u64 {
+    let block_count = size.div_ceil(BLOCK_BYTES);
+    block_count.div_ceil(BLOCKS_MAX).next_power_of_two()
 }
 
 /// Returns the bytes of the block with `index` in a file of `size` bytes.

@@ -19,6 +19,7 @@ mod checksums;
 mod inode_numbers;
 mod output_files;
 mod position_marker;
+mod recovery;
 mod recreate;
 mod scratch_directories;
 mod scratch_space;
@@ -48,13 +49,13 @@ use checksums::{Checksums, Written};
 pub use inode_numbers::InodeNumbers;
 pub use position_marker::History;
 pub(super) use position_marker::Marker;
+pub(super) use recovery::Recovery;
 pub(super) use recreate::Relocation;
 pub(super) use scratch_directories::remove_mounted_directories;
 pub(super) use scratch_space::ScratchSpace;
 pub use scratch_space::is_on_file_server;
 pub(super) use staged_files::Names;
 use stored_contents::Stored;
-pub(super) use verify::Recovery;
 
 /// Maximum number of bytes that a checkpoint reads for checksums before and during its pause.
 const SURVEY_BYTES_MAX: u64 = 512 << 20;
@@ -155,6 +156,20 @@ struct Entry {
     is_suspect: bool,
 }
 
+/// Whether an entry still belongs in the catalog after its metadata has been read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Refreshed {
+    Needed,
+    /// The file is gone, is one of Plurix's hidden files, or is of a kind that a restore ignores.
+    Unneeded,
+}
+
+impl Refreshed {
+    fn is_needed(self) -> bool {
+        self == Self::Needed
+    }
+}
+
 impl Entry {
     fn invalidate(&mut self, bytes: &RangeSet) {
         self.checksums.invalidate(bytes);
@@ -179,31 +194,44 @@ impl Entry {
     }
 
     /// Reads the metadata of the file at `location` into this entry of the checkpoint's file list,
-    /// and classifies it again. Returns whether the entry is still needed, which it is not if the
-    /// file is gone, is one of Plurix's hidden files, or is of a kind that a restore ignores.
-    fn refresh(&mut self, root: &Root, scratch_space: &ScratchSpace, location: &Location) -> bool {
+    /// and classifies it again.
+    fn refresh(
+        &mut self,
+        root: &Root,
+        scratch_space: &ScratchSpace,
+        location: &Location,
+    ) -> Refreshed {
         let path = root.resolve(location);
         let metadata = match fs::symlink_metadata(&path) {
             Ok(metadata) if !location.is_hidden() => metadata,
-            _ => return false,
+            _ => return Refreshed::Unneeded,
         };
         self.set_status(Status::of(&metadata));
-
-        // Standard output and standard error never count as scratch files. An input counts only in
-        // a temporary directory, whereas a written file may also be on another local disk.
-        let is_standard_stream = self.output.is_some();
-        self.is_scratch = !is_standard_stream
-            && match self.role {
-                Role::Input => scratch_space.is_temporary(location),
-                Role::Parent => true,
-                Role::Changed | Role::Created => scratch_space.is_scratch(location),
-            };
+        self.is_scratch = self.counts_as_scratch(scratch_space, location);
         // The owner matters only in scratch space, which is shared with other users.
         self.is_own = self.is_scratch && is_own(&path);
         if metadata.is_symlink() {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
-        metadata.is_file() || self.is_needed_non_file(location, &metadata)
+        if metadata.is_file() || self.is_needed_non_file(location, &metadata) {
+            Refreshed::Needed
+        } else {
+            Refreshed::Unneeded
+        }
+    }
+
+    fn counts_as_scratch(&self, scratch_space: &ScratchSpace, location: &Location) -> bool {
+        let is_standard_stream = self.output.is_some();
+        if is_standard_stream {
+            return false;
+        }
+        // An input counts only in a temporary directory, whereas a written file may also be on
+        // another local disk.
+        match self.role {
+            Role::Input => scratch_space.is_temporary(location),
+            Role::Parent => true,
+            Role::Changed | Role::Created => scratch_space.is_scratch(location),
+        }
     }
 
     /// Returns whether a checkpoint must list this object at `location`, which is not a regular
@@ -323,8 +351,7 @@ impl Catalog {
             entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_open = entry.usage != Usage::Closed;
             if entry.is_touched || entry.is_suspect || is_open {
-                // This returns `false` if the file is gone or no longer needed.
-                entry.refresh(root, scratch_space, file)
+                entry.refresh(root, scratch_space, file).is_needed()
             } else {
                 true
             }
@@ -344,54 +371,58 @@ impl Catalog {
     /// Adds the directories above the scratch files, which are local to this host, to the
     /// checkpoint's list of files. Another host must re-create these directories before the files.
     fn add_parents(&mut self, root: &Root) {
-        let Self {
-            entries,
-            scratch_space,
-            ..
-        } = self;
-        let mut missing = BTreeSet::new();
-        for (file, entry) in entries.iter() {
-            // Files of the operating system are never re-created on disk, so they need no parents.
-            if entry.is_scratch && !entry.is_system(file) {
-                // Ascend until a listed directory, `/` or the job's directory is reached.
-                let is_missing = |directory: &Location| {
-                    let is_top = directory.path().parent().is_none();
-                    !is_top && !entries.contains_key(directory)
-                };
-                missing.extend(file.ancestors().skip(1).take_while(is_missing));
-            }
-        }
-        for parent in missing {
+        for parent in self.missing_parents() {
             let mut entry = Entry {
                 role: Role::Parent,
                 ..Entry::default()
             };
-            let is_needed = entry.refresh(root, scratch_space, &parent);
-            if is_needed {
-                entries.insert(parent, entry);
+            if entry
+                .refresh(root, &self.scratch_space, &parent)
+                .is_needed()
+            {
+                self.entries.insert(parent, entry);
             }
         }
+    }
+
+    /// Returns the directories above each scratch file, up to but excluding the nearest listed
+    /// directory, `/` or the job's directory.
+    fn missing_parents(&self) -> BTreeSet<Location> {
+        let is_missing = |directory: &Location| {
+            let is_top = directory.path().parent().is_none();
+            !is_top && !self.entries.contains_key(directory)
+        };
+        let mut missing = BTreeSet::new();
+        for (file, entry) in &self.entries {
+            // Files of the operating system are never re-created on disk, so they need no parents.
+            if entry.is_scratch && !entry.is_system(file) {
+                missing.extend(file.ancestors().skip(1).take_while(is_missing));
+            }
+        }
+        missing
     }
 
     /// Returns a predicate for the entries that stay in the checkpoint's list of files. Of the
     /// closed files outside scratch space, it accepts the [`CLOSED_FILES_MAX`] with the latest
     /// ctime. It accepts all open files and scratch files, because a restore needs them.
     fn retention_filter(&self) -> impl Fn(&Entry) -> bool + use<> {
+        // `None` is less than any ctime, so as a threshold it accepts all files.
+        let threshold = self.oldest_retained_ctime();
+        move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= threshold
+    }
+
+    /// Returns the oldest of the [`CLOSED_FILES_MAX`] latest ctimes of the closed files outside
+    /// scratch space, or `None` if there are fewer.
+    fn oldest_retained_ctime(&self) -> Option<[i64; 2]> {
         let entries = self.entries.values();
         let mut ctimes: Vec<_> = entries
             .filter(|entry| entry.is_closed_permanent_file())
             .map(|entry| entry.status.changed)
             .collect();
-        // `None` is less than any ctime, so as a threshold it accepts all files.
-        let oldest_retained = if ctimes.len() < CLOSED_FILES_MAX {
-            None
-        } else {
-            // In ascending order, the retained ctimes follow the `excess` oldest ones.
-            let excess = ctimes.len() - CLOSED_FILES_MAX;
-            let (_, ctime, _) = ctimes.select_nth_unstable(excess);
-            *ctime
-        };
-        move |entry| !entry.is_closed_permanent_file() || entry.status.changed >= oldest_retained
+        let excess = ctimes.len().checked_sub(CLOSED_FILES_MAX)?;
+        // In ascending order, the retained ctimes follow the `excess` oldest ones.
+        let (_, ctime, _) = ctimes.select_nth_unstable(excess);
+        *ctime
     }
 }
 
@@ -436,9 +467,9 @@ impl Inventory {
     pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
             let is_up_to_date = if entry.is_touched {
-                // The program has changed the file, so read its metadata again. This returns
-                // `false` if the file is gone or no longer needed.
-                entry.refresh(&self.root, &self.catalog.scratch_space, file)
+                entry
+                    .refresh(&self.root, &self.catalog.scratch_space, file)
+                    .is_needed()
             } else {
                 Status::at(&self.root.resolve(file)) == Some(entry.status)
             };
@@ -467,7 +498,7 @@ impl Inventory {
         self.update_checksums(PAUSE_BYTES_MAX);
         // The checksums now account for the written ranges. Free them without prolonging the pause.
         let file_count = self.written.iter().map(|files| files.len()).sum();
-        crate::checkpoint_files::discard(std::mem::take(&mut self.written), file_count);
+        crate::checkpoint_files::drop_without_delay(std::mem::take(&mut self.written), file_count);
 
         // Collect the changed pages of the files that the checkpoint contains, and warn if it must
         // omit a scratch file. During the pause, an error in reading those pages is a failure.
@@ -493,8 +524,8 @@ impl Inventory {
         for (file, entry) in files {
             let Status { id, size, .. } = entry.status;
             // The bytes that the program has written are checksummed separately from the rest.
-            for bytes in self.written.iter().filter_map(|by_file| by_file.get(&id)) {
-                entry.checksums.add_own(bytes);
+            for written in self.written.iter().filter_map(|by_file| by_file.get(&id)) {
+                entry.checksums.add_own(written);
             }
             // A change to a closed file outside scratch space causes only a warning at a restore,
             // so its metadata suffices.

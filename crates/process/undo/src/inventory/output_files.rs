@@ -16,8 +16,8 @@ use crate::{LoadPages, Root};
 impl Recovery {
     /// Checks that the files on standard output and standard error still have what the job had
     /// printed at the checkpoint. Resuming with `>` truncates them. Such a file is added to
-    /// `truncated` for `refill_outputs` if the checkpoint has its contents. Returns a conflict for
-    /// every other mismatch.
+    /// `outputs_to_refill` if the checkpoint has its contents. Returns a conflict for every other
+    /// mismatch.
     pub(super) fn check_outputs(
         &mut self,
         context: &Context<'_>,
@@ -48,7 +48,7 @@ impl Recovery {
 
             if entry.stored.is_some() && present.status.size <= OUTPUT_BYTES_MAX {
                 // The checkpoint has the contents, and the file is small enough to be rewritten.
-                self.truncated.push(file.clone());
+                self.outputs_to_refill.push(file.clone());
             } else {
                 conflicts.push(format!(
                     "{name}: it lacks what the job has printed, which was too large to retain, so \
@@ -63,7 +63,7 @@ impl Recovery {
     /// standard error that `check_outputs` has found truncated. `load_pages` fetches the
     /// checkpoint's pages.
     pub(crate) fn refill_outputs(&self, root: &Root, load_pages: &mut LoadPages<'_>) -> Result<()> {
-        for file in &self.truncated {
+        for file in &self.outputs_to_refill {
             let entry = &self.catalog.entries[file];
             let mut printed = vec![0; entry.status.size as usize];
             entry.load(load_pages, |offset, bytes| {
@@ -105,7 +105,9 @@ fn is_intact(root: &Root, entry: &Entry, present: &Present<'_>) -> Result<bool> 
     if present.status == entry.status {
         return Ok(true);
     }
-    // `Likeness` is ordered from best to worst, so this accepts `Equal` too.
-    Ok(!entry.has_shrunk(present.status)
-        && compare_contents(root, entry, present)? <= Likeness::SamplesEqual)
+    if entry.has_shrunk(present.status) {
+        return Ok(false);
+    }
+    let likeness = compare_contents(root, entry, present)?;
+    Ok(matches!(likeness, Likeness::Equal | Likeness::SamplesEqual))
 }

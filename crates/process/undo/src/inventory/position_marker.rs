@@ -60,6 +60,19 @@ struct State {
     is_frozen: bool,
 }
 
+impl State {
+    /// Returns whether `position` must be written to the file.
+    fn needs_write(&self, position: u64) -> bool {
+        if self.is_frozen {
+            return false;
+        }
+        // The first write of an execution may lower the position, because the user may have
+        // continued from an older log with `--on-conflict`. Later writes only raise it.
+        let is_first_write = self.written_at.is_none();
+        is_first_write || self.position.is_none_or(|written| written < position)
+    }
+}
+
 impl Marker {
     pub(crate) fn new(root: &Root) -> Result<Self> {
         Ok(Self(Mutex::new(State {
@@ -88,6 +101,14 @@ impl Marker {
         }
     }
 
+    fn open_or_create(root: &Root) -> io::Result<File> {
+        let path = root.resolve(&root.history.marker());
+        Self::open(root).or_else(|_| {
+            // Creating the marker must not change the modification time of the job's directory.
+            keeping_time(&path, || create_private(&path)).and_then(|_| Self::open(root))
+        })
+    }
+
     /// Reads the marker, a hidden file in the job's directory that records how far the undo log has
     /// reached. Returns that position, or `None` if there is no readable marker.
     pub(crate) fn read(root: &Root) -> Result<Option<u64>> {
@@ -109,20 +130,11 @@ impl Marker {
     /// or full directory, is ignored, because it only weakens that detection.
     fn write(&self, root: &Root, position: u64) {
         let mut state = lock(&self.0);
-        // The first write of an execution may lower the position, because the user may have
-        // continued from an older log with `--on-conflict`. Later writes only raise it.
-        let is_first_write = state.written_at.is_none();
-        let is_needed = is_first_write || state.position < Some(position);
-        // The marker is frozen once the job has ended, so that it is not created again.
-        if state.is_frozen || !is_needed {
+        if !state.needs_write(position) {
             return;
         }
 
-        let path = root.resolve(&root.history.marker());
-        let file = Self::open(root).or_else(|_| {
-            // Creating the marker must not change the modification time of the job's directory.
-            keeping_time(&path, || create_private(&path)).and_then(|_| Self::open(root))
-        });
+        let file = Self::open_or_create(root);
         let contents = FORMAT.wrap(&position.to_le_bytes());
         let written = file.and_then(|file| file.write_all_at(&contents, 0));
         state.position = written.is_ok().then_some(position);
@@ -133,7 +145,7 @@ impl Marker {
     /// Called before the job changes a file. Syncs the undo log and writes its position to the
     /// hidden marker file, by which a resume detects an outdated copy of the log. Does so at most
     /// once per period, which grows with the time of a sync so that the overhead stays small.
-    pub(crate) fn advance(&self, root: &Root, journal: &Journal) -> Result<()> {
+    pub(crate) fn update_if_due(&self, root: &Root, journal: &Journal) -> Result<()> {
         let period = PERIOD.max(journal.sync_time() * PERIOD_PER_SYNC);
         let is_due = lock(&self.0)
             .written_at
@@ -145,10 +157,10 @@ impl Marker {
         Ok(())
     }
 
-    /// Like [`advance`](Self::advance), for a marker that exists.
-    pub(crate) fn refresh(&self, root: &Root, journal: &Journal) -> Result<()> {
+    /// Like [`update_if_due`](Self::update_if_due), but does nothing if the job has no marker yet.
+    pub(crate) fn update_existing_if_due(&self, root: &Root, journal: &Journal) -> Result<()> {
         if self.exists() {
-            self.advance(root, journal)?;
+            self.update_if_due(root, journal)?;
         }
         Ok(())
     }
@@ -156,7 +168,7 @@ impl Marker {
     /// Makes the undo log durable after the job's files have been synced. If the job has a marker,
     /// also writes the log's end position to the marker, however recent its last write was, and
     /// syncs the marker.
-    pub(crate) fn complete(&self, root: &Root, journal: &Journal) -> Result<()> {
+    pub(crate) fn sync_with_log(&self, root: &Root, journal: &Journal) -> Result<()> {
         let position = journal.sync()?;
         if self.exists() {
             self.write(root, position);

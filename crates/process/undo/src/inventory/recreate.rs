@@ -35,6 +35,15 @@ const BATCH_FILES: usize = 1024;
 /// The inodes that a name has on other hosts, each with the time at which the job had left.
 pub(super) type Abandoned = BTreeMap<Location, Vec<(FileId, SystemTime)>>;
 
+/// The state of a copy that the job has abandoned on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AbandonedCopy {
+    /// It is as the job has left it. A directory always counts as unmodified.
+    Unmodified,
+    /// Another process has written it since the job has left.
+    Modified,
+}
+
 /// A change of the inodes that the job owns. It stays in the undo log until a checkpoint has it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Relocation {
@@ -82,12 +91,16 @@ impl Catalog {
         }
     }
 
-    /// Returns whether `file`, which has the status `now`, is unmodified since the job abandoned it
-    /// on this host. Returns `None` if it is not an abandoned copy.
-    pub(super) fn compare_abandoned(&self, file: &Location, now: &Status) -> Option<bool> {
+    /// Returns the state of `file`, which has the status `now`, if it is a copy that the job has
+    /// abandoned on this host.
+    pub(super) fn abandoned_copy(&self, file: &Location, now: &Status) -> Option<AbandonedCopy> {
         let copies = self.abandoned.get(file)?;
-        let (_, time) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
-        Some(now.modified <= Some(*time) || now.kind() == libc::S_IFDIR)
+        let (_, left_at) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
+        if now.modified <= Some(*left_at) || now.kind() == libc::S_IFDIR {
+            Some(AbandonedCopy::Unmodified)
+        } else {
+            Some(AbandonedCopy::Modified)
+        }
     }
 
     /// Iterates over the scratch directories. Each precedes its subdirectories.
@@ -97,26 +110,34 @@ impl Catalog {
             .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)
     }
 
-    /// Warns of scratch directories that another user may have planted: they are in a
-    /// world-writable directory, are not the inode from the checkpoint, and do not belong to this
-    /// user. This is no error, because the owner may be root, which a user namespace does not
-    /// reveal.
+    /// Returns whether another user may have planted the scratch directory `location`: it is not
+    /// the inode from the checkpoint, is in a world-writable directory, and does not belong to this
+    /// user.
+    fn may_be_planted(&self, root: &Root, location: &Location) -> bool {
+        let path = root.resolve(location);
+        let Some(now) = Status::at(&path) else {
+            return false;
+        };
+        let then = self.entries.get(location);
+        if then.is_some_and(|entry| entry.status.id.is_same_inode(now.id)) {
+            return false;
+        }
+        // A sticky directory, such as `/tmp`, is meant to be shared.
+        if now.mode & libc::S_ISVTX != 0 {
+            return false;
+        }
+        let parent = Status::at(&path.join(".."));
+        let has_public_parent = parent.is_some_and(|parent| parent.mode & libc::S_IWOTH != 0);
+        has_public_parent && !is_own(&path)
+    }
+
+    /// Warns of scratch directories that another user may have planted. This is no error, because
+    /// the owner may be root, which a user namespace does not reveal.
     pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &dyn Host) {
         let listed = self.scratch_directories().map(|(location, _)| location);
         let mut foreign = Vec::new();
         for location in BTreeSet::from_iter(listed.chain(&self.scratch_space.named)) {
-            let path = root.resolve(location);
-            let Some(now) = Status::at(&path) else {
-                continue;
-            };
-            let then = self.entries.get(location);
-            let is_original = then.is_some_and(|entry| entry.status.id.is_same_inode(now.id));
-            // A directory such as `/tmp` is meant to be shared.
-            let is_sticky = now.mode & libc::S_ISVTX != 0;
-            let has_public_parent = || {
-                Status::at(&path.join("..")).is_some_and(|parent| parent.mode & libc::S_IWOTH != 0)
-            };
-            if !is_original && !is_sticky && has_public_parent() && !is_own(&path) {
+            if self.may_be_planted(root, location) {
                 foreign.push(root.describe(location));
             }
         }
@@ -155,8 +176,9 @@ impl Catalog {
         let root = context.root;
         let mut created = Vec::new();
         for (location, entry) in self.scratch_directories() {
-            let exists = entry.verify_directory(root, location)?;
-            if !exists {
+            if let Some(now) = Status::at(&root.resolve(location)) {
+                entry.check_not_planted(root, location, now)?;
+            } else {
                 create_or_mount_directory(root, location)?;
                 created.push(location.clone());
             }
@@ -203,13 +225,11 @@ impl Catalog {
     /// Informs the recorder of the files that were in `TMPDIR` at the job's start (staged) and are
     /// now missing, so that it stops the job if the program looks for one.
     fn note_lost_staged_files(&mut self, files: &Files, policy: &Policy) {
-        let staged = &mut self.unlisted;
         if policy.on_conflict != OnConflict::Stop {
-            // With `--on-conflict`, the user accepts the loss, so forget the missing files.
-            staged.take_missing(&files.root);
+            // With `--on-conflict`, the user accepts the loss.
+            self.unlisted.remove_missing(&files.root);
         }
-        // `take_missing` removes what it returns. The clone keeps the names for later checkpoints.
-        files.recorder.state().lost_staged_files = staged.clone().take_missing(&files.root);
+        files.recorder.state().lost_staged_files = self.unlisted.find_missing(&files.root);
     }
 }
 
@@ -219,22 +239,19 @@ impl Entry {
         self.stored.is_some() || self.status.kind() != libc::S_IFREG
     }
 
-    /// Returns whether the scratch directory that this entry describes exists at `location`. Fails
-    /// if another user may have planted something there to read or replace the program's files.
-    fn verify_directory(&self, root: &Root, location: &Location) -> Result<bool> {
-        let path = root.resolve(location);
-        let Some(now) = Status::at(&path) else {
-            return Ok(false);
-        };
+    /// Fails if another user may have planted something in place of the scratch directory that this
+    /// entry describes, to read or replace the program's files. `now` is the status of what is at
+    /// `location`.
+    fn check_not_planted(&self, root: &Root, location: &Location, now: Status) -> Result<()> {
         let parent = fs::metadata(root.resolve(&location.parent()));
         let can_others_plant =
             parent.is_ok_and(|parent| parent.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0);
         if !can_others_plant {
-            return Ok(true);
+            return Ok(());
         }
 
-        // `self.is_own` tells whether the directory belonged to this user at the checkpoint.
-        let has_changed_owner = || self.is_own && !is_own(&path);
+        let was_own = self.is_own;
+        let has_changed_owner = || was_own && !is_own(&root.resolve(location));
         if now.kind() != libc::S_IFDIR || has_changed_owner() {
             return Err(Error::Incompatible(format!(
                 "cannot restore the program's files in {}: it is not a directory that belongs to \
@@ -242,35 +259,33 @@ impl Entry {
                 root.describe(location)
             )));
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Re-creates the regular file, symbolic link or named pipe that this entry of the checkpoint
-    /// describes, at the unused `path`. `source` fetches the checkpoint's pages, and `name` is for
-    /// errors.
-    fn create(&self, path: &Path, name: &str, source: &mut LoadPages<'_>) -> Result<()> {
+    /// describes, at the unused `path`. `name` is for errors.
+    fn create(&self, path: &Path, name: &str, load_pages: &mut LoadPages<'_>) -> Result<()> {
         let action = format!("re-create {name}");
         match self.status.kind() {
             libc::S_IFLNK => std::os::unix::fs::symlink(&self.target, path).context(action),
             libc::S_IFIFO => {
                 rustix::fs::mkfifoat(CWD, path, self.status.mode.into()).context(action)
             }
-            _ => self.fill(&create_private(path).context(&action)?, &action, source),
+            _ => self.fill(&create_private(path).context(&action)?, &action, load_pages),
         }
     }
 
-    /// Fetches this file's contents from the checkpoint through `source`, and passes them to
-    /// `write` in parts, each with its file offset. Omits holes, and does nothing if the contents
-    /// are not stored.
+    /// Fetches this file's contents from the checkpoint, and passes them to `write` in parts, each
+    /// with its file offset. Omits holes, and does nothing if the contents are not stored.
     pub(super) fn load(
         &self,
-        source: &mut LoadPages<'_>,
+        load_pages: &mut LoadPages<'_>,
         mut write: impl FnMut(u64, &[u8]),
     ) -> Result<()> {
         let Some(stored) = &self.stored else {
             return Ok(());
         };
-        source(&stored.pages(), &mut |range, bytes| {
+        load_pages(&stored.pages(), &mut |range, bytes| {
             // A checkpoint stores a file like memory, in a range of addresses.
             let offset = (range.start - stored.addresses.start).min(self.status.size);
             // Cut off the padding of the last page.
@@ -280,9 +295,8 @@ impl Entry {
     }
 
     /// Gives the empty `file` the contents, modification time and permissions that this entry had
-    /// at the checkpoint. `source` fetches the checkpoint's pages, and `action` describes the step
-    /// in errors.
-    fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
+    /// at the checkpoint. `action` describes the operation in errors.
+    fn fill(&self, file: &File, action: &str, load_pages: &mut LoadPages<'_>) -> Result<()> {
         let Status {
             size,
             mode,
@@ -291,7 +305,7 @@ impl Entry {
         } = self.status;
         // The callback cannot return an error, so `written` retains the first one.
         let mut written = file.set_len(size);
-        self.load(source, |offset, bytes| {
+        self.load(load_pages, |offset, bytes| {
             if written.is_ok() {
                 written = file.write_all_at(bytes, offset);
             }
@@ -309,17 +323,20 @@ impl Recovery {
     /// Checks before a rollback that no other user has planted one of the checkpoint's scratch
     /// directories. Also creates the missing ones that the program has not made itself, such as
     /// `TMPDIR`. The others are re-created after the rollback.
-    pub(super) fn prepare_directories(&self, root: &Root) -> Result<()> {
+    pub(super) fn prepare_scratch_directories(&self, root: &Root) -> Result<()> {
         for (location, entry) in self.catalog.scratch_directories() {
             // The rollback must first undo the job's rename or deletion of the directory.
             if self.is_renamed_or_deleted(location) {
                 continue;
             }
-            let exists = entry.verify_directory(root, location)?;
-            // A `Parent` is listed only for the sake of the files below it.
-            let is_made_by_program = entry.role != Role::Parent;
+            if let Some(now) = Status::at(&root.resolve(location)) {
+                entry.check_not_planted(root, location, now)?;
+                continue;
+            }
+            // The program has not made a `Parent`, which is listed only for the files below it.
+            let is_mere_parent = entry.role == Role::Parent;
             // A directory whose parent is missing too is created after the rollback.
-            if !exists && !is_made_by_program && root.resolve(&location.parent()).exists() {
+            if is_mere_parent && root.resolve(&location.parent()).exists() {
                 create_or_mount_directory(root, location)?;
             }
         }
@@ -327,33 +344,45 @@ impl Recovery {
     }
 
     /// Re-creates the files and directories that are still missing after the rollback from the
-    /// checkpoint, whose pages `source` fetches. Returns in-memory copies of the files that cannot
-    /// be put in place, such as another host's system libraries, for the program to open instead.
+    /// checkpoint. Returns in-memory copies of the files that cannot be put in place, such as
+    /// another host's system libraries, for the program to open instead.
     pub(crate) fn restore_missing(
         &mut self,
         context: &Context<'_>,
-        source: &mut LoadPages<'_>,
+        load_pages: &mut LoadPages<'_>,
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let root = context.root;
         let new_directories = self.catalog.recreate_directories(context)?;
-
-        // Another process may have merged an SQLite write-ahead log into its database and deleted
-        // it. Put the log back from `backup`, a hard link that the checkpoint has made.
-        for MergedLog { log, backup, .. } in &self.merged_logs {
-            let linked = fs::hard_link(backup, root.resolve(log));
-            linked.context(format_args!("re-create {}", root.describe(log)))?;
-        }
+        self.restore_merged_logs(root)?;
 
         // Drafts are the temporary names of re-created files, and are removed even after an error.
         let mut drafts = Vec::new();
-        let recreated = self.recreate_files(context, source, &mut drafts);
+        let recreated = self.recreate_files(context, load_pages, &mut drafts);
         for draft in drafts {
             let _ = fs::remove_file(draft);
         }
         recreated?;
 
         // A directory may have been read-only, so it gets its mode only after its entries exist.
-        for directory in new_directories.iter().rev() {
+        self.restore_directory_modes(root, &new_directories)?;
+        self.create_substitutes(root, load_pages)
+    }
+
+    /// Puts back the SQLite write-ahead logs that another process has merged into their databases
+    /// and deleted. The `backup` of each is a hard link that the checkpoint has made.
+    fn restore_merged_logs(&self, root: &Root) -> Result<()> {
+        for MergedLog { log, backup, .. } in &self.merged_logs {
+            let linked = fs::hard_link(backup, root.resolve(log));
+            linked.context(format_args!("re-create {}", root.describe(log)))?;
+        }
+        Ok(())
+    }
+
+    /// Gives `directories`, in which each precedes its subdirectories, their modes from the
+    /// checkpoint.
+    fn restore_directory_modes(&self, root: &Root, directories: &[Location]) -> Result<()> {
+        // Start with the subdirectories, because the mode of a parent may deny access to them.
+        for directory in directories.iter().rev() {
             let mode = PermissionsExt::from_mode(self.catalog.entries[directory].status.mode);
             let changed = fs::set_permissions(root.resolve(directory), mode);
             changed.context(format_args!(
@@ -361,7 +390,7 @@ impl Recovery {
                 root.describe(directory)
             ))?;
         }
-        self.create_substitutes(root, source)
+        Ok(())
     }
 
     /// Loads the `substituted` files from the checkpoint into memfds. These are inputs, such as
@@ -370,14 +399,14 @@ impl Recovery {
     fn create_substitutes(
         &self,
         root: &Root,
-        source: &mut LoadPages<'_>,
+        load_pages: &mut LoadPages<'_>,
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let mut substitutes = BTreeMap::new();
         for file in &self.substituted {
             let action = format!("restore a copy of {}", root.describe(file));
             let copy =
                 File::from(memfd_create("plurix-copy", MemfdFlags::CLOEXEC).context(&action)?);
-            self.catalog.entries[file].fill(&copy, &action, source)?;
+            self.catalog.entries[file].fill(&copy, &action, load_pages)?;
             substitutes.insert(file.clone(), copy.into());
         }
         Ok(substitutes)
@@ -414,18 +443,18 @@ impl Recovery {
         paths
     }
 
-    /// Writes each `missing` file from the checkpoint, whose pages `source` fetches, under a hidden
-    /// name next to its real one. Adds these drafts to `drafts` and to `unsynced`, and returns the
-    /// real name and the new identity of each file.
+    /// Writes each `missing` file from the checkpoint under a hidden name next to its real one.
+    /// Adds these drafts to `drafts` and to `unsynced`, and returns the real name and the new
+    /// identity of each file.
     fn write_drafts(
         &self,
         context: &Context<'_>,
-        source: &mut LoadPages<'_>,
+        load_pages: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
         unsynced: &mut Unsynced,
     ) -> Result<Vec<(Location, FileId)>> {
         let root = context.root;
-        let mut existing_paths = self.surviving_hard_links(root);
+        let mut paths_by_old_id = self.surviving_hard_links(root);
         let mut new_ids = Vec::new();
         for (index, file) in self.missing.iter().enumerate() {
             // Fail if the job may be running on another host by now.
@@ -437,33 +466,34 @@ impl Recovery {
             let _ = fs::remove_file(&draft);
             drafts.push(draft.clone());
 
-            // Names that were hard links to one file must be so again. `insert` returns a surviving
-            // name or an earlier draft of the same file, if there is one.
-            let other_link = existing_paths.insert(entry.status.id, draft.clone());
-            if let Some(other_link) = other_link {
+            // Names that were hard links to one file must be so again. The other link is a
+            // surviving name or an earlier draft.
+            let old_id = entry.status.id;
+            if let Some(other_link) = paths_by_old_id.get(&old_id) {
                 fs::hard_link(other_link, &draft).context(format_args!("re-create {name}"))?;
             } else {
-                entry.create(&draft, &name, source)?;
+                entry.create(&draft, &name, load_pages)?;
             }
+            paths_by_old_id.insert(old_id, draft.clone());
             new_ids.push((file.clone(), Status::at(&draft).unwrap_or_default().id));
             unsynced.add(&draft);
         }
         Ok(new_ids)
     }
 
-    /// Re-creates the `missing` files from the checkpoint, whose pages `source` fetches. Each is
-    /// written under a hidden name, which is added to `drafts` for the caller to remove. It gets
-    /// its real name only once it is synced and its inode is logged, so that a restore after an
-    /// interruption finds no partial or unknown file.
+    /// Re-creates the `missing` files from the checkpoint. Each is written under a hidden name,
+    /// which is added to `drafts` for the caller to remove. It gets its real name only once it is
+    /// synced and its inode is logged, so that a restore after an interruption finds no partial or
+    /// unknown file.
     fn recreate_files(
         &mut self,
         context: &Context<'_>,
-        source: &mut LoadPages<'_>,
+        load_pages: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
         let root = context.root;
         let mut unsynced = Unsynced::default();
-        let new_ids = self.write_drafts(context, source, drafts, &mut unsynced)?;
+        let new_ids = self.write_drafts(context, load_pages, drafts, &mut unsynced)?;
         self.warn_of_unshared_files(context);
         unsynced.sync()?;
         self.catalog

@@ -88,8 +88,7 @@ fn mount_substitute(root: &Root, target: &Path) -> bool {
         |path: &PathBuf| create_directory(path).is_ok() || (!path.is_symlink() && is_own(path));
     let substitute = candidates.find(create_or_reuse);
 
-    // `root.graft` is the function that mounts a directory, if this crate's user has supplied one.
-    match (substitute, root.graft) {
+    match (substitute, root.mount_directory) {
         (Some(source), Some(mount)) => mount(&source, target).is_ok(),
         _ => false,
     }

@@ -61,6 +61,20 @@ fn create_if_absolute(path: &[u8]) {
     }
 }
 
+/// Returns the location of `path` if that is an existing directory which other hosts do not see.
+fn locate_local_directory(root: &Root, path: &Path) -> Option<Location> {
+    let canonical = fs::canonicalize(path).ok()?;
+    let is_local_directory = canonical.is_dir() && !is_on_file_server(&canonical);
+    is_local_directory.then(|| root.locate(&canonical))
+}
+
+/// Returns whether `file` is on a local disk or in memory. The file need not exist, because its
+/// nearest existing ancestor decides.
+fn is_on_local_file_system(file: &Path) -> bool {
+    let existing_ancestor = file.ancestors().skip(1).find(|it| it.exists());
+    existing_ancestor.is_some_and(|it| has_type(it, &LOCAL_TYPES))
+}
+
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ScratchSpace {
@@ -78,27 +92,23 @@ impl ScratchSpace {
     /// those that `environment` names in variables such as `TMPDIR`. First creates the named ones
     /// that have an absolute path.
     pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
-        // The default location is the empty relative path.
-        let job_directory = root.resolve(&Location::default());
-        // A directory on a file server does not count, because other hosts see it too.
-        let locate_if_local = |path: &OsStr| {
-            let path = fs::canonicalize(job_directory.join(path)).ok()?;
-            let is_local_directory = path.is_dir() && !is_on_file_server(&path);
-            is_local_directory.then(|| root.locate(&path))
-        };
         let named_paths = environment
             .iter()
             .filter_map(|variable| temporary_directory_in(variable));
+        for path in named_paths.clone() {
+            create_if_absolute(path);
+        }
 
-        named_paths.clone().for_each(create_if_absolute);
-
-        let standard = TEMPORARY.iter().map(OsStr::new);
+        // The default location is the empty relative path.
+        let job_directory = root.resolve(&Location::default());
+        let locate = |path: &OsStr| locate_local_directory(root, &job_directory.join(path));
+        let standard_paths = TEMPORARY.iter().map(OsStr::new);
         Self {
             named: named_paths
                 .map(OsStr::from_bytes)
-                .filter_map(locate_if_local)
+                .filter_map(locate)
                 .collect(),
-            standard: standard.filter_map(locate_if_local).collect(),
+            standard: standard_paths.filter_map(locate).collect(),
             is_root_remote: is_on_file_server(&job_directory),
         }
     }
@@ -117,11 +127,11 @@ impl ScratchSpace {
 
     /// Returns whether `file` is in scratch space.
     pub(crate) fn is_scratch(&self, file: &Location) -> bool {
-        let is_local = || {
-            let existing = file.path().ancestors().skip(1).find(|it| it.exists());
-            existing.is_some_and(|it| has_type(it, &LOCAL_TYPES))
-        };
-        self.is_temporary(file) || (self.is_root_remote && file.path().has_root() && is_local())
+        if self.is_temporary(file) {
+            return true;
+        }
+        let is_outside_job_directory = file.path().has_root();
+        self.is_root_remote && is_outside_job_directory && is_on_local_file_system(file.path())
     }
 }
 

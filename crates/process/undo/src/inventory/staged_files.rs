@@ -7,7 +7,6 @@
 //! staged file is *unused* if the program has not changed it and does not have it open.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::mem::replace;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -38,6 +37,12 @@ pub(crate) struct Names(BTreeMap<Location, BTreeSet<u32>>);
 /// Returns the checksum of the last component of `file`.
 fn checksum(file: &Path) -> u32 {
     crc32fast::hash(file.file_name().unwrap_or_default().as_encoded_bytes())
+}
+
+/// Returns the checksums of the names that `directory` has now.
+fn checksums_on_disk(root: &Root, directory: &Location) -> BTreeSet<u32> {
+    let entries = readable_entries(root.resolve(directory));
+    entries.map(|entry| checksum(&entry.path())).collect()
 }
 
 fn parent(file: &Location) -> Location {
@@ -102,14 +107,20 @@ impl Names {
         self.0.contains_key(directory)
     }
 
-    /// Removes the files that no longer exist from this set, and returns them. The set has only
-    /// checksums of the names, so each directory is listed and its names are checksummed.
-    pub(super) fn take_missing(&mut self, root: &Root) -> Self {
-        let mut all_missing = Self::default();
+    /// Removes the files that no longer exist from this set.
+    pub(super) fn remove_missing(&mut self, root: &Root) {
         for (directory, names) in &mut self.0 {
-            let entries = readable_entries(root.resolve(directory));
-            let present = BTreeSet::from_iter(entries.map(|entry| checksum(&entry.path())));
-            let missing = BTreeSet::from_iter(names.extract_if(.., |name| !present.contains(name)));
+            let present = checksums_on_disk(root, directory);
+            names.retain(|name| present.contains(name));
+        }
+    }
+
+    /// Returns the files of this set that no longer exist.
+    pub(super) fn find_missing(&self, root: &Root) -> Self {
+        let mut all_missing = Self::default();
+        for (directory, names) in &self.0 {
+            let present = checksums_on_disk(root, directory);
+            let missing: BTreeSet<u32> = names.difference(&present).copied().collect();
             if !missing.is_empty() {
                 all_missing.0.insert(directory.clone(), missing);
             }
@@ -146,12 +157,13 @@ impl Inventory {
     /// log, unless an earlier start has done so, so that a restart notices if they are lost.
     pub(crate) fn add_staged(&mut self, recorder: &Recorder) -> Result<()> {
         let lost = recorder.state().lost_staged_files.clone();
-        // At this point, `unlisted` has all names that an earlier start has logged. Reduce it to
-        // the lost files, because the scan below adds the existing ones to the catalog again.
-        let logged_earlier = replace(&mut self.catalog.unlisted, lost);
+        // At this point, `unlisted` has all names that an earlier start has logged.
+        let are_names_logged = !self.catalog.unlisted.is_empty();
+        // Retain only the lost files, because the scan adds the existing ones to the catalog again.
+        self.catalog.unlisted = lost;
         let names = self.scan_staged_files(&*recorder.host);
 
-        if logged_earlier.is_empty() && !names.is_empty() {
+        if !are_names_logged && !names.is_empty() {
             recorder.journal.append(&Record::Note(Note::Staged(names)));
             recorder.journal.sync()?;
         }
@@ -177,16 +189,13 @@ impl Inventory {
                 continue;
             }
 
-            if self.catalog.entries.len() > FILES_MAX {
+            let is_catalog_full = self.catalog.entries.len() > FILES_MAX;
+            if is_catalog_full {
                 // Only the name is retained, so that the loss of the file is at least noticed.
                 self.catalog.unlisted.insert(&file);
                 has_omitted = true;
             } else {
-                let entry = self.add_staged_entry(&file);
-                if is_directory {
-                    // A restore re-creates a directory with this role for the files below it.
-                    entry.role = Role::Parent;
-                }
+                self.list_staged_file(&file, is_directory);
             }
 
             // The walk starts with `TMPDIR`, but only its contents belong in the result.
@@ -232,14 +241,19 @@ impl Inventory {
         directories
     }
 
-    /// Lists `file` as staged, and returns its entry.
-    fn add_staged_entry(&mut self, file: &Location) -> &mut Entry {
+    /// Gives the staged `file` an entry in the catalog, with its present metadata.
+    fn list_staged_file(&mut self, file: &Location, is_directory: bool) {
         let entry = self.catalog.entries.entry(file.clone()).or_default();
         entry.is_staged = true;
-        let is_needed = entry.refresh(&self.root, &self.catalog.scratch_space, file);
+        let is_needed = entry
+            .refresh(&self.root, &self.catalog.scratch_space, file)
+            .is_needed();
         // The next checkpoint examines a touched entry again, and removes it if it is not needed.
         entry.is_touched = !is_needed;
-        entry
+        if is_directory {
+            // A restore re-creates a directory with this role for the files below it.
+            entry.role = Role::Parent;
+        }
     }
 }
 
@@ -259,31 +273,32 @@ impl Catalog {
 }
 
 impl Recovery {
+    /// Returns whether `file` is an unused staged file that will be missing after the rollback.
+    fn is_lost_staged_file(&self, file: &Location, entry: &Entry) -> bool {
+        if !entry.is_unused_staged_file() {
+            return false;
+        }
+        let exists = Status::at(file.path()).is_some_and(|now| now.kind() == entry.status.kind());
+        // The rollback brings back a file that the job itself has renamed or deleted.
+        !exists && !self.is_renamed_or_deleted(file)
+    }
+
     /// Turns unused staged files that are missing into unlisted ones, so that the restore neither
     /// re-creates them nor fails. The job then stops only if the program looks for one.
     ///
     /// This applies to files that cannot be re-created, and to those that another process has
     /// deleted on purpose.
-    pub(super) fn drop_lost_staged_files(&mut self, root: &Root) {
+    pub(super) fn unlist_lost_staged_files(&mut self, root: &Root) {
         let surviving_directories = self.catalog.surviving_temporary_directories(root);
         // In reverse order, a directory is examined after its children.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let entry = &self.catalog.entries[&file];
-            let is_missing =
-                || Status::at(file.path()).is_none_or(|now| now.kind() != entry.status.kind());
-            if !entry.is_unused_staged_file() || !is_missing() {
+            if !self.is_lost_staged_file(&file, entry) {
                 continue;
             }
-
-            // A directory must stay listed as long as files below it are. A file that the job
-            // itself has renamed or deleted is not lost, because the rollback brings it back.
-            let has_children = self
-                .catalog
-                .entries
-                .range(file.descendants())
-                .next()
-                .is_some();
-            if has_children || self.is_renamed_or_deleted(&file) {
+            // A directory must stay listed as long as files below it are.
+            let mut descendants = self.catalog.entries.range(file.descendants());
+            if descendants.next().is_some() {
                 continue;
             }
 

@@ -28,6 +28,8 @@ const SMALL_BYTES_MAX: u64 = 1 << 20;
 const SYSTEM_BYTES_MAX: u64 = 64 << 20;
 /// Maximum size of all stored files.
 const TOTAL_BYTES_MAX: u64 = 16 << 30;
+/// Maximum number of bytes that one read fetches to compare the hashes of pages.
+const COMPARED_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of one file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -61,6 +63,11 @@ impl Stored {
             data: RangeSet::default(),
             dirty: (0..u64::MAX).into(),
         }
+    }
+
+    /// Returns the size up to which the file can grow without new addresses.
+    fn capacity(&self) -> u64 {
+        self.addresses.end - self.addresses.start
     }
 
     pub(super) fn invalidate(&mut self, bytes: &RangeSet) {
@@ -175,13 +182,12 @@ impl Pages {
     /// from when they were last stored. Only files that are mapped for writing have hashes, because
     /// the program's stores to them are not intercepted. Pages that cannot be read count as
     /// changed.
-    fn unchanged(&self, pages: Range<u64>) -> RangeSet {
+    fn find_unchanged(&self, pages: Range<u64>) -> RangeSet {
         let mut unchanged = RangeSet::default();
-        // Read in parts, to bound the size of the buffer.
-        for start in pages.clone().step_by(SMALL_BYTES_MAX as usize) {
-            let end = pages.end.min(start + SMALL_BYTES_MAX);
-            let hashes = self.hashes.range(start..end);
-            if hashes.clone().next().is_none() {
+        for start in pages.clone().step_by(COMPARED_BYTES_MAX as usize) {
+            let end = pages.end.min(start + COMPARED_BYTES_MAX);
+            let mut hashes = self.hashes.range(start..end).peekable();
+            if hashes.peek().is_none() {
                 continue;
             }
             let mut bytes = vec![0; (end - start) as usize];
@@ -197,17 +203,30 @@ impl Pages {
         }
         unchanged
     }
+
+    /// Notes that `bytes` are being stored at `address`, so that `find_unchanged` can recognize
+    /// them. Only the pages of a file that `is_mapped` for writing get a hash.
+    fn update_hashes(&mut self, address: u64, bytes: &[u8], is_mapped: bool) {
+        let addresses = (address..).step_by(PAGE_BYTES as usize);
+        for (at, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
+            if is_mapped {
+                self.hashes.insert(at, self.hasher.hash_one(page));
+            } else {
+                self.hashes.remove(&at);
+            }
+        }
+    }
 }
 
 impl Entry {
-    /// Returns whether checkpoints contain this file on standard output or standard error, in case
-    /// the command that resumes the job truncates it.
-    fn is_output_worth_storing(&self) -> bool {
-        self.role != Role::Input && self.status.size <= OUTPUT_BYTES_MAX
-    }
-
-    /// Returns whether checkpoints contain `file`, if it is not an output file.
-    fn is_worth_storing(&self, file: &Location) -> bool {
+    /// Returns whether checkpoints should contain `file`, as far as their size limits permit.
+    /// `is_resumable` tells whether a later command can resume the job.
+    fn is_worth_storing(&self, file: &Location, is_resumable: bool) -> bool {
+        if self.output.is_some() {
+            // An output file is stored because a command that resumes the job may truncate it.
+            let is_written = self.role != Role::Input;
+            return is_resumable && is_written && self.status.size <= OUTPUT_BYTES_MAX;
+        }
         let limit = if self.is_system(file) {
             SYSTEM_BYTES_MAX
         } else {
@@ -220,8 +239,8 @@ impl Entry {
 
 impl Inventory {
     /// Decides which files of the catalog the checkpoint stores, within its size limits, and gives
-    /// each a range of addresses. Collects their dirty pages, which `take_pages` reports. Notes in
-    /// `omitted` a scratch file that could not be stored, for a later warning.
+    /// each a range of addresses. Collects their dirty pages, which `take_pages` reports. Notes a
+    /// scratch file that could not be stored, for `warn_if_incomplete`.
     pub(super) fn update_pages(&mut self) {
         let pages = &mut self.pages;
         pages.sources.clear();
@@ -234,12 +253,7 @@ impl Inventory {
             // The file counts as not stored unless it passes all checks below.
             let previous = entry.stored.take();
 
-            let is_wanted = match entry.output {
-                // An output file is stored because a command that resumes the job may truncate it.
-                Some(_) => self.is_resumable && entry.is_output_worth_storing(),
-                None => entry.is_worth_storing(file),
-            };
-            if !is_wanted {
+            if !entry.is_worth_storing(file, self.is_resumable) {
                 continue;
             }
             if entry.is_unused_staged_file() {
@@ -251,7 +265,7 @@ impl Inventory {
 
             // The file keeps its addresses, unless it has outgrown them.
             let mut stored = match previous {
-                Some(old) if size <= old.addresses.end - old.addresses.start => old,
+                Some(old) if size <= old.capacity() => old,
                 _ => Stored::allocate(&mut self.catalog.allocated, size),
             };
 
@@ -289,7 +303,7 @@ impl Inventory {
         dirty.sort_by_key(|range| range.start);
         // Dirty pages are only suspected of a change. Omit those that still have their stored hash.
         for range in dirty {
-            let unchanged = pages.unchanged(range.clone());
+            let unchanged = pages.find_unchanged(range.clone());
             changed.extend(RangeSet::from(range).difference(&unchanged).iter());
         }
         (needed, changed)
@@ -305,16 +319,7 @@ impl Inventory {
             result => result?,
         };
         let is_mapped = source.is_mapped;
-        // Stores to a mapping are not intercepted, so remember a hash of each mapped page as it is
-        // stored. `take_pages` recognizes unchanged pages by it.
-        let addresses = (address..).step_by(PAGE_BYTES as usize);
-        for (at, page) in addresses.zip(buffer[..count].chunks(PAGE_BYTES as usize)) {
-            if is_mapped {
-                pages.hashes.insert(at, pages.hasher.hash_one(page));
-            } else {
-                pages.hashes.remove(&at);
-            }
-        }
+        pages.update_hashes(address, &buffer[..count], is_mapped);
         Ok(count)
     }
 }

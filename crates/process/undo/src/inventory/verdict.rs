@@ -33,6 +33,8 @@ const DIFFERENT: &str = "its contents have changed since the checkpoint";
 const OTHER_WRITER: &str = "another process has changed it";
 const OTHER_TIMESTAMPS: &str = "its timestamps have changed since the checkpoint";
 pub(super) const REFUSE_OTHER_FILE: Verdict = Verdict::Refuse("another file has taken its name");
+const REFUSE_MISSING: Verdict =
+    Verdict::Refuse("the program has written it, but this host does not see it");
 
 /// A file of the checkpoint, as it is before the rollback.
 pub(super) struct Present<'a> {
@@ -98,9 +100,12 @@ impl Comparison<'_> {
     pub(super) fn judge_metadata(&self) -> Option<Verdict> {
         let Self { entry, present, .. } = *self;
         let (then, now) = (entry.status, present.status);
+        if self.has_other_owner {
+            return Some(REFUSE_OTHER_FILE);
+        }
         // Another job may use the same name for its own temporary file.
         let is_own_temporary_file = entry.is_scratch && entry.role != Role::Input;
-        if self.has_other_owner || (is_own_temporary_file && self.is_replaced()) {
+        if is_own_temporary_file && self.is_replaced() {
             return Some(REFUSE_OTHER_FILE);
         }
         // Only regular files have contents to compare.
@@ -119,12 +124,16 @@ impl Comparison<'_> {
         if entry.is_closed_permanent_file() {
             return Some(self.judge_closed_file());
         }
+        self.has_same_metadata().then_some(Verdict::Keep)
+    }
 
-        // Keep the file unread if its inode, mtime, size and ctime are as at the checkpoint. The
-        // ctime may differ if the job has changed the file itself, and the rollback restores it.
-        let is_ctime_explained = present.restored_state.is_some() || now.changed == then.changed;
-        let looks_unchanged = self.is_same_inode() && self.has_same_time() && now.size == then.size;
-        (looks_unchanged && is_ctime_explained).then_some(Verdict::Keep)
+    /// Returns whether the file's inode, mtime, size and ctime are as at the checkpoint.
+    fn has_same_metadata(&self) -> bool {
+        let (then, now) = (self.entry.status, self.present.status);
+        // The ctime may differ if the job has changed the file itself, which the rollback undoes.
+        let is_ctime_explained =
+            self.present.restored_state.is_some() || now.changed == then.changed;
+        self.is_same_inode() && self.has_same_time() && now.size == then.size && is_ctime_explained
     }
 
     /// Judges a permanent file that the program had closed at the checkpoint. The program has
@@ -203,10 +212,10 @@ impl Comparison<'_> {
         // The appends of other processes are expected to change the timestamps of a log.
         if self.has_grown() && self.entry.checksums.is_log {
             Verdict::Keep
-        } else if times_show_no_other_writer(self.entry.status, self.present) {
-            self.judge_equal_contents()
-        } else {
+        } else if times_suggest_other_writer(self.entry.status, self.present) {
             Verdict::Refuse(OTHER_TIMESTAMPS)
+        } else {
+            self.judge_equal_contents()
         }
     }
 
@@ -234,40 +243,45 @@ pub(super) fn judge_missing(
     has_directory: impl Fn() -> bool,
 ) -> Verdict {
     // A regular file can be re-created only if the checkpoint has its contents.
-    if entry.can_be_recreated() {
-        // The host's operating system is never modified.
-        if entry.is_system(file) {
-            return Verdict::Substitute;
-        }
-        // The directories of a scratch file are re-created with it.
-        if entry.is_scratch || has_directory() {
-            return Verdict::Recreate;
-        }
-        // The directory is missing too, but a copy suffices for a file that is only read.
-        if entry.role == Role::Input {
-            return Verdict::Substitute;
-        }
-    } else if entry.is_closed_permanent_file() && (file.path().is_relative() || has_directory()) {
-        // The file was in the job's directory (its path is relative), or its own directory still
-        // exists. So this host sees the file system, and the user has probably moved a finished
-        // result away.
-        return Verdict::Warn;
+    if !entry.can_be_recreated() {
+        let is_in_job_directory = file.path().is_relative();
+        let sees_file_system = || is_in_job_directory || has_directory();
+        return if entry.is_closed_permanent_file() && sees_file_system() {
+            // The user has probably moved a finished result away.
+            Verdict::Warn
+        } else {
+            REFUSE_MISSING
+        };
     }
-    // The program needs the file, and the restore has no way to provide it.
-    Verdict::Refuse("the program has written it, but this host does not see it")
+    // The host's operating system is never modified.
+    if entry.is_system(file) {
+        return Verdict::Substitute;
+    }
+    // The directories of a scratch file are re-created with it.
+    if entry.is_scratch || has_directory() {
+        return Verdict::Recreate;
+    }
+    // The directory is missing too, but a copy suffices for a file that is only read.
+    if entry.role == Role::Input {
+        return Verdict::Substitute;
+    }
+    REFUSE_MISSING
 }
 
-/// Returns whether the timestamps of the `present` file show no write by another process since the
-/// checkpoint, at which the file had the status `then`.
-fn times_show_no_other_writer(then: Status, present: &Present<'_>) -> bool {
+/// Returns whether the timestamps of the `present` file suggest a write by another process since
+/// the checkpoint, at which the file had the status `then`.
+fn times_suggest_other_writer(then: Status, present: &Present<'_>) -> bool {
     let now = present.status;
-    // A writer can set the mtime back, but not the ctime (`changed`). A new ctime thus suggests a
-    // write, unless a copy, a `chmod`, a changed link count or the job's own change explains it.
-    let is_ctime_unexplained = then.changed.is_some_and(|it| Some(it) != now.changed)
-        && now.id.is_same_inode(then.id)
-        && (now.mode, now.links) == (then.mode, then.links)
-        && !present.is_in_undo_log;
-    now.modified == then.modified && !is_ctime_unexplained
+    if now.modified != then.modified {
+        return true;
+    }
+    // A writer can set the mtime back, but not the ctime. A new ctime thus suggests a write, unless
+    // something else explains it.
+    let has_new_ctime = then.changed.is_some() && now.changed != then.changed;
+    let is_copy = !now.id.is_same_inode(then.id);
+    let has_new_mode_or_links = now.mode != then.mode || now.links != then.links;
+    let is_ctime_explained = is_copy || has_new_mode_or_links || present.is_in_undo_log;
+    has_new_ctime && !is_ctime_explained
 }
 
 #[cfg(test)]
@@ -287,7 +301,7 @@ mod tests {
                 restored_state: None,
                 is_in_undo_log,
             };
-            assert_eq!(times_show_no_other_writer(then, &present), is_in_undo_log);
+            assert_eq!(times_suggest_other_writer(then, &present), !is_in_undo_log);
         }
     }
 

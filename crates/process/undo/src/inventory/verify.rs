@@ -8,27 +8,24 @@
 //! mentions, with a *claim* if the job has changed it: its state at the checkpoint. A `Scan` tells
 //! where these objects are now, and a `Plan` has the exceptions that the rollback leaves alone.
 //!
-//! `Root` is the job's working directory, and locations below it are relative. The job's `--dir` is
-//! another directory, which holds its checkpoints and its undo log. A *scratch* file is local to
-//! one host, as in `/tmp`.
+//! `Root` is the job's working directory, and locations below it are relative. A *scratch* file is
+//! local to one host, as in `/tmp`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rustix::fs::OFlags;
 
 use super::checksums::Likeness;
+use super::recreate::AbandonedCopy;
 use super::verdict::{Comparison, Present, REFUSE_OTHER_FILE, Verdict, judge_missing};
-use super::write_ahead_logs::MergedLog;
-use super::{Catalog, Entry, Marker, RangeLock, Role, Status, Usage, is_own, open, read_padded};
+use super::{Entry, RangeLock, Recovery, Status, Usage, is_own, open, read_padded};
 use crate::error::{Context as _, Error, Result};
-use crate::log::change_set::ChangeSet;
-use crate::log::record::Note;
+use crate::rollback::Context;
 use crate::rollback::conflict_plan::Plan;
-use crate::rollback::scan::Scan;
-use crate::rollback::{Context, Log};
+use crate::rollback::scan::{Scan, Whereabouts};
 use crate::shared_paths::summarize;
 use crate::warnings::name_first;
-use crate::{FileId, Location, OnConflict, Policy, RangeSet, Root, Snapshot};
+use crate::{FileId, Location, OnConflict, RangeSet, Root};
 
 const LOST_HARD_LINKS: &str =
     "it is missing, and writes to a copy would not reach its other hard links";
@@ -51,146 +48,34 @@ struct Findings {
     separated: Vec<String>,
     missing: Vec<Location>,
     substituted: Vec<Location>,
-    /// The files whose checksums become invalid.
-    changed: Vec<Location>,
-}
-
-/// The state of the inventory during a restore.
-#[derive(Debug, Default)]
-pub(crate) struct Recovery {
-    pub(crate) catalog: Catalog,
-    /// The names that the program has renamed or deleted since the checkpoint.
-    moved: BTreeSet<Location>,
-    /// Whether the job has ended since the checkpoint, as far as the [`Marker`] shows.
-    pub(super) job_may_have_ended: bool,
-    /// The files to re-create.
-    pub(super) missing: BTreeSet<Location>,
-    /// The files of which the program gets a private copy.
-    pub(super) substituted: BTreeSet<Location>,
-    /// The output files to refill.
-    pub(super) truncated: Vec<Location>,
-    pub(super) merged_logs: Vec<MergedLog>,
-}
-
-impl Catalog {
-    /// Returns whether the job has written files below its working directory, so that it cannot
-    /// continue on a host that does not see that directory. Checks both the checkpoint's list of
-    /// files and the `changes` since the checkpoint. Temporary files do not count.
-    fn has_results_in_working_directory(&self, changes: &ChangeSet) -> bool {
-        // Locations below the working directory are the relative ones.
-        let is_result =
-            |file: &Location| file.path().is_relative() && !self.scratch_space.is_temporary(file);
-        let mut before_checkpoint = self.entries.iter();
-        // The claimed objects are those that existed at the checkpoint, and were changed since.
-        let mut after_checkpoint = changes
-            .claimed()
-            .filter_map(|(id, _)| changes.old_location(id));
-        before_checkpoint.any(|(file, entry)| entry.is_written_by_job() && is_result(file))
-            || after_checkpoint.any(|file| is_result(&file))
-    }
-
-    pub(crate) fn is_created_by_job(&self, file: &Location) -> bool {
-        self.entries
-            .get(file)
-            .is_some_and(|it| it.role == Role::Created)
-    }
+    /// The files whose checksums the next checkpoint must compute again.
+    with_outdated_checksums: Vec<Location>,
 }
 
 impl Recovery {
-    /// Fails if the job is resumed from an outdated copy of its `--dir`, whose undo log lacks the
-    /// latest changes to files. `--on-conflict` overrides the check.
-    pub(crate) fn check_log_is_latest(
-        root: &Root,
-        policy: &Policy,
-        snapshot: &Snapshot,
-    ) -> Result<()> {
-        // The marker is a hidden file in the working directory, with the position that the log has
-        // reached. An outdated log ends before that position. Without a marker, nothing is known.
-        let is_log_complete =
-            Marker::read(root)?.is_none_or(|position| position <= root.history.log_end);
-        if is_log_complete || policy.on_conflict != OnConflict::Stop {
-            return Ok(());
-        }
-        // For the message, find a file that the job has changed since, or else name its directory.
-        let changed = snapshot.catalog.entries.iter().find(|(file, entry)| {
-            entry.is_written_by_job()
-                && !entry.is_scratch
-                && entry.status.kind() == libc::S_IFREG
-                && Status::at(&root.resolve(file)) != Some(entry.status)
-        });
-        let name = root.describe(changed.map_or(&Location::default(), |(file, _)| file));
-        Err(Error::Incompatible(format!(
-            "cannot roll back {name}: this is an older copy of the job's --dir, and the job has \
-             changed files since; use the latest copy, or put all files back as they were and \
-             resume with --on-conflict keep"
-        )))
-    }
-
-    /// Starts a restore of the files that the checkpoint (`snapshot`) lists. Brings a copy of its
-    /// catalog up to date with the notes in the undo `log` and with what other processes have
-    /// deleted, and prepares the scratch directories. Fails if this host does not see the directory
-    /// with the job's results.
-    pub(crate) fn new(context: &Context<'_>, log: &Log) -> Result<Self> {
-        let Context { root, snapshot, .. } = *context;
-        let changes = &log.changes;
-        let mut recovery = Self {
-            catalog: snapshot.catalog.clone(),
-            moved: renamed_or_deleted_paths(changes),
-            // The job deletes its hidden marker file when it ends, so its absence suggests an old
-            // copy of a finished job. An unrelated working directory (see below) never had it.
-            job_may_have_ended: snapshot.has_marker
-                && Marker::read(root)?.is_none()
-                && !root.is_unrelated,
-            ..Self::default()
-        };
-
-        // Notes are facts from after the checkpoint that a rollback does not undo.
-        for note in &log.notes {
-            match note {
-                // An earlier restore has re-created files, rolled them back or left them on a host.
-                Note::Relocated(relocation) => recovery.catalog.apply_relocation(relocation),
-                // These files were in `TMPDIR` at the job's first start.
-                Note::Staged(names) => recovery.catalog.unlisted = names.clone(),
-                Note::WritesLost => {}
+    /// Returns the present location of the object that will have the name `file` after the
+    /// rollback, or `None` if the name is known not to exist then. `whereabouts` tells what has
+    /// become of the object that had this name at the checkpoint.
+    fn locate_future_occupant(
+        &self,
+        scan: &Scan,
+        file: &Location,
+        whereabouts: Whereabouts,
+    ) -> Option<Location> {
+        if self.is_renamed_or_deleted(file) {
+            // The rollback moves the file back, unless it or a directory on its old path is gone.
+            let is_gone = |ancestor: Location| scan.locate_old_path(&ancestor).location.is_none();
+            if file.ancestors().any(is_gone) {
+                return None;
             }
+            return whereabouts.location;
         }
-
-        // An unrelated working directory only shares the path of the job's original one, as on
-        // another host's own disk.
-        if root.is_unrelated && recovery.catalog.has_results_in_working_directory(changes) {
-            let text = "this host does not see the directory in which the job has written files; \
-                        if it was moved, resume the job from its new location, and otherwise put \
-                        it on a file system that all hosts share";
-            return Err(Error::Incompatible(text.to_owned()));
+        let is_in_undo_log = whereabouts.node.is_some();
+        if is_in_undo_log && whereabouts.location.is_none() {
+            // The file is gone without the job's doing, so examine whatever has its name.
+            return Some(file.clone());
         }
-
-        // Find the SQLite write-ahead logs that others have merged and deleted, to put them back.
-        recovery.merged_logs = recovery.catalog.find_merged_logs(root, changes);
-        // Files that were merely in `TMPDIR` at the start and are now gone must not stop a restore.
-        recovery.drop_lost_staged_files(root);
-        // Check that no other user has planted a scratch directory, and create a missing `TMPDIR`.
-        recovery.prepare_directories(root)?;
-        Ok(recovery)
-    }
-
-    /// Returns whether the job has renamed or deleted `file`, or a directory above it, since the
-    /// checkpoint.
-    pub(super) fn is_renamed_or_deleted(&self, file: &Location) -> bool {
-        file.ancestors().any(|it| self.moved.contains(&it))
-    }
-
-    /// Returns whether the rollback can ignore that `file` is lost, because the restore handles it
-    /// separately: it is a scratch file, or the checkpoint has its contents and can re-create it.
-    pub(crate) fn covers_loss_of(&self, root: &Root, file: &Location) -> bool {
-        let is_stored = self
-            .catalog
-            .entries
-            .get(file)
-            .is_some_and(|it| it.stored.is_some());
-        // The name must be free after the rollback, which removes what the job has put there.
-        let is_vacant =
-            self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
-        self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
+        whereabouts.location
     }
 
     /// Predicts, before the rollback, which file will have the name `file` afterwards. Returns
@@ -203,30 +88,13 @@ impl Recovery {
         plan: &Plan,
         file: &Location,
     ) -> Option<Present<'a>> {
-        // Follow the job's renames. `location` is where the object from the checkpoint is now, or
-        // `None` if it is known to be missing. `node` is `None` if the log does not mention it.
         let whereabouts = scan.locate_old_path(file);
-        let location = if self.is_renamed_or_deleted(file) {
-            // The rollback moves the file back, unless it or a directory on its old path is gone.
-            let is_gone = |ancestor: Location| scan.locate_old_path(&ancestor).location.is_none();
-            if file.ancestors().any(is_gone) {
-                return None;
-            }
-            whereabouts.location?
-        } else if whereabouts.node.is_some() {
-            // If the logged file is gone without the job's doing, examine whatever has its name.
-            whereabouts.location.unwrap_or_else(|| file.clone())
-        } else {
-            whereabouts.location?
-        };
+        let node_by_path = whereabouts.node.filter(|id| scan.found.contains_key(id));
+        let location = self.locate_future_occupant(scan, file, whereabouts)?;
         let mut status = Status::at(&root.resolve(&location))?;
 
-        // Find the file's node: the one for its path, if that object still exists. Otherwise search
-        // by inode, because the job may have written the file through another hard link.
-        let node = whereabouts
-            .node
-            .filter(|id| scan.found.contains_key(id))
-            .or_else(|| scan.find_by_identity(status.id));
+        // Search by inode too, because the job may have written the file through another hard link.
+        let node = node_by_path.or_else(|| scan.find_by_identity(status.id));
         // The rollback gives the file its old size and time, unless the plan keeps its contents.
         let restored_state = node
             .filter(|id| !plan.keeping_contents.contains(id))
@@ -245,8 +113,37 @@ impl Recovery {
         })
     }
 
+    /// Predicts the state after the rollback of each listed file that is to be compared with the
+    /// checkpoint.
+    fn predict_files<'a>(&'a self, root: &Root, scan: &'a Scan, plan: &Plan) -> Vec<Examined<'a>> {
+        let mut files = Vec::new();
+        for (file, entry) in &self.catalog.entries {
+            // Directories, standard output and standard error have their own checks.
+            if entry.status.kind() == libc::S_IFDIR || entry.output.is_some() {
+                continue;
+            }
+            if self.merged_files().any(|merged| merged == file) {
+                continue;
+            }
+            let present = self.predict_file(root, scan, plan, file);
+            files.push(Examined {
+                file,
+                entry,
+                present,
+            });
+        }
+        files
+    }
+
+    /// Iterates over the SQLite write-ahead logs that another process has merged, and over their
+    /// databases. A merge is harmless, so these files may differ from the checkpoint.
+    fn merged_files(&self) -> impl Iterator<Item = &Location> {
+        let merged_logs = self.merged_logs.iter();
+        merged_logs.flat_map(|merged| [&merged.database, &merged.log])
+    }
+
     /// Checks, before the rollback changes anything, that each file of the checkpoint will
-    /// afterwards be as the program expects. `open` are the files that the program had open.
+    /// afterwards be as the program expects. `open_files` are those that it had open.
     ///
     /// Warns of harmless changes, and notes the files to re-create or to substitute with a private
     /// copy. Returns a message for each conflict that `--on-conflict` can override. Other problems
@@ -256,11 +153,9 @@ impl Recovery {
         context: &Context<'_>,
         scan: &Scan,
         plan: &Plan,
-        open: &[&Location],
+        open_files: &[&Location],
     ) -> Result<Vec<String>> {
         let root = context.root;
-        // Scratch directories may now belong to another user, and the files on standard output and
-        // standard error may have been truncated.
         self.catalog.warn_of_foreign_directories(root, context.host);
         let conflicts = self.check_outputs(context, scan)?;
 
@@ -271,29 +166,32 @@ impl Recovery {
                 self.catalog.check_write_ahead_log(root, kept)?;
             }
         }
-        self.check_unlisted_objects_exist(root, open)?;
+        self.check_unlisted_objects_exist(root, open_files)?;
 
         let mut findings = Findings {
             conflicts,
             ..Findings::default()
         };
-        self.check_entries(context, scan, plan, &mut findings)?;
+        self.judge_listed_files(context, scan, plan, &mut findings)?;
         self.warn_of_changes(context, &findings);
         self.missing.extend(findings.missing);
         self.substituted.extend(findings.substituted);
-        // The next checkpoint must compute the checksums of these files again.
-        for file in &findings.changed {
+        self.discard_checksums(&findings.with_outdated_checksums);
+        Ok(findings.conflicts)
+    }
+
+    fn discard_checksums(&mut self, files: &[Location]) {
+        for file in files {
             if let Some(entry) = self.catalog.entries.get_mut(file) {
                 entry.checksums.invalidate(&RangeSet::from(0..u64::MAX));
             }
         }
-        Ok(findings.conflicts)
     }
 
-    /// Fails if one of the program's `open` objects is gone and the checkpoint does not list it, so
+    /// Fails if one of the program's `open_files` is gone and the checkpoint does not list it, so
     /// that it cannot be re-created. An example is an open directory.
-    fn check_unlisted_objects_exist(&self, root: &Root, open: &[&Location]) -> Result<()> {
-        for &file in open {
+    fn check_unlisted_objects_exist(&self, root: &Root, open_files: &[&Location]) -> Result<()> {
+        for &file in open_files {
             let is_listed = self.catalog.entries.contains_key(file);
             // The rollback brings back what the job itself has renamed or deleted.
             if is_listed || self.is_renamed_or_deleted(file) {
@@ -336,10 +234,9 @@ impl Recovery {
         }
     }
 
-    /// Compares each listed file with what the rollback will leave. Unless the verdict is `Keep`,
-    /// adds the file to the matching list in `findings`, and also to `findings.changed`, whose
-    /// checksums the caller discards. Fails for a conflict that the user cannot override.
-    fn check_entries(
+    /// Compares each listed file with what the rollback will leave, and records the differences in
+    /// `findings`. Fails for a conflict that the user cannot override.
+    fn judge_listed_files(
         &self,
         context: &Context<'_>,
         scan: &Scan,
@@ -347,31 +244,11 @@ impl Recovery {
         findings: &mut Findings,
     ) -> Result<()> {
         let root = context.root;
-        // Another process has merged these SQLite write-ahead logs into their databases. That is
-        // harmless, so both files are exempt from the comparison.
-        let mut merged_files = Vec::new();
-        for merged in &self.merged_logs {
-            for file in [&merged.database, &merged.log] {
-                merged_files.push(file);
-                findings.changed.push(file.clone());
-            }
-        }
+        let merged_files = self.merged_files().cloned();
+        findings.with_outdated_checksums.extend(merged_files);
 
         // Predict the state of every file first, because hard links are counted across all names.
-        let mut files = Vec::new();
-        for (file, entry) in &self.catalog.entries {
-            // Directories, standard output and standard error have their own checks.
-            let has_own_check = entry.status.kind() == libc::S_IFDIR || entry.output.is_some();
-            if !has_own_check && !merged_files.contains(&file) {
-                let present = self.predict_file(root, scan, plan, file);
-                files.push(Examined {
-                    file,
-                    entry,
-                    present,
-                });
-            }
-        }
-
+        let files = self.predict_files(root, scan, plan);
         let separated_links = count_separated_links(&files);
         for examined in &files {
             let Examined { file, entry, .. } = *examined;
@@ -391,7 +268,7 @@ impl Recovery {
                     findings.conflicts.push(format!("{name}: {reason}"));
                 }
             }
-            findings.changed.push(file.clone());
+            findings.with_outdated_checksums.push(file.clone());
         }
         Ok(())
     }
@@ -471,13 +348,13 @@ impl Recovery {
         if is_unlocked && plan.conflicting_paths.contains(file) {
             return Ok(Verdict::Keep);
         }
-        // `Some` means that this is an outdated copy, which the job abandoned when it moved to
-        // another host. It is replaced, unless another process has modified it since.
-        if let Some(is_unmodified) = self.catalog.compare_abandoned(file, &present.status) {
-            if is_unmodified && entry.can_be_recreated() {
+        // When the job moved to another host, it may have abandoned an outdated copy on this one.
+        match self.catalog.abandoned_copy(file, &present.status) {
+            Some(AbandonedCopy::Unmodified) if entry.can_be_recreated() => {
                 return Ok(Verdict::Recreate);
             }
-            return Ok(REFUSE_OTHER_FILE);
+            Some(_) => return Ok(REFUSE_OTHER_FILE),
+            None => {}
         }
         // Others may change a `--shared` file or a database (a file that the program writes under
         // locks), unless the program held a lock at the checkpoint. Between transactions that is
@@ -502,7 +379,7 @@ impl Recovery {
         // The user owned the file at the checkpoint, but no longer does.
         let has_other_owner = entry.is_own && !is_own(&root.resolve(&present.location));
         // If the user has copied the working directory, new inodes and times are expected in it.
-        let is_in_copied_directory = file.path().is_relative() && !root.has_original_inodes;
+        let is_in_copied_directory = file.path().is_relative() && root.is_copy_of_original;
         let comparison = Comparison {
             file,
             entry,
@@ -522,20 +399,6 @@ impl Recovery {
         };
         Ok(comparison.judge_contents(likeness))
     }
-}
-
-/// Returns the paths from the checkpoint whose directory entries the job has since changed, by a
-/// rename or a deletion, according to `changes`.
-fn renamed_or_deleted_paths(changes: &ChangeSet) -> BTreeSet<Location> {
-    let mut names = BTreeSet::new();
-    for (id, node) in changes.iter() {
-        if let Some(entry_at_checkpoint) = &node.old_name
-            && changes.entry_state_at(entry_at_checkpoint).is_changed
-        {
-            names.extend(changes.old_location(id));
-        }
-    }
-    names
 }
 
 /// Returns for each inode the number of hard links that re-creating it would cut off: its link

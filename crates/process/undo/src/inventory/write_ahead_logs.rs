@@ -105,21 +105,23 @@ impl Catalog {
 }
 
 impl OpenDatabase<'_> {
+    /// Returns the path and the present status of the hard link to the log that a checkpoint has
+    /// made. Prefers the latest backup directory.
+    fn find_backup_of_log(&self, root: &Root, changes: &ChangeSet) -> Option<(PathBuf, Status)> {
+        let name = backup_name(self.log_status.id);
+        let mut latest_first = changes.backup_directories.iter().rev();
+        latest_first.find_map(|directory| {
+            let path = root.resolve(&changes.location(*directory)?).join(&name);
+            Status::at(&path).map(|status| (path, status))
+        })
+    }
+
     /// Detects the one harmless change to this SQLite database: another process has only queried
     /// it, and on closing has merged the job's write-ahead log into it and deleted that log. In
     /// that case, returns the log with the hard link to it that the checkpoint has made, from which
     /// it can be put back. `changes` are the job's own changes since the checkpoint.
     fn find_merged_log(&self, root: &Root, changes: &ChangeSet) -> Option<MergedLog> {
-        let name = backup_name(self.log_status.id);
-        // Find the hard link to the log, starting with the latest backup directory.
-        let (backup, log_now) = changes
-            .backup_directories
-            .iter()
-            .rev()
-            .find_map(|directory| {
-                let path = root.resolve(&changes.location(*directory)?).join(&name);
-                Status::at(&path).map(|status| (path, status))
-            })?;
+        let (backup, log_now) = self.find_backup_of_log(root, changes)?;
         let database_now = Status::at(&root.resolve(self.database))?;
 
         let is_log_deleted = Status::at(&root.resolve(self.log)).is_none();

@@ -28,35 +28,37 @@ pub(crate) enum Author {
 impl ChangeSet {
     /// Decides whether the job or another process has changed the object `node` from its recorded
     /// version (size and times) to the version `now`. A rollback may discard only the job's own
-    /// data (invariant 3). The job may have failed in mid-change, or lost its last records.
+    /// data. The job may have failed in mid-change, or lost its last records.
     pub(crate) fn author(&self, node: &Node, now: Version) -> Author {
         let recorded = node.version;
         if now.has_same_contents(recorded) || is_explained_by_power_failure(node, now) {
             return Author::Job;
         }
 
-        // Either timestamp may date the write: the program can set the modification time, and `ln`
-        // or `chmod` advance the status change time.
-        let times = [now.modified, now.changed];
-
         // The job may have announced a change, and failed before it has recorded the result.
-        if let Some(change) = &node.unfinished_change {
-            // The size must be one that the complete or interrupted change can leave (`permits`),
-            // or else show no growth since before the change.
-            let has_not_grown = now.size <= change.size.max(recorded.size);
-            let size_fits = change.permits(now.size) || has_not_grown;
-            if size_fits && times.iter().any(|time| self.is_during_change(node, *time)) {
-                return author_of_unfinished_change(node);
-            }
+        if self.fits_unfinished_change(node, now) {
+            return author_of_unfinished_change(node);
         }
 
         // No record explains the version. It can be the job's only if its timestamp is in a period
         // whose records may have been lost in a failure of the job's host.
-        if times.iter().any(|time| self.may_be_unrecorded(node, *time)) {
+        if possible_write_times(now).any(|time| self.may_be_unrecorded(node, time)) {
             Author::Unknown
         } else {
             Author::Other
         }
+    }
+
+    /// Returns whether `node` has an unfinished change that can have led to the version `now`.
+    fn fits_unfinished_change(&self, node: &Node, now: Version) -> bool {
+        let Some(change) = &node.unfinished_change else {
+            return false;
+        };
+        let has_grown = now.size > change.size.max(node.version.size);
+        if has_grown && !change.can_leave_size(now.size) {
+            return false;
+        }
+        possible_write_times(now).any(|time| self.is_during_change(node, time))
     }
 
     /// Converts a `period` of the job's clock to the timestamps that files on `device` get in it.
@@ -83,21 +85,35 @@ impl ChangeSet {
     /// `node`. An unexplained ctime may mean that another process has overwritten the file and set
     /// its mtime back, as `tar` does.
     pub(crate) fn explains_status(&self, node: &Node, now: &Stat) -> bool {
+        // An empty file has no data to lose.
+        if now.is_empty() {
+            return true;
+        }
+        // The ctime also advances when another hard link changes, or a rollback moves the file.
+        if now.links > 1 || self.is_rolling_back {
+            return true;
+        }
         let ctime = now.version.changed;
-        // `renamed_until` is the latest ctime that the job's changes to names can have caused.
-        let is_during_call = ctime <= node.renamed_until || self.is_during_change(node, ctime);
+        ctime <= node.version.changed || self.is_during_own_call(node, ctime)
+    }
+
+    /// Returns whether the log shows that the job was renaming or changing `node` at `ctime`.
+    fn is_during_own_call(&self, node: &Node, ctime: Time) -> bool {
         // If a host failure may have lost the call's result, the call seems to last until the lease
         // expired. It may have ended long before `ctime`, so it explains nothing.
         let is_end_lost = node.may_have_lost_rename_result
             || (node.may_have_lost_result && node.unfinished_change.is_some());
-        // An empty file has no data to lose. The ctime also advances when another hard link
-        // changes, or when a rollback moves the file.
-        now.is_empty()
-            || now.links > 1
-            || self.is_rolling_back
-            || ctime <= node.version.changed
-            || (is_during_call && !is_end_lost)
+        if is_end_lost {
+            return false;
+        }
+        ctime <= node.max_rename_ctime || self.is_during_change(node, ctime)
     }
+}
+
+/// Returns the timestamps that may date the write which has led to `version`. Neither is reliable:
+/// the program can set the mtime, and `ln` or `chmod` advance the ctime.
+fn possible_write_times(version: Version) -> impl Iterator<Item = Time> {
+    [version.modified, version.changed].into_iter()
 }
 
 /// Returns whether a power failure, which loses unsynced writes, can have left the file `node` with
@@ -112,8 +128,7 @@ fn is_explained_by_power_failure(node: &Node, now: Version) -> bool {
     // Or the file has lost data whose blocks were not allocated yet, but has kept the newer ctime
     // from a rename by the job.
     let has_lost_data = now.size < recorded.size && now.modified <= recorded.modified;
-    // `renamed_until` is the latest ctime that the job's renames can have caused.
-    let is_time_from_own_rename = now.changed <= node.renamed_until;
+    let is_time_from_own_rename = now.changed <= node.max_rename_ctime;
     is_earlier || (has_lost_data && is_time_from_own_rename)
 }
 

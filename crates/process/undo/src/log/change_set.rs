@@ -26,7 +26,7 @@ pub(crate) use super::place::{Place, location_by};
 use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
-use crate::{Creation, FileId, Location};
+use crate::{FileId, Location};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeId(usize);
@@ -47,11 +47,11 @@ struct Renaming {
 #[derive(Debug)]
 pub(crate) struct ChangeSet {
     nodes: Vec<Node>,
-    by_id: FxHashMap<FileId, NodeId>,
+    pub(super) by_id: FxHashMap<FileId, NodeId>,
     claimed: Vec<NodeId>,
     pub(crate) backup_directories: Vec<NodeId>,
     /// The first name that the job has taken from each object with foreign data and no old name.
-    taken_names: FxHashMap<NodeId, Location>,
+    pub(super) taken_names: FxHashMap<NodeId, Location>,
     /// For each device with a server, the bounds of the difference between its clock and ours.
     pub(crate) clocks: BTreeMap<u64, Range<Time>>,
     pub(crate) lease: Option<Lease>,
@@ -158,18 +158,18 @@ impl ChangeSet {
     /// result is not recorded yet. That includes the creation of a directory above it.
     pub(crate) fn is_pending(&self, location: &Location) -> bool {
         // Walk down the path. Relative paths start at the job's working directory.
-        let mut current = Some(NodeId::WORKING);
+        let mut directory = NodeId::WORKING;
         let mut is_pending = false;
         for component in location.path().components() {
             if component == Component::RootDir {
-                current = Some(NodeId::ROOT);
+                directory = NodeId::ROOT;
                 continue;
             }
-            // This ancestor is not known to exist, so the answer is whether it is being created.
-            let Some(directory) = current else { break };
             let entry = self.entry_state(directory, component.as_os_str());
-            current = entry.current;
             is_pending = entry.is_pending;
+            // If an ancestor is not known to exist, the answer is whether it is being created.
+            let Some(child) = entry.current else { break };
+            directory = child;
         }
         is_pending
     }
@@ -263,7 +263,7 @@ impl ChangeSet {
         for Renaming { object, .. } in &self.renamings {
             let latest_ctime = self.timestamps(self[*object].device(), &(0..deadline)).end;
             let node = &mut self.nodes[object.0];
-            node.renamed_until = node.renamed_until.min(latest_ctime);
+            node.max_rename_ctime = node.max_rename_ctime.min(latest_ctime);
             node.may_have_lost_rename_result |= has_host_failed;
         }
     }
@@ -393,46 +393,12 @@ impl ChangeSet {
         // If `id` is a directory, its renames, links and unlinks have ended. Each has set the ctime
         // of both the directory and the named object, so `version` bounds the object's ctime.
         for renaming in self.renamings.extract_if(.., |it| it.directory == id) {
-            self.nodes[renaming.object.0].renamed_until = version.changed + TIMESTAMP_LAG;
+            self.nodes[renaming.object.0].max_rename_ctime = version.changed + TIMESTAMP_LAG;
         }
-    }
-
-    /// Applies the announcement that the job is about to change the directory entry `entry`, which
-    /// refers to `occupant` so far. The entry is pending until `on_entry_changed` applies the
-    /// result.
-    fn on_entry_changing(&mut self, entry: Place, occupant: Option<FileId>) {
-        let directory = entry.directory;
-        let occupant = occupant.and_then(|id| self.find(id));
-        if let Some(occupant) = occupant {
-            // Losing a name advances the occupant's status change time, which must not be blamed on
-            // another process.
-            self.expect_status_change(directory, occupant);
-        }
-        // An occupant with another process's data may have had no name at the checkpoint. Save this
-        // name, which a rollback uses to report the object, or for a copy of the data.
-        if let Some(node) = occupant
-            && (self[node].is_new_with_foreign_data() || self[node].is_created_by_other())
-            && let Some(location) = self.location_of(&entry)
-        {
-            self.taken_names.entry(node).or_insert(location);
-        }
-        // Remember the occupant, so that a rollback can put it back.
-        let state = self.note_found_occupant(entry, occupant);
-        state.is_changed = true;
-        state.is_pending = true;
-
-        // The directory's own timestamps change too, so announce a write to it. The recorded size
-        // of a directory is always zero.
-        let change = Change {
-            kind: ChangeKind::Write,
-            size: 0,
-            next_size: 0,
-        };
-        self.on_changing(directory, change);
     }
 
     /// Notes that the job begins or continues `change` to the object `id`.
-    fn on_changing(&mut self, id: NodeId, change: Change) {
+    pub(super) fn on_changing(&mut self, id: NodeId, change: Change) {
         let node = &mut self.nodes[id.0];
         self.is_rolling_back |= change.kind == ChangeKind::Undo && node.is_directory();
         node.on_changing(change);
@@ -444,123 +410,9 @@ impl ChangeSet {
 
     /// Notes that `object` gains or loses a name in `directory`. Any status change time of `object`
     /// counts as the job's until the directory's next version shows when that has happened.
-    fn expect_status_change(&mut self, directory: NodeId, object: NodeId) {
-        self.nodes[object.0].renamed_until = Time::MAX;
+    pub(super) fn expect_status_change(&mut self, directory: NodeId, object: NodeId) {
+        self.nodes[object.0].max_rename_ctime = Time::MAX;
         self.renamings.push(Renaming { directory, object });
-    }
-
-    /// Applies the result of the job's announced change to the directory entry `entry`, which now
-    /// refers to `occupant`, or to nothing. The entry is then no longer pending.
-    fn on_entry_changed(&mut self, entry: Place, occupant: Option<FileId>) {
-        // Do not use `find`, which skips an object that was just created and has no name yet.
-        let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
-        let previous = self.entry_state_at(&entry).current;
-        let is_occupant_changed = occupant != previous;
-
-        // After a rollback the job repeats this call, and another process may have taken the name.
-        // The entry keeps the most destructive effect of that. `Fails` is the least destructive.
-        let if_name_taken = match occupant {
-            Some(node) if is_occupant_changed => self.classify_naming_call(node),
-            _ => IfNameTaken::Fails,
-        };
-
-        // An object that has a name already is being renamed or linked, rather than created.
-        if let Some(node) = occupant
-            && !self[node].names.is_empty()
-        {
-            // That advances its status change time, which must not be blamed on another process.
-            self.expect_status_change(entry.directory, node);
-
-            // A rollback may leave a file with `Creation::Open` in place, because the program will
-            // repeat that `open` and find it. That is uncertain once the file has another name, so
-            // record it as created by some other call.
-            if is_occupant_changed && self[node].is_new() {
-                self.nodes[node.0].creation = Some(Creation::Other);
-            }
-        }
-
-        let state = self.set_occupant(entry, occupant);
-        // A rollback may reuse a new directory only if no other object has had its name before.
-        state.has_lost_occupant |= previous.is_some() && is_occupant_changed;
-        let is_free_after_rollback = state.old.is_none();
-        if is_free_after_rollback {
-            state.if_name_taken = state.if_name_taken.max(if_name_taken);
-        }
-        state.is_pending = false;
-    }
-
-    /// Infers which call is giving `node` a name, and returns what that call would do if another
-    /// file had the name already.
-    fn classify_naming_call(&self, node: NodeId) -> IfNameTaken {
-        let node = &self[node];
-        // A pending name reveals a rename, which records its target's result before its source's.
-        let is_pending = |name| self.entry_state_at(name).is_pending;
-        let is_renamed_file = !node.is_directory() && node.names.iter().any(is_pending);
-        let is_first_name = node.names.is_empty();
-        match node.creation {
-            _ if is_renamed_file => IfNameTaken::Overwrites,
-            Some(Creation::Open(flags)) if is_first_name && flags & libc::O_EXCL == 0 => {
-                if flags & libc::O_TRUNC == 0 {
-                    IfNameTaken::Opens
-                } else {
-                    IfNameTaken::Overwrites
-                }
-            }
-            _ => IfNameTaken::Fails,
-        }
-    }
-
-    /// Notes that the directory entry `entry` was seen to refer to `occupant`, without the job
-    /// having caused that. Returns the entry's state, in which `old` is the object that a rollback
-    /// puts there, and `current` the one that is there now.
-    fn note_found_occupant(&mut self, entry: Place, occupant: Option<NodeId>) -> &mut EntryState {
-        let known = self.entry_state_at(&entry);
-        let is_as_expected = occupant == known.current;
-        let has_job_removed_old = known.old.is_some() && known.old != known.current;
-
-        // The object to restore stays the same if the entry is as expected, or if the job has
-        // removed that object from here, since it still has to come back.
-        if is_as_expected || has_job_removed_old {
-            return self.set_occupant(entry, occupant);
-        }
-
-        // The first name under which a preexisting object is seen is the one to return it to.
-        if let Some(node) = occupant
-            && !self[node].is_new()
-        {
-            self.nodes[node.0]
-                .old_name
-                .get_or_insert_with(|| entry.clone());
-        }
-
-        // The entry is seen for the first time, or another process has changed it. In both cases,
-        // a rollback restores what was found.
-        let state = self.set_occupant(entry, occupant);
-        state.old = occupant;
-        state
-    }
-
-    /// Makes the directory entry `entry` refer to `occupant`, and moves that name from the previous
-    /// object's list of names to the occupant's. Returns the entry's state, for further updates.
-    fn set_occupant(&mut self, entry: Place, occupant: Option<NodeId>) -> &mut EntryState {
-        let previous = self.entry_state_at(&entry).current;
-        if previous != occupant {
-            if let Some(node) = previous {
-                self.nodes[node.0].names.retain(|name| *name != entry);
-            }
-            if let Some(node) = occupant {
-                let names = &mut self.nodes[node.0].names;
-                // Avoid spare capacity: most objects have one name, and there can be millions.
-                names.reserve_exact(1);
-                names.push(entry.clone());
-            }
-        }
-        let state = self.nodes[entry.directory.0]
-            .entries
-            .entry(entry.name)
-            .or_default();
-        state.current = occupant;
-        state
     }
 
     /// Returns the node of the directory at `location`, which is absolute or relative to the job's
@@ -583,6 +435,10 @@ impl ChangeSet {
             };
         }
         directory
+    }
+
+    pub(super) fn node_mut(&mut self, node: NodeId) -> &mut Node {
+        &mut self.nodes[node.0]
     }
 
     fn add(&mut self, node: Node) -> NodeId {

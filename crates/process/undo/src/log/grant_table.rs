@@ -321,9 +321,13 @@ impl GrantTable {
     /// Returns the bytes from `offset` to the end of the ring, unless some may be overwritten.
     pub(super) fn read_ring(&self, offset: u64) -> Option<Vec<u8>> {
         let end = self.header(Header::RingEnd).load(Acquire);
-        let byte = |at| self.ring_word(at).load(Relaxed).to_le_bytes()[at as usize % 8];
+        let length = end.checked_sub(offset)?;
         // Leave a margin, because an incomplete record after `end` may have overwritten old bytes.
-        (end.checked_sub(offset)? <= RING_BYTES * 7 / 8).then(|| (offset..end).map(byte).collect())
+        if length > RING_BYTES * 7 / 8 {
+            return None;
+        }
+        let byte = |at| self.ring_word(at).load(Relaxed).to_le_bytes()[at as usize % 8];
+        Some((offset..end).map(byte).collect())
     }
 }
 
@@ -337,19 +341,25 @@ fn open_own(path: &Path) -> Option<File> {
     inode.open(OFlags::RDWR).ok()
 }
 
+/// Returns whether `path` is a grant table that was last modified more than `RETENTION` ago.
+fn is_expired_table(path: &Path) -> bool {
+    let is_table =
+        has_name_prefix(path, BACKUP_PREFIX) && path.extension().is_some_and(|it| it == "grants");
+    if !is_table {
+        return false;
+    }
+    let Ok(modified_at) = path.metadata().and_then(|metadata| metadata.modified()) else {
+        return false;
+    };
+    modified_at.elapsed().is_ok_and(|age| age > RETENTION)
+}
+
 /// Deletes the grant tables that this user's killed jobs have left in `/dev/shm`. A table is kept
 /// for `RETENTION`, since a resumed job needs it, and for as long as a running job has it locked.
 fn remove_abandoned() {
     let entries = readable_entries(DIRECTORY);
     for path in entries.map(|it| it.path()) {
-        let is_table = has_name_prefix(&path, BACKUP_PREFIX)
-            && path
-                .extension()
-                .is_some_and(|extension| extension == "grants");
-        if is_table
-            && let Ok(modified_at) = path.metadata().and_then(|metadata| metadata.modified())
-            && modified_at.elapsed().is_ok_and(|age| age > RETENTION)
-            && open_own(&path).is_some_and(|table| table.try_lock().is_ok())
+        if is_expired_table(&path) && open_own(&path).is_some_and(|table| table.try_lock().is_ok())
         {
             // Ignore errors, since another job may have deleted the file first.
             let _ = fs::remove_file(path);

@@ -1,4 +1,5 @@
-//! Moves records to the [`Host`] with group commit, and maintains the lease (invariants 1, 2, 7).
+//! Moves records to the [`Host`] with group commit, and maintains the lease. This upholds
+//! [invariants](crate#invariants) 1, 2 and 7.
 //!
 //! A record is first copied to the ring of the [`GrantTable`], where it survives a kill. Threads
 //! that need durable records share one sync.
@@ -87,8 +88,24 @@ impl Queue {
         }
     }
 
+    /// Makes the next change wait for a sync once the records that are neither durable nor due for
+    /// a sync fill half of the ring. The ring must not wrap over records that are not durable yet.
+    fn require_sync_if_ring_is_half_full(&mut self) {
+        let durable_or_due_end = self.durable_end.max(self.required_end);
+        if self.end > durable_or_due_end + RING_BYTES / 2 {
+            self.required_end = self.end;
+        }
+    }
+
     fn is_sync_required(&self) -> bool {
         self.durable_end < self.required_end
+    }
+
+    /// Returns whether both the durable lease and the latest one are lazy. Fast-path writes need
+    /// that, because they precede their records.
+    fn permits_fast_path(&self) -> bool {
+        let is_lazy = |lease: Lease| lease.lazy_since.is_some();
+        self.durable_lease.is_some_and(is_lazy) && self.lease.is_some_and(is_lazy)
     }
 
     fn check_not_failed(&self) -> Result<()> {
@@ -213,13 +230,7 @@ impl Journal {
         self.table.write_ring(queue.end, &batch[start..]);
         queue.end += (batch.len() - start) as u64;
         queue.batches.push(batch);
-
-        // The ring must not wrap over records that are not durable yet. Once they fill half of it,
-        // make the next change wait for a sync.
-        let durable_or_due_end = queue.durable_end.max(queue.required_end);
-        if queue.end > durable_or_due_end + RING_BYTES / 2 {
-            queue.required_end = queue.end;
-        }
+        queue.require_sync_if_ring_is_half_full();
     }
 
     /// Makes all further changes wait until the records so far are durable.
@@ -255,9 +266,9 @@ impl Journal {
     /// Waits until the ring has space for a large record.
     pub(crate) fn make_room_in_ring(&self) -> Result<()> {
         let queue = lock(&self.queue);
-        let is_full = queue.end > queue.durable_end + RING_BYTES / 2;
+        let is_half_full = queue.end > queue.durable_end + RING_BYTES / 2;
         drop(queue);
-        if is_full {
+        if is_half_full {
             self.sync()?;
         }
         Ok(())
@@ -336,7 +347,8 @@ impl Journal {
         Ok(*position)
     }
 
-    /// Makes all further changes and checkpoints fail (invariant 7).
+    /// Makes all further changes and checkpoints fail, because the kernel reports a failed sync
+    /// only once.
     pub(crate) fn fail(&self, error: &Error) {
         if !Mutant::RetriedSync.is_active() {
             lock(&self.queue)
@@ -360,7 +372,7 @@ impl Journal {
         lock(&self.queue).lease
     }
 
-    /// Returns whether changes may precede the sync of their records (invariant 2).
+    /// Returns whether changes may precede the sync of their records.
     pub(crate) fn is_lazy(&self) -> bool {
         self.lease().is_some_and(|it| it.lazy_since.is_some())
     }
@@ -406,27 +418,28 @@ impl Journal {
             self.host.check_lease()?;
 
             let mut queue = lock(&self.queue);
-            // `queue.lease` is the latest lease, and `durable_lease` the latest that is synced. A
-            // lease is lazy if it has a `lazy_since`.
-            let lazy_since = queue.lease.and_then(|latest| latest.lazy_since);
-            if let Some(durable_lease) = queue.durable_lease.filter(has_time_left) {
-                // Advance the heartbeat by just its usual timeout, so that it covers this change.
-                self.heartbeat(0);
-                // Fast-path writes precede their records, which only a lazy lease permits. Both the
-                // durable lease and the latest one must be lazy.
-                if durable_lease.lazy_since.is_some() && lazy_since.is_some() {
+            if queue.durable_lease.as_ref().is_some_and(has_time_left) {
+                // The heartbeat's usual timeout covers this change.
+                let extra_delay = 0;
+                self.heartbeat(extra_delay);
+                if queue.permits_fast_path() {
                     self.extend_grants();
                 }
                 return Ok(());
             }
-
-            // No durable lease has enough time left. Queue a renewal, unless one is queued already.
-            if !queue.lease.as_ref().is_some_and(has_time_left) {
-                self.queue_lease(&mut queue, lazy_since);
-            }
-            // Make the next iteration sync all queued records, including that lease.
-            queue.required_end = queue.end;
+            // The next iteration performs the sync.
+            self.require_renewed_lease(&mut queue);
         }
+    }
+
+    /// Queues a renewal of the lease, unless the latest one has enough time left. Then requires a
+    /// sync of all queued records, which makes that lease durable.
+    fn require_renewed_lease(&self, queue: &mut Queue) {
+        if !queue.lease.as_ref().is_some_and(has_time_left) {
+            let lazy_since = queue.lease.and_then(|latest| latest.lazy_since);
+            self.queue_lease(queue, lazy_since);
+        }
+        queue.required_end = queue.end;
     }
 
     /// Lets threads use their grants for another `GRANT_CYCLES`.

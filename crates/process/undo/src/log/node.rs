@@ -10,7 +10,7 @@ use std::ops::Range;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::change_set::{NodeId, Place};
-use super::record::{Change, ChangeKind, Sharing};
+use super::record::{Change, ChangeKind, Head, Sharing};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
 use crate::{Creation, FileId, Location, PAGE_BYTES, RangeSet, Root};
@@ -88,7 +88,7 @@ pub(crate) struct Node {
     /// Whether the version after the unfinished change may have been lost with the host.
     pub(super) may_have_lost_result: bool,
     /// The latest status change time that the job's changes to the object's names can have caused.
-    pub(super) renamed_until: Time,
+    pub(super) max_rename_ctime: Time,
     /// Whether the record that dates the latest of these changes may have been lost with the host.
     pub(super) may_have_lost_rename_result: bool,
     pub(crate) access: Access,
@@ -169,12 +169,16 @@ impl Node {
 
     /// Returns whether the job has only created or truncated this file, as is done with locks.
     pub(crate) fn is_lock_file(&self) -> bool {
-        let was_empty = match self.creation {
+        if self.size() != 0 {
+            return false;
+        }
+        match self.creation {
+            // With `O_EXCL`, the repeated `open` would fail if a rollback left the file in place.
             Some(Creation::Open(flags)) => flags & libc::O_EXCL == 0,
-            Some(_) => false,
+            Some(Creation::Directory | Creation::Other) => false,
+            // An old file must have been empty before the job's changes too.
             None => self.claim.as_ref().is_some_and(|it| it.version.size == 0),
-        };
-        was_empty && self.size() == 0
+        }
     }
 
     /// Returns the size after the latest completed change.
@@ -187,7 +191,7 @@ impl Node {
     /// Returns whether the running job's own changes account for the version `now`.
     pub(crate) fn is_explained_by_job(&self, now: Version) -> bool {
         match &self.unfinished_change {
-            Some(change) => change.permits(now.size),
+            Some(change) => change.can_leave_size(now.size),
             None => now.has_same_contents(self.version),
         }
     }
@@ -213,19 +217,8 @@ impl Node {
         // Keep the most invasive kind of access so far. The order is that of the arms above.
         self.access = self.access.max(access);
 
-        // Remember the bytes of the first append. If a rollback does not find them in the file, the
-        // file has been truncated since, as by log rotation.
-        if let ChangeKind::Append(head) = &change.kind
-            && self.first_append.is_none()
-        {
-            // The fast path reports only the latest of its appends. If others have preceded it, the
-            // bytes of the first one are unknown.
-            let is_first = head.offset == self.size();
-            self.first_append = Some(if is_first {
-                head.bytes.clone()
-            } else {
-                Vec::new()
-            });
+        if let ChangeKind::Append(head) = &change.kind {
+            self.note_first_append(head);
         }
 
         // `change.size` is the size after the job's completed writes. Attribute that growth to the
@@ -236,6 +229,22 @@ impl Node {
         // A rollback blames timestamps after the `deadline` on other processes. This change has no
         // such limit until the end of the job's lease sets one.
         self.deadline = None;
+    }
+
+    /// Remembers the bytes of the job's first append, given the `head` of its latest one. If a
+    /// rollback does not find them in the file, it has been truncated since, as by log rotation.
+    fn note_first_append(&mut self, head: &Head) {
+        if self.first_append.is_some() {
+            return;
+        }
+        // The fast path reports only the latest of its appends. If others have preceded it, the
+        // bytes of the first one are unknown.
+        let is_first = head.offset == self.size();
+        self.first_append = Some(if is_first {
+            head.bytes.clone()
+        } else {
+            Vec::new()
+        });
     }
 
     /// Notes that the job's writes have extended the file to `size` bytes.
@@ -286,10 +295,15 @@ impl Change {
     }
 
     /// Returns whether the change can leave a file with `size` bytes.
-    pub(crate) fn permits(&self, size: u64) -> bool {
-        // An interrupted write ends at a page boundary.
-        let is_partial = (self.size..self.next_size).contains(&size)
-            && (size.is_multiple_of(PAGE_BYTES) || !matches!(self.kind, ChangeKind::Append(_)));
-        size == self.size || size == self.next_size || is_partial
+    pub(crate) fn can_leave_size(&self, size: u64) -> bool {
+        if size == self.size || size == self.next_size {
+            return true;
+        }
+        // The call may have been interrupted. An append then ends at a page boundary.
+        let is_in_between = (self.size..self.next_size).contains(&size);
+        match self.kind {
+            ChangeKind::Append(_) => is_in_between && size.is_multiple_of(PAGE_BYTES),
+            _ => is_in_between,
+        }
     }
 }

@@ -1,5 +1,6 @@
-//! Adds objects to the change set, claims them durably before their first change (invariant 1), and
-//! notices the changes of other processes, which a rollback must not discard (invariant 3).
+//! Adds objects to the change set, claims them durably before their first change, and notices the
+//! changes of other processes, which a rollback must not discard ([invariants](crate#invariants) 1
+//! and 3).
 //!
 //! The *change set* has a *node* for each file or directory that the job has touched in this
 //! *epoch*, the time since the last checkpoint. A *claim* records an object's original state. Its
@@ -14,7 +15,7 @@ use crate::backup::BackupName;
 use crate::error::Context as _;
 use crate::inventory::Role;
 use crate::location::is_hidden_name;
-use crate::log::change_set::NodeId;
+use crate::log::change_set::{Access, ChangeSet, NodeId};
 use crate::log::record::{Event, Record};
 use crate::mutant::Mutant;
 use crate::nfs::FileSystem;
@@ -27,6 +28,25 @@ const REQUESTS: &str = "plurix-control/requests";
 const SKEW_MAX: Time = 60 * SECOND;
 /// Maximum error of a measured difference.
 const SKEW_TOLERANCE: Time = 2 * SECOND;
+
+/// The ways in which the job has changed an object that predates the epoch. A rollback restores
+/// only what the log shows as changed.
+#[derive(PartialEq, Eq)]
+struct KindsOfChange {
+    contents: Access,
+    has_new_attributes: bool,
+}
+
+impl KindsOfChange {
+    /// Returns `None` if object `id` is unknown or new.
+    fn of(changes: &ChangeSet, id: FileId) -> Option<Self> {
+        let node = changes.get(id).filter(|node| !node.is_new())?;
+        Some(Self {
+            contents: node.access,
+            has_new_attributes: node.has_new_attributes,
+        })
+    }
+}
 
 impl Recorder {
     /// Returns the node of a file or directory that the thread `caller` has open, and adds the node
@@ -59,45 +79,50 @@ impl Recorder {
             return Ok(None);
         };
 
-        // The job may run a command such as `plurix checkpoint`, which appends to the `REQUESTS`
-        // file in the job's `--dir`. That append is neither refused nor rolled back.
-        if self.hidden_files.is_in_job_directory(&location) && location.path().ends_with(REQUESTS) {
+        if self.is_requests_file(&location) {
             return Ok(None);
         }
-        let name = if is_deleted(&location) {
-            // The name under which the file was opened is gone. Use a hard link that the program
-            // has made to it, or `None` if no such link remains.
-            self.other_name(stat.id.inode)
-        } else {
-            // The job must not change its `--dir`, unless the user has redirected its output there.
-            let is_redirected_output = self.root.output(stat.id).is_some();
-            if !is_redirected_output {
-                self.hidden_files.check_unprotected(&location)?;
-            }
-            Some(location)
-        };
+        if is_deleted(&location) {
+            return self.add_object_with_deleted_name(stat);
+        }
 
-        // A deleted file still matters while it has a backup, because a rollback to an earlier
-        // checkpoint would bring it back.
-        let has_backup = || self.backups.links(stat.id.device, stat.id.inode) > 0;
-        if name.is_none() && !has_backup() {
-            return Ok(None);
+        // The job must not change its `--dir`, unless the user has redirected its output there.
+        let is_redirected_output = self.root.output(stat.id).is_some();
+        if !is_redirected_output {
+            self.hidden_files.check_unprotected(&location)?;
         }
-        self.add_existing_object(stat, name)
+        self.add_existing_object(stat, Some(location))
+    }
+
+    /// Returns whether `location` is the `REQUESTS` file. The job may run a command such as
+    /// `plurix checkpoint`, whose append to that file is neither refused nor rolled back.
+    fn is_requests_file(&self, location: &Location) -> bool {
+        self.hidden_files.is_in_job_directory(location) && location.path().ends_with(REQUESTS)
+    }
+
+    /// Adds an object that has lost the name under which it was opened, if a rollback can still
+    /// reach it: through a hard link that the program has made, or through a backup.
+    fn add_object_with_deleted_name(&self, stat: &Stat) -> Result<Option<NodeId>> {
+        if let Some(link) = self.other_name(stat.id.inode) {
+            return self.add_existing_object(stat, Some(link));
+        }
+        // A rollback to an earlier checkpoint would bring the file back from its backup.
+        let has_backup = self.backups.links(stat.id.device, stat.id.inode) > 0;
+        if has_backup {
+            self.add_existing_object(stat, None)
+        } else {
+            Ok(None)
+        }
     }
 
     /// Adds an object that predates this epoch to the change set under `name`, and returns its
     /// node. Fails with `Error::Busy`, so that the call is retried, if another thread is changing
     /// `name`. The name is `None` for a deleted file that only a backup keeps alive.
     fn add_existing_object(&self, stat: &Stat, name: Option<Location>) -> Result<Option<NodeId>> {
-        // A name in scratch space, such as `/tmp`, can be lost with the host. If the file still has
-        // a known hard link outside scratch space, that link is therefore recorded too.
-        let inode = stat.id.inode;
-        let outside_link = self.state().hard_links.anchors.get(&inode).cloned();
-        let outside_link = outside_link.filter(|link| self.root.refers_to(link, inode));
-
-        // Once per epoch, also record the directory to which the recorded names are relative.
-        self.record_working_directory()?;
+        // A name in scratch space, such as `/tmp`, can be lost with the host, so a link outside it
+        // is recorded too.
+        let outside_link = self.link_outside_scratch_space(stat.id.inode);
+        self.record_working_directory_once()?;
 
         let state = &mut *self.state();
         // Another thread may just have created the object, or moved it.
@@ -115,9 +140,15 @@ impl Recorder {
         Ok(state.changes.find(stat.id))
     }
 
+    /// Returns the known hard link to `inode` outside scratch space, if that link still exists.
+    fn link_outside_scratch_space(&self, inode: u64) -> Option<Location> {
+        let link = self.state().hard_links.anchors.get(&inode).cloned();
+        link.filter(|link| self.root.refers_to(link, inode))
+    }
+
     /// Records the identity of the job's working directory once per epoch, so that a rollback can
     /// notice if it runs in a copy of the directory.
-    fn record_working_directory(&self) -> Result<()> {
+    fn record_working_directory_once(&self) -> Result<()> {
         let is_recorded = self.state().changes[NodeId::WORKING].id.is_some();
         if !is_recorded && let Some(stat) = self.root.stat(&Location::default()).context(INSPECT)? {
             let found = Record::Found(stat.id, stat.kind(), Some(Location::default()));
@@ -153,24 +184,21 @@ impl Recorder {
         None
     }
 
-    /// Prepares the first change to an object in this epoch, by recording its *claim*: the size,
-    /// times and attributes that a rollback restores. If the object is already claimed, or the job
-    /// has created it in this epoch, only checks whether another process has changed it since.
-    ///
-    /// With a claim, this also records what is known about the file server's clock and about other
-    /// writers, notes the file for the next checkpoint, and updates the log's marker file.
+    /// Prepares a change to an object. Claims the object if this is its first change in the epoch,
+    /// and otherwise checks whether another process has changed it since the job's last change.
     ///
     /// The caller must have reserved the object, and `stat` must be current.
-    pub(super) fn claim_original_state(
-        &self,
-        node: NodeId,
-        file: &File,
-        stat: &Stat,
-    ) -> Result<()> {
+    pub(super) fn ensure_claimed(&self, node: NodeId, file: &File, stat: &Stat) -> Result<()> {
         if self.state().changes[node].is_claimed_or_new() {
             self.check_for_other_writers(stat);
             return Ok(());
         }
+        self.claim_original_state(node, file, stat)
+    }
+
+    /// Records the *claim* of an object: the size, times and attributes that a rollback restores.
+    /// Then notes the change for the next checkpoint, and in the log's marker file.
+    fn claim_original_state(&self, node: NodeId, file: &File, stat: &Stat) -> Result<()> {
         let attributes = Attributes::read(file, stat);
         let is_on_file_server = self.file_system(file, stat) != FileSystem::Local;
 
@@ -180,10 +208,7 @@ impl Recorder {
         }
         let claimed = Event::Claimed(stat.version, attributes);
         self.record(&mut state, Record::Object(stat.id, claimed));
-
-        // If the job writes the object under a file lock, and it has changed since the previous
-        // epoch, this records that other processes use it too.
-        self.check_locked_file_unchanged(&mut state, stat);
+        self.record_initial_sharing(&mut state, stat);
 
         // The change must wait until the claim is durable (invariant 1).
         self.journal.require_sync();
@@ -204,7 +229,7 @@ impl Recorder {
         // Store the log's position in a marker file, so that a resume from an older copy of the log
         // is detected. Temporary files are restored from the checkpoint, so they do not need that.
         if !self.scratch_space.is_temporary(&location) {
-            self.marker.advance(&self.root, &self.journal)?;
+            self.marker.update_if_due(&self.root, &self.journal)?;
         }
         Ok(())
     }
@@ -220,17 +245,11 @@ impl Recorder {
     /// Records `event`, which describes a change that the job is about to make to object `id`, and
     /// decides whether the change must wait until that record is durable.
     pub(super) fn announce_change(&self, id: FileId, event: Event) {
-        // The ways in which the job has changed the contents and the attributes of an object that
-        // predates the epoch. A rollback restores only what the log shows as changed.
-        let kinds_of_change = |state: &State| {
-            let old_object = state.changes.get(id).filter(|node| !node.is_new())?;
-            Some((old_object.access, old_object.has_new_attributes))
-        };
         let state = &mut *self.state();
-        let kinds_before = kinds_of_change(state);
+        let kinds_before = KindsOfChange::of(&state.changes, id);
         // Recording the event also applies it to the object's node, which may add a kind.
         self.record(state, Record::Object(id, event));
-        let is_first_of_its_kind = kinds_of_change(state) != kinds_before;
+        let is_first_of_its_kind = KindsOfChange::of(&state.changes, id) != kinds_before;
 
         let node = state.changes.get(id);
         assert!(
@@ -258,19 +277,24 @@ impl Recorder {
         let state = &mut *self.state();
         self.record(state, Record::Object(id, Event::Changed(after)));
 
-        // Only devices with a server are in `clocks`, each with bounds on its skew. If the server
-        // has just assigned the status change time (`changed`), that time shows the actual skew.
-        let has_fresh_timestamp = after.changed != before.changed;
-        if let Some(known_bounds) = state.changes.clocks.get(&id.device)
-            && has_fresh_timestamp
-        {
-            let skew = after.changed - now();
-            let new_bounds = skew - SKEW_TOLERANCE..skew + SKEW_TOLERANCE;
-            // Ignore jitter, which would add a record to every change.
-            let drift = (new_bounds.end - known_bounds.end).abs();
-            if drift > SKEW_TOLERANCE / 2 {
-                self.record(state, Record::Clock(id.device, new_bounds));
-            }
+        let has_fresh_status_time = after.changed != before.changed;
+        if has_fresh_status_time {
+            self.update_clock_skew(state, id.device, after.changed);
+        }
+    }
+
+    /// Records new bounds on the clock skew of the file server of `device`, which has just assigned
+    /// the timestamp `server_time`. Does nothing for a local device.
+    fn update_clock_skew(&self, state: &mut State, device: u64, server_time: Time) {
+        let Some(known_bounds) = state.changes.clocks.get(&device) else {
+            return;
+        };
+        let skew = server_time - now();
+        let new_bounds = skew - SKEW_TOLERANCE..skew + SKEW_TOLERANCE;
+        // Ignore jitter, which would add a record to every change.
+        let drift = (new_bounds.end - known_bounds.end).abs();
+        if drift > SKEW_TOLERANCE / 2 {
+            self.record(state, Record::Clock(device, new_bounds));
         }
     }
 

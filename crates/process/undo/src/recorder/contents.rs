@@ -46,7 +46,7 @@ impl Target<'_> {
 impl State {
     /// Notes for the next checkpoint that `range` of a file has changed.
     pub(super) fn on_written(&mut self, id: FileId, range: Range<u64>) {
-        self.surveyed.remove(&id);
+        self.valid_survey_results.remove(&id);
         if let Some(file) = self.unnamed.get_mut(&id) {
             file.written.insert(range.clone());
         }
@@ -91,7 +91,7 @@ impl Recorder {
             .find_or_add_node(caller, file, &stat)?
             .filter(|node| !self.has_shared_path(*node));
         if let Some(node) = node {
-            self.claim_original_state(node, file, &stat)?;
+            self.ensure_claimed(node, file, &stat)?;
         }
         let file_system = self.file_system(file, &stat);
         Ok(Target {

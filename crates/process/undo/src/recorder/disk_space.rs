@@ -1,9 +1,10 @@
-//! Keeps the backups and the log from using the space that the program needs (invariant 9).
+//! Keeps the backups and the log from using the space that the program needs
+//! ([invariant 9](crate#invariants)).
 //!
 //! If the backups on a disk exceed its free space, or a call fails with `ENOSPC` or `EDQUOT`, all
-//! changes to files wait for an early checkpoint, which releases the backups. The call is then
-//! repeated. If no checkpoint is possible, or if the log of one epoch exceeds its budget, the epoch
-//! is *forfeited*: the program continues, but cannot roll back until its next checkpoint.
+//! changes to files wait for a *reclaim*: an early checkpoint, which releases the backups. The call
+//! is then repeated. If no checkpoint is possible, or if the log of one epoch exceeds its budget,
+//! the epoch is *forfeited*: the program continues, but cannot roll back until its next checkpoint.
 //!
 //! A file server reports an exceeded quota only when the data is flushed, which is too late to
 //! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
@@ -69,15 +70,21 @@ enum Admission {
     CheckFreeSpace,
 }
 
+/// A reclaim that has been requested, and for which all changes wait.
+#[derive(Debug, Clone, Copy)]
+struct PendingReclaim {
+    /// Number of backup directories at the time of the request.
+    backup_directories: usize,
+}
+
 /// What is known about the disk space, and about the attempts to free some.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// While changes wait for a checkpoint, the number of backup directories when it was requested.
-    directories_at_request: Option<usize>,
-    /// Whether a call has failed, and waits for that checkpoint.
+    pending_reclaim: Option<PendingReclaim>,
+    /// Whether a call has failed, and waits for that reclaim.
     has_failed_call: bool,
-    /// When the changes have last stopped waiting for such a checkpoint.
-    released_at: Option<Instant>,
+    /// When the changes have last stopped waiting for a reclaim.
+    reclaim_ended_at: Option<Instant>,
     /// Number of bytes that count as written since the latest check of the free space.
     unchecked_bytes: u64,
     /// Whether a request for a checkpoint has failed in this epoch.
@@ -111,17 +118,18 @@ impl Space {
         // `new_bytes` are added to the count later, by the write itself.
         self.count_unchecked_bytes(CALL_BYTES);
 
-        let is_checkpoint_requested = self.directories_at_request.is_some();
-        let is_check_due = self.unchecked_bytes.saturating_add(new_bytes) >= CHECK_BYTES;
-        if is_checkpoint_requested {
-            Admission::WaitForCheckpoint
-        } else if is_check_due && !self.was_checkpoint_refused {
-            self.unchecked_bytes = 0;
-            Admission::CheckFreeSpace
-        } else {
-            // If no checkpoint was possible earlier in this epoch, a check could not help.
-            Admission::Proceed
+        if self.pending_reclaim.is_some() {
+            return Admission::WaitForCheckpoint;
         }
+        // If no checkpoint was possible earlier in this epoch, a check could not help.
+        if self.was_checkpoint_refused {
+            return Admission::Proceed;
+        }
+        if self.unchecked_bytes.saturating_add(new_bytes) < CHECK_BYTES {
+            return Admission::Proceed;
+        }
+        self.unchecked_bytes = 0;
+        Admission::CheckFreeSpace
     }
 
     pub(super) fn count_unchecked_bytes(&mut self, bytes: u64) {
@@ -133,14 +141,36 @@ impl Space {
         self.journal_bytes_at_start = journal_bytes;
     }
 
-    fn has_released_within(&self, period: Duration) -> bool {
-        self.released_at.is_some_and(|it| it.elapsed() < period)
+    /// Returns whether any checkpoint has freed backup directories since the pending reclaim was
+    /// requested, given the number of `remaining` ones.
+    fn has_freed_directories(&self, remaining: usize) -> bool {
+        self.pending_reclaim
+            .is_some_and(|it| remaining < it.backup_directories)
+    }
+
+    /// Lets the changes that wait for the pending reclaim continue.
+    fn end_pending_reclaim(&mut self) {
+        self.pending_reclaim = None;
+        self.reclaim_ended_at = Some(Instant::now());
+    }
+
+    fn has_reclaim_ended_within(&self, period: Duration) -> bool {
+        self.reclaim_ended_at
+            .is_some_and(|it| it.elapsed() < period)
     }
 }
 
 impl State {
-    /// Replaces the change set of a forfeited epoch with an empty one that is still forfeited.
-    fn empty_forfeited_changes(&mut self) {
+    /// Empties the change set if it is large and its epoch is forfeited, so that no rollback needs
+    /// it. The epoch remains forfeited.
+    fn limit_forfeited_changes(&mut self) {
+        let is_wasting_memory =
+            self.changes.is_forfeited && self.changes.len() > FORFEITED_NODES_MAX;
+        // Requests in progress hold indexes into the change set.
+        let is_in_use = self.load.active_requests > 0;
+        if !is_wasting_memory || is_in_use {
+            return;
+        }
         let changes = std::mem::take(&mut self.changes);
         self.other_writers.end_epoch(&changes);
         self.space.remember_devices(&changes);
@@ -274,13 +304,18 @@ impl Recorder {
     /// Returns whether releasing backups could help a call that has failed for lack of space.
     fn is_reclaim_useful(&self) -> bool {
         let Usage { bytes, inodes } = Usage::of(&self.backups.all());
+        if bytes + inodes == 0 {
+            return false;
+        }
+        // Once a checkpoint has been refused, only forfeiting the epoch can release the backups.
         let is_worth_forfeiting = inodes >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
-        bytes + inodes > 0 && (is_worth_forfeiting || !self.state().space.was_checkpoint_refused)
+        is_worth_forfeiting || !self.state().space.was_checkpoint_refused
     }
 
-    /// Returns whether a call that has failed for lack of space should be repeated.
+    /// Returns whether a call that has failed for lack of space should be repeated, because a
+    /// reclaim could help, or the file system may still be freeing the space of the latest one.
     pub(super) fn can_free_space(&self) -> bool {
-        self.is_reclaim_useful() || self.state().space.has_released_within(RELEASE_DELAY)
+        self.is_reclaim_useful() || self.state().space.has_reclaim_ended_within(RELEASE_DELAY)
     }
 
     /// Returns the outcome of a call that the thread has made, or an error if it must be repeated.
@@ -334,10 +369,15 @@ impl Recorder {
     ///
     /// The program has already seen the writes succeed, so a rejection makes the job roll back.
     pub(super) fn check_writes_accepted(&self, file: &File) -> Result<()> {
-        let Err(error) = file.sync_data() else {
-            return Ok(());
-        };
+        match file.sync_data() {
+            Ok(()) => Ok(()),
+            Err(rejection) => self.fail_after_rejected_writes(&rejection),
+        }
+    }
 
+    /// Makes the job roll back and repeat the writes that a file server has rejected with
+    /// `rejection`. Always returns an error.
+    fn fail_after_rejected_writes(&self, rejection: &io::Error) -> Result<()> {
         // This note survives the rollback. It makes the next execution flush each write while
         // backups exist, so that a rejected write can be retried.
         self.journal.append(&Record::Note(Note::WritesLost));
@@ -347,11 +387,11 @@ impl Recorder {
         // the rollback expects that writes may be missing, as after the loss of the host.
         GrantTable::remove(&self.root);
         self.host.warn(format!(
-            "a file server has rejected the program's writes: {error}; rolling back to repeat \
-             them more slowly, because the old contents of files may have used up the space"
+            "a file server has rejected the program's writes: {rejection}; rolling back to \
+             repeat them more slowly, because the old contents of files may have used up the space"
         ));
         let error = Error::WritesLost(format!(
-            "cannot write the program's files to their server: {error}"
+            "cannot write the program's files to their server: {rejection}"
         ));
         // All further changes and checkpoints fail, which forces the rollback.
         self.journal.fail(&error);
@@ -359,7 +399,7 @@ impl Recorder {
     }
 
     /// Prepares the repetition of a call that has failed for lack of space.
-    pub(super) fn wait_for_space(&self) {
+    pub(super) fn prepare_retry_after_full_disk(&self) {
         if self.is_reclaim_useful() {
             self.state().space.has_failed_call = true;
             self.request_reclaim();
@@ -371,7 +411,9 @@ impl Recorder {
     /// Makes all changes wait for a checkpoint that frees the backups.
     fn request_reclaim(&self) {
         let space = &mut self.state().space;
-        space.directories_at_request = Some(self.backups.all().len());
+        space.pending_reclaim = Some(PendingReclaim {
+            backup_directories: self.backups.all().len(),
+        });
         space.is_cautious = true;
         self.host.request_space();
     }
@@ -384,27 +426,18 @@ impl Recorder {
     pub fn end_reclaim(&self, reclaim: Reclaim) -> Result<()> {
         let has_checkpoint = reclaim == Reclaim::Checkpointed;
         let mut state = self.state();
-        // An earlier checkpoint may have freed some backup directories since the request.
-        let directories_now = self.backups.all().len();
-        let directories_before = state.space.directories_at_request;
-        let has_fewer_backups = directories_before.is_some_and(|before| directories_now < before);
+        let has_freed_directories = state.space.has_freed_directories(self.backups.all().len());
         let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
-        // Set this before calling `is_reclaim_useful`. Once a checkpoint has been refused, that
-        // function requires backups so large or numerous that they justify losing the rollback.
+        // `is_reclaim_useful` below depends on this.
         state.space.was_checkpoint_refused = !has_checkpoint;
         drop(state);
 
         // Without new space the failed call would fail again, so delete the backups instead.
-        let has_freed_space = has_checkpoint || has_fewer_backups;
+        let has_freed_space = has_checkpoint || has_freed_directories;
         if has_failed_call && !has_freed_space && self.is_reclaim_useful() {
             self.forfeit_rollback()?;
         }
-
-        // Withdraw the request, which is what the changes wait for.
-        let space = &mut self.state().space;
-        space.directories_at_request = None;
-        // Calls that fail for lack of space shortly after this time are still retried.
-        space.released_at = Some(Instant::now());
+        self.state().space.end_pending_reclaim();
         Ok(())
     }
 
@@ -413,7 +446,7 @@ impl Recorder {
     #[must_use]
     pub fn was_short_of_space(&self) -> bool {
         let state = self.state();
-        !state.changes.is_forfeited && state.space.has_released_within(SHORTAGE_PERIOD)
+        !state.changes.is_forfeited && state.space.has_reclaim_ended_within(SHORTAGE_PERIOD)
     }
 
     /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
@@ -423,14 +456,7 @@ impl Recorder {
         // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
         let _housekeeping = crate::lock(&self.housekeeping);
         let mut state = self.state();
-
-        // No rollback needs the change set of a forfeited epoch, so a large one can be emptied.
-        // Requests in progress hold indexes into it, so there must be none.
-        let is_wasting_memory =
-            state.changes.is_forfeited && state.changes.len() > FORFEITED_NODES_MAX;
-        if is_wasting_memory && state.load.active_requests == 0 {
-            state.empty_forfeited_changes();
-        }
+        state.limit_forfeited_changes();
 
         let log_limit = state.space.journal_bytes_at_start + LOG_BYTES_MAX;
         let is_log_too_large = self.journal.len() > log_limit;
@@ -474,6 +500,6 @@ impl Recorder {
     /// Returns the backups that only records before `position` refer to. Pass them to
     /// [`Files::delete_backups`] before those records are removed.
     pub fn take_backups(&self, position: u64) -> Vec<std::path::PathBuf> {
-        self.backups.take(position)
+        self.backups.take_expired(position)
     }
 }

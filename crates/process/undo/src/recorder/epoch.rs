@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Recorder;
+use super::{Recorder, State};
 use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::nfs::FileSystem;
@@ -80,6 +80,25 @@ impl Load {
     /// Returns whether no change has ended for [`IDLE_AFTER`].
     fn is_quiet(&self) -> bool {
         self.changed_at.elapsed() >= IDLE_AFTER
+    }
+
+    /// Returns whether the job is quiet, and has no request in progress either.
+    fn is_idle(&self) -> bool {
+        self.active_requests == 0 && self.is_quiet()
+    }
+}
+
+impl State {
+    /// Resets everything that describes only one epoch, and returns the ended epoch's change set.
+    /// `journal_bytes` is the length of the journal at which the next epoch starts.
+    fn reset_for_next_epoch(&mut self, journal_bytes: u64) -> ChangeSet {
+        let changes = std::mem::take(&mut self.changes);
+        self.other_writers.end_epoch(&changes);
+        self.space.end_epoch(journal_bytes);
+        self.saved.clear();
+        self.growing_files = Default::default();
+        self.load.has_mappings = false;
+        changes
     }
 }
 
@@ -170,17 +189,23 @@ impl Recorder {
         // that bounds the time of its changes. Allow extra time for the sync below.
         self.journal.heartbeat(SYNC_DELAY_MAX);
 
-        // On a slow disk, sync less often, so that syncs take a bounded share of the time.
-        let period = FLUSH_PERIOD.max(self.journal.sync_time() * SYNC_SHARE / 2);
-        let is_due = self.state().load.flushed_at.elapsed() >= period;
-        if is_due {
+        if self.is_flush_due() {
             self.flush()?;
             self.limit_epoch_size()?;
         }
+        self.extend_lease_and_grants()
+    }
 
-        // The flush may have ended the lease. Otherwise, go through the wait that precedes each
-        // change, because it renews the lease if needed, and extends the grants.
+    fn is_flush_due(&self) -> bool {
+        // On a slow disk, sync less often, so that syncs take a bounded share of the time.
+        let period = FLUSH_PERIOD.max(self.journal.sync_time() * SYNC_SHARE / 2);
+        self.state().load.flushed_at.elapsed() >= period
+    }
+
+    /// Renews the lease if it is running out, and extends the grants, unless the lease has ended.
+    fn extend_lease_and_grants(&self) -> Result<()> {
         if self.journal.lease().is_some() {
+            // The wait that precedes each change does both.
             self.journal.wait_before_change()?;
         }
         Ok(())
@@ -189,10 +214,19 @@ impl Recorder {
     /// Makes the records of all changes so far durable, including the writes that the fast path has
     /// made under its grants. Also ends the lease of an idle job, or else renews a lazy one.
     pub(crate) fn flush(&self) -> Result<()> {
-        let housekeeping = lock(&self.housekeeping);
+        self.collect_grants_and_update_lease()?;
+        self.journal.sync()?;
+        self.marker
+            .update_existing_if_due(&self.root, &self.journal)
+    }
+
+    /// Queues the records that a flush then syncs without holding locks: those of the fast-path
+    /// writes, and the end or the renewal of the lease.
+    fn collect_grants_and_update_lease(&self) -> Result<()> {
+        let _housekeeping = lock(&self.housekeeping);
         let started_at = now();
-        let seems_idle = self.state().load.is_quiet();
-        if seems_idle {
+        let was_quiet = self.state().load.is_quiet();
+        if was_quiet {
             // The lease may end below. A fast-path write between the collection of the grants and
             // that end would have no record, so prevent new ones.
             self.journal.suspend_grants();
@@ -208,24 +242,18 @@ impl Recorder {
         }
 
         // Check again, because the grants or a request may have shown a change meanwhile.
-        let is_idle = seems_idle && load.active_requests == 0 && load.is_quiet();
-        if is_idle {
-            self.update_idle_lease(load);
+        if was_quiet && load.is_idle() {
+            self.end_or_downgrade_lease(load);
         } else if self.journal.is_lazy() {
             // From now on, only changes after the start of this flush can lack durable records.
             self.journal.renew_lease(Some(started_at));
         }
-        drop(state);
-        drop(housekeeping);
-
-        // Sync without the locks, and then note the log's new position in the marker file.
-        self.journal.sync()?;
-        self.marker.refresh(&self.root, &self.journal)
+        Ok(())
     }
 
     /// Ends the lease of an idle job, so that a rollback attributes later changes to other
     /// processes. A job with writable mappings keeps an ordinary lease instead.
-    fn update_idle_lease(&self, load: &Load) {
+    fn end_or_downgrade_lease(&self, load: &Load) {
         if !load.has_mappings {
             self.journal.end_lease();
         } else if self.journal.is_lazy() {
@@ -253,14 +281,8 @@ impl Recorder {
         // Further backups go to new directories, which expire with the new epoch.
         self.backups.begin_epoch(position);
 
-        // Reset everything that describes only one epoch.
         let mut state = self.state();
-        let changes = std::mem::take(&mut state.changes);
-        state.other_writers.end_epoch(&changes);
-        state.space.end_epoch(self.journal.len());
-        state.saved.clear();
-        state.growing_files = Default::default();
-        state.load.has_mappings = false;
+        let changes = state.reset_for_next_epoch(self.journal.len());
         let file_systems = state.file_systems.clone();
         let forgotten_devices = std::mem::take(&mut state.space.forgotten_devices);
         drop(state);

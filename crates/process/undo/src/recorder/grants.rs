@@ -41,17 +41,32 @@ pub(super) enum Coverage {
     Saved(Vec<Range<u64>>),
 }
 
+impl Coverage {
+    /// Returns the byte ranges that the fast path may write.
+    fn ranges(&self) -> &[Range<u64>] {
+        static WHOLE_FILE: Range<u64> = 0..u64::MAX;
+        match self {
+            Self::Saved(ranges) => ranges,
+            Self::Untracked | Self::New | Self::Forfeited => std::slice::from_ref(&WHOLE_FILE),
+        }
+    }
+}
+
 /// The latest two files that have got a grant at their creation.
 #[derive(Debug, Default)]
 pub(super) struct NewFiles {
     latest: Option<FileId>,
-    /// Most programs have finished a file when they create the next.
     previous: Option<FileId>,
 }
 
 impl NewFiles {
     pub(super) fn push(&mut self, id: FileId) {
         self.previous = self.latest.replace(id);
+    }
+
+    /// Takes the file before the latest. Most programs have finished one when they create the next.
+    fn take_finished(&mut self) -> Option<FileId> {
+        self.previous.take()
     }
 }
 
@@ -212,15 +227,8 @@ impl Recorder {
             Some(guard) => Some(guard),
             None => self.allocate_slot(stat.id)?,
         };
-        let whole_file = 0..u64::MAX;
-        let writable = match coverage {
-            Coverage::Saved(ranges) => ranges.as_slice(),
-            Coverage::Untracked | Coverage::New | Coverage::Forfeited => {
-                std::slice::from_ref(&whole_file)
-            }
-        };
         if let Some(guard) = guard {
-            guard.issue(stat, flags, writable);
+            guard.issue(stat, flags, coverage.ranges());
         }
         Ok(())
     }
@@ -295,9 +303,9 @@ impl Recorder {
         let error_descriptor = state.error_descriptors.remove(&id);
         drop(state);
 
-        // This descriptor reports writes that a file server has rejected. It is closed here, so
-        // further writes under the grant could not be checked.
+        // This descriptor reports writes that a file server has rejected.
         if let Some(file) = error_descriptor {
+            // The descriptor is closed here, so further writes could not be checked.
             grant.disable();
             self.check_writes_accepted(&file)?;
         }
@@ -317,16 +325,13 @@ impl Recorder {
         let id = grant.file();
         self.record_fast_writes(guard)?;
 
-        // If the fast path has noted the modification time, the call above has recorded the
-        // version too.
-        if grant.modification_time().is_some() {
+        // A modification time that the fast path has noted is recorded with the writes.
+        let is_version_recorded = grant.modification_time().is_some();
+        if is_version_recorded {
             return Ok(());
         }
 
-        // Otherwise, read the version through the file's path.
-        let location = self.state().changes.location_of_file(id);
-        let stat_at_path = location.and_then(|location| self.root.stat(&location).ok()?);
-        let Some(stat) = stat_at_path.filter(|stat| stat.id == id) else {
+        let Some(stat) = self.stat_at_recorded_path(id) else {
             // The file may be deleted. Another file could reuse its inode, and thus its grant.
             grant.invalidate();
             return Ok(());
@@ -340,6 +345,13 @@ impl Recorder {
         }
         grant.set(slot::MODIFIED, stat.version.modified as u64);
         Ok(())
+    }
+
+    /// Returns the metadata of file `id`, if the file is still at its path in the change set.
+    fn stat_at_recorded_path(&self, id: FileId) -> Option<Stat> {
+        let location = self.state().changes.location_of_file(id)?;
+        let stat = self.root.stat(&location).ok().flatten()?;
+        (stat.id == id).then_some(stat)
     }
 
     /// Records what the fast path has written under each grant, as part of a periodic flush.
@@ -401,19 +413,29 @@ impl Recorder {
         let Ok(_housekeeping) = self.housekeeping.try_lock() else {
             return Ok(());
         };
-        // Most programs have finished a file when they create the next. If the file or its grant
-        // is busy, leave it to the flush.
-        let finished = self.state().new_files.previous.take();
-        if let Some(id) = finished
-            && let Some(_reservation) = self.reservations.try_reserve(id)
-            && let Some(grant) = self.journal.table.slots_of(id).next()
-            && let Some(guard) = grant.lock(Duration::ZERO)
-            && grant.file() == id
-            && grant.is_used()
-        {
+        let Some(id) = self.state().new_files.take_finished() else {
+            return Ok(());
+        };
+
+        // If the file or its grant is busy, leave it to the flush.
+        let Some(_reservation) = self.reservations.try_reserve(id) else {
+            return Ok(());
+        };
+        let Some(guard) = self.try_lock_grant(id) else {
+            return Ok(());
+        };
+        if guard.slot.is_used() {
             self.record_writes_and_version(&guard)?;
         }
         Ok(())
+    }
+
+    /// Locks the grant of file `id`. Returns `None` if the file has none, or it is locked already.
+    fn try_lock_grant(&self, id: FileId) -> Option<SlotGuard<'_>> {
+        let grant = self.journal.table.slots_of(id).next()?;
+        let guard = grant.lock(Duration::ZERO)?;
+        // The slot may have been given to another file before it was locked.
+        (grant.file() == id).then_some(guard)
     }
 
     /// Records how far the fast path has written the file `id` under `grant`, without blocking the

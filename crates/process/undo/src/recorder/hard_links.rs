@@ -42,6 +42,6 @@ impl HardLinks {
             .collect();
         let forgotten = std::mem::replace(&mut self.latest, retained);
         let count = forgotten.len();
-        crate::checkpoint_files::discard(forgotten, count);
+        crate::checkpoint_files::drop_without_delay(forgotten, count);
     }
 }

@@ -1,5 +1,5 @@
-//! The files that the job can neither list nor change: the backups and its `--dir` (invariant 9),
-//! and the retained directories.
+//! The files that the job can neither list nor change: the backups and its `--dir`
+//! ([invariant 9](crate#invariants)), and the retained directories.
 //!
 //! A *retained* directory is one that the program created after the checkpoint, and that a rollback
 //! had to leave in place. The program does not see it until it creates it again, because `cp -r`
@@ -64,6 +64,11 @@ impl HiddenFiles {
         }
         let parent = procfs::path_of(&directory).read_link();
         parent.is_ok_and(|parent| self.is_retained(&parent.join(name)))
+    }
+
+    /// Makes `location` visible to the program again. Returns whether it was a retained directory.
+    pub(super) fn reveal_retained_directory(&self, location: &Location) -> bool {
+        self.retained_directories().remove(location)
     }
 
     pub(crate) fn has_retained_directories(&self) -> bool {

@@ -93,8 +93,9 @@ pub(crate) struct State {
     /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
     pub(crate) lost_staged_files: Names,
     pub(crate) unnamed: BTreeMap<FileId, UnnamedFile>,
-    /// The files of the current survey that no system call has changed.
-    pub(crate) surveyed: BTreeSet<FileId>,
+    /// The mapped files whose results in the current [`Survey`](crate::Survey) still hold. The
+    /// recorder removes a file when a system call of the program changes it.
+    pub(crate) valid_survey_results: BTreeSet<FileId>,
 }
 
 /// An open file without a name. It is not rolled back, but stored in each checkpoint.
@@ -177,7 +178,7 @@ impl Recorder {
             Err(Error::Protected) => Ok(Outcome::failure(libc::ENOENT)),
             // Backups may have filled the disk. Retry after a checkpoint has released them.
             Err(Error::System { source, .. }) if is_full(&source) && self.can_free_space() => {
-                self.wait_for_space();
+                self.prepare_retry_after_full_disk();
                 Ok(Outcome::Retry)
             }
             outcome => outcome,

@@ -1,4 +1,5 @@
-//! Saves the old contents of files before they are overwritten (invariant 1).
+//! Saves the old contents of files before they are overwritten
+//! ([invariant 1](crate#invariants)).
 //!
 //! Small ranges go to the log, where they share the sync of their record. Others are appended to
 //! the file's backup. Stores to a mapping are not observed, so a mapped file is saved whole. Each
@@ -24,10 +25,11 @@ use super::{Recorder, is_full};
 use crate::access::{create_private, open, open_as_owner};
 use crate::backup::{BackupDirectory, BeforeImage, Extent, Source, copy_range};
 use crate::error::Context as _;
+use crate::log::change_set::ChangeSet;
 use crate::log::record::Event;
 use crate::mutant::Mutant;
 use crate::{
-    Caller, Location, Lock, PAGE_BYTES, RangeSet, Result, Root, data_pages, procfs, random,
+    Caller, FileId, Location, Lock, PAGE_BYTES, RangeSet, Result, Root, data_pages, procfs, random,
 };
 
 /// Maximum number of old bytes in one record.
@@ -107,18 +109,15 @@ impl Caller for MappingOwner {
 }
 
 impl Recorder {
-    /// Returns the result of `select` for the saved contents of `target`, or the default value if
-    /// no rollback needs them: the file is new or untracked, or this epoch cannot be rolled back.
+    /// Returns the result of `select` for the [`before_image`] of `target`, or the default value if
+    /// there is none.
     fn with_before_image<T: Default>(
         &self,
         target: &Target<'_>,
         select: impl FnOnce(&BeforeImage) -> T,
     ) -> T {
-        let changes = &self.state().changes;
-        match target.node.and_then(|node| changes[node].claim.as_ref()) {
-            Some(claim) if !changes.is_forfeited => select(&claim.contents),
-            _ => T::default(),
-        }
+        let state = self.state();
+        before_image(&state.changes, target).map_or_else(T::default, select)
     }
 
     /// Saves the bytes that `target` had in `range` at the start of the epoch, before the job
@@ -129,7 +128,8 @@ impl Recorder {
         if is_beyond_end || !self.needs_old_contents(target) {
             return Ok(());
         }
-        let planned = self.plan_save(target, range.clone());
+        let requests = self.count_overwrite_request(target.stat.id);
+        let planned = self.plan_save(target, range.clone(), requests);
 
         let start = Instant::now();
         if let Some(backup_directory) = self.save_ranges(target, &planned)? {
@@ -146,21 +146,24 @@ impl Recorder {
 
     /// Returns whether a rollback would have to restore the contents of `target`.
     fn needs_old_contents(&self, target: &Target<'_>) -> bool {
-        self.with_before_image(target, |_| true)
+        before_image(&self.state().changes, target).is_some()
     }
 
-    /// Counts a request to overwrite `range` of `target`, and returns the old bytes to save for it.
-    /// The file's before-image tracks which bytes are saved already.
+    /// Counts a request to overwrite file `id`, and returns the number of those in this epoch.
+    fn count_overwrite_request(&self, id: FileId) -> u64 {
+        let mut state = self.state();
+        let saved = state.saved.entry(id).or_default();
+        saved.requests += 1;
+        saved.requests
+    }
+
+    /// Returns the old bytes to save before `range` of `target` is overwritten. The file has had
+    /// this many `requests` for overwrites.
     ///
     /// The fast path can be granted only a few saved ranges, so scattered overwrites keep causing
     /// requests. Once those have cost as much as copying the whole file, all of it is saved.
-    fn plan_save(&self, target: &Target<'_>, range: Range<u64>) -> RangeSet {
-        let mut state = self.state();
-        let saved = state.saved.entry(target.stat.id).or_default();
-        saved.requests += 1;
-        let cost_in_copied_bytes = saved.requests * REQUEST_COST_BYTES;
-        drop(state);
-
+    fn plan_save(&self, target: &Target<'_>, range: Range<u64>, requests: u64) -> RangeSet {
+        let cost_in_copied_bytes = requests * REQUEST_COST_BYTES;
         if cost_in_copied_bytes >= target.stat.version.size {
             self.with_before_image(target, BeforeImage::all_unsaved)
         } else {
@@ -191,34 +194,35 @@ impl Recorder {
         }
         let location = target
             .node
-            .and_then(|node| self.state().changes.location(node));
-        let location = location.unwrap_or_default();
+            .and_then(|node| self.state().changes.location(node))
+            .unwrap_or_default();
         let action = format!("save the old contents of {}", self.root.describe(&location));
         let source =
             open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).context(&action)?;
 
         let data = self.record_holes(target, &source, ranges)?;
-        if data.len() > INLINE_BYTES_MAX {
-            // `?` passes on a failure of the undo log. The arms handle a failure of the backup.
-            match self.copy_to_backup(target, &location, &source, &data)? {
-                Ok(directory) => return Ok(Some(directory)),
-                // The call is repeated once a checkpoint has freed space.
-                Err(error) if is_full(&error) && self.can_free_space() => {
-                    return Err(error).context(action);
-                }
-                // The data is too large for the log, so give up rolling back this epoch.
-                Err(_) if data.len() > LOG_FALLBACK_BYTES_MAX => {
-                    self.forfeit_until_checkpoint()?;
-                    return Ok(None);
-                }
-                // Fall back to the log. Forget the backup file, so that it is not used again after
-                // a failed write or sync.
-                Err(_) => {
-                    self.state().saved.remove(&target.stat.id);
-                }
-            }
+        if data.len() <= INLINE_BYTES_MAX {
+            self.copy_to_log(target, &source, &data, &action)?;
+            return Ok(None);
         }
-        self.copy_to_log(target, &source, &data, &action)?;
+
+        // `?` passes on a failure of the undo log. The rest handles a failure of the backup.
+        let backup_error = match self.copy_to_backup(target, &location, &source, &data)? {
+            Ok(directory) => return Ok(Some(directory)),
+            Err(error) => error,
+        };
+        if is_full(&backup_error) && self.can_free_space() {
+            // The call is repeated once a checkpoint has freed space.
+            return Err(backup_error).context(action);
+        }
+        let fits_into_log = data.len() <= LOG_FALLBACK_BYTES_MAX;
+        if fits_into_log {
+            // Forget the backup file, so that it is not used again after a failed write or sync.
+            self.state().saved.remove(&target.stat.id);
+            self.copy_to_log(target, &source, &data, &action)?;
+        } else {
+            self.forfeit_until_checkpoint()?;
+        }
         Ok(None)
     }
 
@@ -313,7 +317,9 @@ impl Recorder {
                 location: Arc::new(directory.location.child(name.as_ref())),
             })
         })?;
-        self.state().saved.entry(id).or_default().backup = created.as_ref().ok().cloned();
+        // Remember the backup for the rest of the epoch. After an error, the next call tries again.
+        let backup = created.as_ref().ok().cloned();
+        self.state().saved.entry(id).or_default().backup = backup;
         Ok(created)
     }
 
@@ -345,23 +351,32 @@ impl Recorder {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
         let create_empty_file = |path: PathBuf| create_private(&path).map(drop);
-        let backup_result: io::Result<Backup> =
-            self.find_or_create_backup(target, location, create_empty_file)?;
-        let copied = backup_result.and_then(|backup| {
-            let (file, extents) = backup.append(source, data)?;
-            // The bytes must be durable before a record refers to them.
-            if self.needs_sync(Some(target.file_system)) {
-                file.sync_data()?;
-            }
-            Ok((backup.directory, extents))
-        });
-        match copied {
-            Ok((directory, extents)) => {
-                self.record_extents(target, &extents)?;
-                Ok(Ok(directory))
-            }
-            Err(error) => Ok(Err(error)),
+        let backup = match self.find_or_create_backup(target, location, create_empty_file)? {
+            Ok(backup) => backup,
+            Err(error) => return Ok(Err(error)),
+        };
+        let extents = match self.append_durably(target, &backup, source, data) {
+            Ok(extents) => extents,
+            Err(error) => return Ok(Err(error)),
+        };
+        self.record_extents(target, &extents)?;
+        Ok(Ok(backup.directory))
+    }
+
+    /// Appends the `data` ranges of `source`, a readable descriptor of `target`, to `backup`. Syncs
+    /// them if necessary, because the bytes must be durable before a record refers to them.
+    fn append_durably(
+        &self,
+        target: &Target<'_>,
+        backup: &Backup,
+        source: &File,
+        data: &RangeSet,
+    ) -> io::Result<Vec<Extent>> {
+        let (file, extents) = backup.append(source, data)?;
+        if self.needs_sync(Some(target.file_system)) {
+            file.sync_data()?;
         }
+        Ok(extents)
     }
 
     /// Saves the whole contents of a `file` that is still mapped for writing when a new epoch
@@ -380,10 +395,10 @@ impl Recorder {
         let target = self.prepare_target(&mut MappingOwner, file)?;
 
         let has_unsaved_bytes = |image: &BeforeImage| !image.all_unsaved().is_empty();
-        if let Some((previous_image, unchanged)) = previous
+        if let Some((previous_image, known_equal)) = previous
             && self.with_before_image(&target, has_unsaved_bytes)
         {
-            self.reuse_backup(&target, previous_image, unchanged)?;
+            self.reuse_backup(&target, previous_image, known_equal)?;
         }
 
         // This saves whatever the previous backup has not covered.
@@ -396,16 +411,17 @@ impl Recorder {
 
     /// Avoids copying a mapped file again, by reusing the backup of `image`, which has its contents
     /// from an earlier epoch. Records the parts that still equal `target` as saved in this epoch.
-    /// The `unchanged` ranges are known to be equal.
+    /// The `known_equal` ranges need no comparison.
     ///
     /// Does nothing if reuse is impossible or wasteful. The caller saves whatever remains unsaved.
     fn reuse_backup(
         &self,
         target: &Target<'_>,
         image: &BeforeImage,
-        unchanged: &RangeSet,
+        known_equal: &RangeSet,
     ) -> Result<()> {
-        let Some((old_backup, equal)) = find_reusable(&self.root, target, image, unchanged) else {
+        let Some((old_backup, equal)) = find_reusable(&self.root, target, image, known_equal)
+        else {
             return Ok(());
         };
 
@@ -414,35 +430,51 @@ impl Recorder {
         // `?` passes on a failure of the undo log. A failed link only rules out the reuse.
         let link_result: io::Result<Backup> =
             self.find_or_create_backup(target, &old_backup.parent(), create_link)?;
-        let Ok(new_backup) = link_result else {
+        let Ok(link) = link_result else {
             return Ok(());
         };
-
-        // Take over the extents of the `equal` ranges that are in the old backup. They keep their
-        // offsets, but refer to the new link. Holes and bytes in the log are left to the caller.
-        let mut extents = Vec::new();
-        for Extent { range, source } in equal.iter().flat_map(|range| image.within(range)) {
-            if let Source::Backup(file, offset) = source
-                && file == old_backup
-            {
-                let source = Source::Backup(Arc::clone(&new_backup.location), offset);
-                extents.push(Extent { range, source });
-            }
-        }
+        let extents = extents_through_link(image, &equal, &old_backup, &link.location);
         self.record_extents(target, &extents)
     }
 }
 
+/// Returns the saved contents of `target`, or `None` if no rollback needs them: the file is new or
+/// untracked, or this epoch cannot be rolled back.
+fn before_image<'a>(changes: &'a ChangeSet, target: &Target<'_>) -> Option<&'a BeforeImage> {
+    let claim = changes[target.node?].claim.as_ref()?;
+    (!changes.is_forfeited).then_some(&claim.contents)
+}
+
+/// Returns the extents of `image` within `ranges` that are in `old_backup`, changed to refer to
+/// `link`, a hard link to that backup. Holes and bytes in the log are omitted.
+fn extents_through_link(
+    image: &BeforeImage,
+    ranges: &RangeSet,
+    old_backup: &Arc<Location>,
+    link: &Arc<Location>,
+) -> Vec<Extent> {
+    let mut extents = Vec::new();
+    for Extent { range, source } in ranges.iter().flat_map(|range| image.within(range)) {
+        if let Source::Backup(file, offset) = source
+            && file == *old_backup
+        {
+            let source = Source::Backup(Arc::clone(link), offset);
+            extents.push(Extent { range, source });
+        }
+    }
+    extents
+}
+
 /// Decides whether the backup file of `image`, the saved contents of `target` from an earlier
 /// epoch, can serve this epoch too. If so, returns its location, and the ranges in which
-/// `target` has not changed. The `unchanged` ranges are trusted without a comparison.
+/// `target` equals `image`. The `known_equal` ranges are trusted without a comparison.
 ///
 /// Returns `None` if there is no backup file, it has grown too large, or the comparison fails.
 fn find_reusable(
     root: &Root,
     target: &Target<'_>,
     image: &BeforeImage,
-    unchanged: &RangeSet,
+    known_equal: &RangeSet,
 ) -> Option<(Arc<Location>, RangeSet)> {
     let size = target.stat.version.size;
 
@@ -456,7 +488,7 @@ fn find_reusable(
     // Compare the current contents with the saved ones, wherever they may differ.
     let current = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY).ok()?;
     let whole_file = RangeSet::from(0..size);
-    let possibly_changed = whole_file.difference(unchanged);
+    let possibly_changed = whole_file.difference(known_equal);
     let changed = image.differences(root, &current, &possibly_changed).ok()?;
 
     // Changed pages are appended, so a reused backup accumulates outdated ones. Start a new

@@ -143,18 +143,10 @@ impl OtherWriters {
     /// Returns the paths of the files that would make a rollback fail. These are the known
     /// conflicts (files that another process has changed or removed), except for the harmless ones.
     fn blocking_files(&self, changes: &ChangeSet) -> Vec<Location> {
-        // A rollback can leave a lock file, or a log that the job only appends to, as it is. The
-        // job's redirected output is expected to have other writers.
-        let is_harmless = |node: &Node| {
-            let is_log_or_lock = node.can_stay_as_log() || node.is_lock_file();
-            // A conflict without another process's change means that the file is gone.
-            let is_missing = !node.has_foreign_changes;
-            (is_log_or_lock && !is_missing) || node.sharing.is_output
-        };
         let blocking = self
             .conflicts
             .iter()
-            .filter(|id| !is_harmless(&changes[**id]));
+            .filter(|id| conflict_blocks_rollback(&changes[**id]));
         blocking.filter_map(|id| changes.location(*id)).collect()
     }
 
@@ -180,21 +172,37 @@ impl OtherWriters {
     }
 }
 
+/// Returns whether a conflict on the file `node` would make a rollback fail.
+fn conflict_blocks_rollback(node: &Node) -> bool {
+    // The job's redirected output is expected to have other writers.
+    if node.sharing.is_output {
+        return false;
+    }
+    // A conflict without another process's change means that the file is gone.
+    let is_missing = !node.has_foreign_changes;
+    // A rollback can leave a lock file, or a log that the job only appends to, as it is.
+    let can_stay = node.can_stay_as_log() || node.is_lock_file();
+    is_missing || !can_stay
+}
+
 impl State {
     /// Notes a conflict because the file `node` was not found at its recorded `location`, unless
     /// the job itself may have moved it, or a rollback would delete it anyway.
     fn on_file_missing(&mut self, node: NodeId, location: Location) {
         let may_be_renaming = self.load.active_requests > 0;
         let has_just_renamed = self.changes.location(node) != Some(location);
+        if may_be_renaming || has_just_renamed {
+            return;
+        }
         let is_deleted_by_rollback = self.changes[node].is_new();
-        if !may_be_renaming && !has_just_renamed && !is_deleted_by_rollback {
+        if !is_deleted_by_rollback {
             self.other_writers.conflicts.insert(node);
         }
     }
 }
 
 impl Recorder {
-    /// Returns whether `node` has a shared path (invariant 6).
+    /// Returns whether `node` has a path that `--shared` exempts from rollbacks.
     pub(super) fn has_shared_path(&self, node: NodeId) -> bool {
         !self.shared_paths.is_empty()
             && self
@@ -220,8 +228,9 @@ impl Recorder {
         }
     }
 
-    /// Notices whether another process has changed a locked file since the previous epoch.
-    pub(super) fn check_locked_file_unchanged(&self, state: &mut State, stat: &Stat) {
+    /// Logs whether other processes are likely to use an object that has just been claimed. A file
+    /// that the job writes under a lock becomes contended if it has changed since the last epoch.
+    pub(super) fn record_initial_sharing(&self, state: &mut State, stat: &Stat) {
         let locked = state.other_writers.locked.get(&stat.id);
         if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
             state.other_writers.mark_contended(stat.id);
@@ -290,11 +299,7 @@ impl Recorder {
     ///
     /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
     pub fn find_conflicts(&self) -> Option<String> {
-        // Another process, such as `git clean`, may have deleted backups that a rollback needs.
-        // Request a checkpoint then, which makes them unnecessary.
-        if self.backups.is_any_deleted() {
-            self.state().other_writers.needs_checkpoint = true;
-        }
+        self.request_checkpoint_if_backups_are_lost();
         for id in self.files_to_examine() {
             self.check_for_conflict(id);
         }
@@ -303,6 +308,14 @@ impl Recorder {
         drop(state);
         let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
         (!names.is_empty()).then(|| shared_paths::summarize(&names))
+    }
+
+    /// Requests a checkpoint if another process, such as `git clean`, has deleted backups that a
+    /// rollback needs. The checkpoint makes them unnecessary.
+    fn request_checkpoint_if_backups_are_lost(&self) {
+        if self.backups.is_any_deleted() {
+            self.state().other_writers.needs_checkpoint = true;
+        }
     }
 
     /// Returns the next batch of files to check for changes by other processes: regular files that

@@ -33,9 +33,9 @@ struct SharedLog {
     /// Has the bytes that the program has not repeated yet.
     filter: Replay,
     /// The lines that the program had not repeated yet at the latest checkpoint.
-    lines_after_checkpoint: Vec<u8>,
+    rolled_back_lines: Vec<u8>,
     /// Number of lines, equal or not, that the program must append to be as far as before.
-    lines_behind: usize,
+    lines_to_catch_up: usize,
 }
 
 /// Iterates over the lines of `text` that end with a newline.
@@ -64,15 +64,11 @@ impl SharedLogs {
     }
 
     /// Adds a log with its `filter` from a checkpoint, unless the file has lost the lines that the
-    /// filter would drop.
+    /// filter would drop. The file on standard output or standard error is always added.
     pub(crate) fn restore(&self, id: FileId, location: Location, filter: Replay) {
-        let lines_after_checkpoint = filter.unrepeated();
-        if self.root.output(id).is_none()
-            && Replay::is_text(&lines_after_checkpoint)
-            && let Some(last_line) = complete_lines(&lines_after_checkpoint).last()
-            && let Ok(contents) = fs::read(self.root.resolve(&location))
-            && !complete_lines(&contents).any(|line| line == last_line)
-        {
+        let rolled_back_lines = filter.unrepeated();
+        let is_output = self.root.output(id).is_some();
+        if !is_output && self.has_lost_last_line(&location, &rolled_back_lines) {
             return;
         }
         lock(&self.logs).insert(
@@ -80,17 +76,30 @@ impl SharedLogs {
             SharedLog {
                 location,
                 filter,
-                lines_behind: complete_lines(&lines_after_checkpoint).count(),
-                lines_after_checkpoint,
+                lines_to_catch_up: complete_lines(&rolled_back_lines).count(),
+                rolled_back_lines,
             },
         );
+    }
+
+    /// Returns whether the file at `location` is known to lack the last of `lines`, as after a log
+    /// rotation.
+    fn has_lost_last_line(&self, location: &Location, lines: &[u8]) -> bool {
+        if !Replay::is_text(lines) {
+            return false;
+        }
+        let Some(last_line) = complete_lines(lines).last() else {
+            return false;
+        };
+        fs::read(self.root.resolve(location))
+            .is_ok_and(|contents| !complete_lines(&contents).any(|line| line == last_line))
     }
 
     /// Returns the logs with their filters, for a checkpoint.
     pub(crate) fn capture(&self) -> Vec<(Location, Replay)> {
         let mut captured = Vec::new();
         for log in lock(&self.logs).values_mut() {
-            log.lines_after_checkpoint = log.filter.unrepeated();
+            log.rolled_back_lines = log.filter.unrepeated();
             captured.push((log.location.clone(), log.filter.clone()));
         }
         captured
@@ -102,12 +111,12 @@ impl SharedLogs {
         let log = logs.entry(id).or_insert(SharedLog {
             location,
             filter: Replay::default(),
-            lines_after_checkpoint: Vec::new(),
-            lines_behind: 0,
+            rolled_back_lines: Vec::new(),
+            lines_to_catch_up: 0,
         });
         log.filter.expect(bytes);
-        log.lines_after_checkpoint.extend(bytes);
-        log.lines_behind += complete_lines(bytes).count();
+        log.rolled_back_lines.extend(bytes);
+        log.lines_to_catch_up += complete_lines(bytes).count();
     }
 
     /// Notes that file `id` no longer has the earlier appends.
@@ -140,8 +149,8 @@ impl SharedLogs {
     /// deleted their results. Lists those lines in a file next to the log, for the user.
     pub(crate) fn check_read(&self, id: FileId) -> Result<()> {
         let (location, lines) = match lock(&self.logs).get(&id) {
-            Some(log) if self.refuses_reads_of(id) && log.lines_behind > 0 => {
-                (log.location.clone(), log.lines_after_checkpoint.clone())
+            Some(log) if self.refuses_reads_of(id) && log.lines_to_catch_up > 0 => {
+                (log.location.clone(), log.rolled_back_lines.clone())
             }
             _ => return Ok(()),
         };
@@ -163,40 +172,48 @@ impl SharedLogs {
     /// others write to it too. The program then repeats appends that the file already has.
     ///
     /// Returns the bytes that are really new, or `None` if `bytes` must be written unfiltered.
-    /// Lines with other timings count as repetitions only on standard output and standard error.
     pub(super) fn drop_repeated(
         &self,
         caller: &dyn Caller,
         id: FileId,
         bytes: &[u8],
     ) -> Option<Vec<u8>> {
-        let order = if self.root.output(id).is_none() {
+        let order = self.line_order(caller, id);
+        let mut logs = lock(&self.logs);
+        let log = logs.get_mut(&id)?;
+        log.lines_to_catch_up = log
+            .lines_to_catch_up
+            .saturating_sub(complete_lines(bytes).count());
+        let mut new_bytes = Vec::new();
+        // Text that differs is compared line by line, but binary data that differs ends the filter.
+        let is_binary_mismatch = log.filter.filter(bytes, order, &mut new_bytes).is_err();
+        let must_warn = is_binary_mismatch || log.filter.take_difference();
+        let location = log.location.clone();
+        if is_binary_mismatch || log.filter.has_caught_up() {
+            logs.remove(&id);
+        }
+        drop(logs);
+
+        if must_warn {
+            self.warn_of_different_appends(&location);
+        }
+        if is_binary_mismatch {
+            None
+        } else {
+            Some(new_bytes)
+        }
+    }
+
+    /// Returns how the lines that `caller` appends to file `id` are matched with earlier ones.
+    /// Lines with other timings count as repetitions only on standard output and standard error.
+    fn line_order(&self, caller: &dyn Caller, id: FileId) -> LineOrder {
+        if self.root.output(id).is_none() {
             LineOrder::Unknown
         } else if caller.is_alone() {
             LineOrder::Reproducible
         } else {
             LineOrder::Varying
-        };
-
-        let mut logs = lock(&self.logs);
-        let log = logs.get_mut(&id)?;
-        log.lines_behind = log
-            .lines_behind
-            .saturating_sub(complete_lines(bytes).count());
-        let mut new_bytes = Vec::new();
-        // Text that differs is compared line by line, but binary data that differs ends the filter.
-        let has_diverged = log.filter.filter(bytes, order, &mut new_bytes).is_err();
-        let has_differed = has_diverged || log.filter.take_difference();
-        let location = log.location.clone();
-        if has_diverged || log.filter.is_idle() {
-            logs.remove(&id);
         }
-        drop(logs);
-
-        if has_differed {
-            self.warn_of_different_appends(&location);
-        }
-        if has_diverged { None } else { Some(new_bytes) }
     }
 
     /// Flushes the filters that drop repeated appends after a rollback, once the program has ended.
@@ -210,8 +227,8 @@ impl SharedLogs {
         } in logs.into_values()
         {
             let mut last_line = Vec::new();
-            let has_diverged = filter.finish(&mut last_line).is_err();
-            if has_diverged || filter.take_difference() {
+            let is_binary_mismatch = filter.finish(&mut last_line).is_err();
+            if is_binary_mismatch || filter.take_difference() {
                 self.warn_of_different_appends(&location);
             }
             if !last_line.is_empty() {

@@ -214,11 +214,14 @@ impl Recorder {
         // program's `RLIMIT_FSIZE` is short for another reason, so it is not checked.
         let is_within_limit = plan.range.end <= write.size_limit;
         if is_within_limit && let Err(failure) = self.check_write(&target, write, result) {
-            // An error here has the call retried. With `None`, the program simply gets `result`.
-            let error_outcome =
-                self.on_write_error(&mut target, write, &plan, before.position, result, failure)?;
-            if let Some(outcome) = error_outcome {
-                return Ok(outcome);
+            match failure.reaction(self.classify_progress(&target, write, &plan, result)) {
+                Reaction::ReturnResult => {}
+                Reaction::ReportError(error) => return Ok(Outcome::Return(error)),
+                Reaction::Retry => return rewind_and_request_retry(write, before, failure),
+                Reaction::TruncateAndRetry => {
+                    self.undo_append(&mut target, write, plan.range.start)?;
+                    return rewind_and_request_retry(write, before, failure);
+                }
             }
         }
 
@@ -245,39 +248,12 @@ impl Recorder {
         write.copies_from_descriptor && is_output && self.shared_logs.contains(id)
     }
 
-    /// Carries out the reaction to the `failure` of a `write` that has returned `result`.
-    /// `old_position` is the file offset before the write.
-    ///
-    /// Returns an outcome that reports the error, or `None` if the program gets `result` itself.
-    /// Fails with a full-disk error to have the call retried after a checkpoint has freed space.
-    fn on_write_error(
-        &self,
-        target: &mut Target<'_>,
-        write: &Write,
-        plan: &WritePlan,
-        old_position: u64,
-        result: i64,
-        failure: WriteFailure,
-    ) -> Result<Option<Outcome>> {
-        match failure.reaction(self.classify_progress(target, write, plan, result)) {
-            Reaction::ReturnResult => return Ok(None),
-            Reaction::ReportError(error) => return Ok(Some(Outcome::Return(error))),
-            Reaction::TruncateAndRetry => {
-                // Remove the appended bytes, which the retry would duplicate. That is a change too,
-                // so it is recorded.
-                let old_size = plan.range.start;
-                self.begin_change(target, ChangeKind::Undo, old_size)?;
-                write.file.set_len(old_size).context(INSPECT)?;
-                self.end_change(target);
-            }
-            Reaction::Retry => {}
-        }
-
-        // The call will be retried, so restore the file offset, which the program shares.
-        (&write.file)
-            .seek(SeekFrom::Start(old_position))
-            .context(INSPECT)?;
-        Err(failure.into_error()).context("write a file")
+    /// Truncates `target` to its `old_size` before `write`, and records that change too.
+    fn undo_append(&self, target: &mut Target<'_>, write: &Write, old_size: u64) -> Result<()> {
+        self.begin_change(target, ChangeKind::Undo, old_size)?;
+        write.file.set_len(old_size).context(INSPECT)?;
+        self.end_change(target);
+        Ok(())
     }
 
     /// Classifies what a failed `write` has already done to `target`, which decides whether it can
@@ -299,15 +275,16 @@ impl Recorder {
             return Progress::WrittenAtOffset;
         }
 
-        if target.stat.version.size == plan.range.start {
+        let (old_size, new_size) = (plan.range.start, target.stat.version.size);
+        if new_size == old_size {
             return Progress::AppendRejected;
         }
         // Appended bytes can be truncated only if no other process writes the file. That is unknown
-        // for a file without a node, which is not tracked. The size is that after the write.
+        // for a file without a node, which is not tracked.
         let is_private = target
             .node
             .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
-        let has_foreign_bytes = target.stat.version.size > plan.range.start + result as u64;
+        let has_foreign_bytes = new_size > old_size + result as u64;
         if is_private && !has_foreign_bytes {
             Progress::AppendedAlone
         } else {
@@ -418,7 +395,7 @@ impl Recorder {
 
     /// Records where an append to `target` has landed. `target` still has its earlier size.
     fn record_completed_append(&self, target: &Target<'_>, mut appended: Range<u64>) {
-        let (id, size) = (target.stat.id, target.stat.version.size);
+        let (id, old_size) = (target.stat.id, target.stat.version.size);
         // Reading the size flushes the bytes to a file server, which may reject them. The file
         // then shrinks again, and that must not count as a truncation by another process.
         if target.file_system == FileSystem::Caching
@@ -427,7 +404,7 @@ impl Recorder {
         {
             appended.end = flushed.version.size;
         }
-        if appended.start != size {
+        if appended.start != old_size {
             // Another process has changed the size since it was read. Record that first, so
             // that only `appended` is attributed to the job.
             let version = target.stat.version.with_size(appended.start);
@@ -446,6 +423,19 @@ impl Recorder {
         self.record_event(id, Event::Changing(change));
         self.state().on_appended(id, range);
     }
+}
+
+/// Restores the file offset from `before` the failed `write`, because the program shares it. Then
+/// fails with a full-disk error, which has the call retried after a checkpoint has freed space.
+fn rewind_and_request_retry(
+    write: &Write,
+    before: OpenFile,
+    failure: WriteFailure,
+) -> Result<Outcome> {
+    (&write.file)
+        .seek(SeekFrom::Start(before.position))
+        .context(INSPECT)?;
+    Err(failure.into_error()).context("write a file")
 }
 
 /// Returns whether this process can make the program's `write` to `file`, which ends at the offset

@@ -5,6 +5,7 @@
 //! extend a large file are rarely written again, so writing them earlier shortens that wait without
 //! adding I/O.
 
+use std::fs::File;
 use std::ops::Range;
 
 use rustc_hash::FxHashMap;
@@ -57,25 +58,37 @@ impl Recorder {
     pub fn write_behind(&self) {
         let chunks = self.state().growing_files.take_chunks();
         for (id, range) in chunks {
-            let state = self.state();
-            let file_system = state.file_systems.get(&id.device).copied();
-            let location = state.changes.location_of_file(id);
-            drop(state);
-
-            // The client of a file server has its own write-behind. A temporary file is usually
-            // deleted before it needs a sync. The path may refer to another object by now, even a
-            // FIFO, so open it without blocking, and check its identity.
-            if file_system == Some(FileSystem::Local)
-                && self.needs_sync(file_system)
-                && let Some(location) = location
-                && !self.scratch_space.is_temporary(&location)
-                && let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK
-                && let Ok(file) = open(&self.root.resolve(&location), flags)
-                && Stat::identify(&file).is_ok_and(|stat| stat.id == id)
-            {
+            if let Some(file) = self.open_if_worth_writing(id) {
                 sys::start_writeback(&file, range);
             }
         }
+    }
+
+    /// Opens the file `id`, provided that an early writeback is likely to shorten a later sync.
+    fn open_if_worth_writing(&self, id: FileId) -> Option<File> {
+        let state = self.state();
+        let file_system = state.file_systems.get(&id.device).copied();
+        let location = state.changes.location_of_file(id);
+        drop(state);
+
+        // The client of a file server has its own write-behind.
+        if file_system != Some(FileSystem::Local) {
+            return None;
+        }
+        if !self.needs_sync(file_system) {
+            return None;
+        }
+        let location = location?;
+        // A temporary file is usually deleted before it needs a sync.
+        if self.scratch_space.is_temporary(&location) {
+            return None;
+        }
+
+        // The path may refer to another object by now, even a FIFO, whose `open` would block.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let file = open(&self.root.resolve(&location), flags).ok()?;
+        let is_same_file = Stat::identify(&file).is_ok_and(|stat| stat.id == id);
+        is_same_file.then_some(file)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Preserves data that a rollback discards although it may not be the job's (invariant 3).
+//! Preserves data that a rollback discards although it may not be the job's
+//! ([invariant 3](crate#invariants)).
 //!
 //! Data of an unknown author is *salvaged* into a directory `plurix-unattributed-ID`. Data of
 //! another process is discarded only with `--on-conflict`, and is *set aside* as
@@ -104,7 +105,8 @@ impl<'a> ConflictCopies<'a> {
 
         let relative = name.path().strip_prefix("/").unwrap_or(name.path());
         let path = directory.join(relative);
-        if !path.exists() && fs::create_dir_all(path.with_file_name("")).is_ok() {
+        let create_parents = || fs::create_dir_all(path.with_file_name(""));
+        if !path.exists() && create_parents().is_ok() {
             return Ok(path);
         }
         let unique_name = conflict_name(name);

@@ -38,8 +38,9 @@ pub(crate) struct Plan {
     pub(super) conflicts: Vec<String>,
     /// The files with a conflict, under their present and their old names.
     pub(crate) conflicting_paths: BTreeSet<Location>,
-    /// Whether a conflict may end when another process closes a file.
-    pub(super) has_file_in_use: bool,
+    /// Whether a conflict may end when another process closes a file or frees a name. The rollback
+    /// then retries for a while.
+    pub(super) has_transient_conflict: bool,
     /// The objects whose contents stay as they are.
     pub(crate) keeping_contents: BTreeSet<NodeId>,
     /// The objects that keep their present names.
@@ -101,7 +102,7 @@ impl Plan {
         // Decide about names: those that other processes have taken, those of `--shared` or
         // conflicting paths, and finally those that must stay as a consequence.
         planner.plan_foreign_entries();
-        planner.plan_consumed_files();
+        planner.check_consumed_files();
         planner.keep_exempt_paths();
         planner.propagate_kept_entries();
         Ok(planner.plan)
@@ -130,25 +131,33 @@ impl Planner<'_> {
     }
 
     /// Reports a conflict if the object `id` no longer exists although the rollback must undo the
-    /// job's changes to it, unless the restore can cope with its loss, as by re-creating it.
+    /// job's changes to it, unless the restore can cope with its loss, as by re-creating it. Also
+    /// sets `has_lost_object` for such a conflict.
     fn plan_missing(&mut self, id: NodeId) {
         let changes = &self.scan.changes;
         let node = &changes[id];
         let was_written = !node.is_directory() && node.access != Access::None;
         // Writes to the job's standard output or standard error never cause a conflict.
         let needs_undo = changes.was_moved(id) || (was_written && !node.sharing.is_output);
-        if needs_undo
-            && let Some(location) = changes.old_location(id)
-            && !self.recovery.covers_loss_of(self.context.root, &location)
-        {
-            let is_deleted_by_job = node.names.is_empty();
-            let problem = if is_deleted_by_job {
-                "the job has removed it, and its hidden backup was deleted or replaced"
-            } else {
-                "the job has changed it, and it was deleted or replaced since"
-            };
-            self.report_conflict(&location, problem);
-            self.has_lost_object |= !self.context.shared_paths.contains(&location);
+        if !needs_undo {
+            return;
+        }
+        let Some(location) = changes.old_location(id) else {
+            return;
+        };
+        if self.recovery.covers_loss_of(self.context.root, &location) {
+            return;
+        }
+
+        let is_deleted_by_job = node.names.is_empty();
+        let problem = if is_deleted_by_job {
+            "the job has removed it, and its hidden backup was deleted or replaced"
+        } else {
+            "the job has changed it, and it was deleted or replaced since"
+        };
+        self.report_conflict(&location, problem);
+        if !self.context.shared_paths.contains(&location) {
+            self.has_lost_object = true;
         }
     }
 
@@ -211,7 +220,7 @@ impl Planner<'_> {
         // in a file that was and still is an output file, the rollback undoes all writes to the
         // file, and then appends the messages again.
         let is_standard_stream = node.sharing.is_output && context.root.output(stat.id).is_some();
-        if is_standard_stream && let Some(messages) = file.find_messages() {
+        if is_standard_stream && let Some(messages) = file.find_plurix_messages() {
             self.plan.messages_to_append.insert(id, messages);
             return;
         }
@@ -220,39 +229,38 @@ impl Planner<'_> {
             Verdict::Undo => {}
             Verdict::SalvageAndUndo => _ = self.plan.to_salvage.insert(id),
             Verdict::Stay => self.leave_in_place(id, &file),
-            Verdict::Changed => self.plan_conflict(
+            Verdict::ChangedByOther => self.plan_conflict(
                 id,
                 location,
                 "another process has changed it after the job did",
             ),
-            Verdict::InUse => {
-                // The caller retries for a while, in case the other process closes the file.
-                self.plan.has_file_in_use = true;
+            Verdict::InUseByOther => {
+                self.plan.has_transient_conflict = true;
                 self.plan_conflict(id, location, "another process has it open");
             }
         }
     }
 
-    /// Infers from size and timestamps who has last written the file `id`. The answer is `Unknown`
-    /// instead of `Job` for a file that an apparent copy has replaced, and for one that the job
-    /// has mapped for writing but has not created.
+    /// Infers from size and timestamps who has last written the file `id`. Where they cannot tell
+    /// the job from others, the author is `Unknown`, so that the data is copied before the undo.
     fn last_writer(&self, id: NodeId) -> Author {
+        match self.scan.author(id) {
+            // What looks like a copy may be another file with the same size and modification time.
+            Author::Job if self.is_replaced_by_lookalike(id) => Author::Unknown,
+            // Another process's stores to a mapping look like those of the job.
+            Author::Job if self.may_share_mapping(id) => Author::Unknown,
+            author => author,
+        }
+    }
+
+    /// Returns whether the job has mapped the file `id` for writing but has not created it, so that
+    /// another process may have mapped it too.
+    fn may_share_mapping(&self, id: NodeId) -> bool {
         let changes = &self.scan.changes;
-        let author = self.scan.author(id);
-        // What looks like a copy may be another file with the same size and modification time.
-        if author == Author::Job && self.is_replaced_by_lookalike(id) {
-            return Author::Unknown;
-        }
-        // Another process may have mapped the file too, and its stores look like those of the job.
-        // With an unknown author, the rollback copies the data before it discards it.
-        if author == Author::Job
-            && changes[id].access == Access::Mapped
-            && let Some(old_location) = changes.old_location(id)
-            && !self.recovery.catalog.is_created_by_job(&old_location)
-        {
-            return Author::Unknown;
-        }
-        author
+        changes[id].access == Access::Mapped
+            && changes
+                .old_location(id)
+                .is_some_and(|old| !self.recovery.catalog.is_created_by_job(&old))
     }
 
     /// Returns whether the name of the file `id` refers to another inode, although the user has not
@@ -337,7 +345,8 @@ impl Planner<'_> {
         }
         let path = self.context.root.resolve(location);
         let open_for = |access| open(&path, access | OFlags::NOFOLLOW | OFlags::NONBLOCK);
-        let users = open_for(OFlags::RDONLY).map_or(Users::None, |file| Users::of(&file));
+        let users =
+            open_for(OFlags::RDONLY).map_or(Users::None, |file| Users::probe_and_lease(&file));
 
         let is_unused_database = sharing.is_locked && users == Users::None;
         if !is_unused_database {

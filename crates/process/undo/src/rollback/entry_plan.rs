@@ -19,7 +19,7 @@ use super::conflict_plan::{Plan, Planner};
 use super::scan::Occupant;
 use crate::log::change_set::{IfNameTaken, NodeId, Place};
 use crate::shared_paths::has_journal_suffix;
-use crate::{Creation, Location, nfs};
+use crate::{Creation, nfs};
 
 impl Planner<'_> {
     /// Reports `problem` as a conflict of the directory entry. Also plans for the case that the
@@ -62,33 +62,37 @@ impl Planner<'_> {
     /// Plans for the directory entry, at which another process has put an object of the file type
     /// `kind`. The object stays, and is a conflict if the job needs its name.
     fn plan_foreign_entry(&mut self, entry: &Place, kind: u32) {
-        let changes = &self.scan.changes;
-        let logged = changes.entry_state_at(entry);
-        let (object_at_checkpoint, last_logged_object) = (logged.old, logged.current);
-
-        // If the job has created a directory of this name too, the restored program can use the
-        // other process's directory when it repeats its `mkdir`.
-        let is_new_directory = |id: NodeId| changes[id].is_directory() && changes[id].is_new();
-        let has_job_made_directory =
-            object_at_checkpoint.is_none() && last_logged_object.is_some_and(is_new_directory);
-        if kind == libc::S_IFDIR && has_job_made_directory {
+        if kind == libc::S_IFDIR && self.has_job_made_directory_at(entry) {
+            // The restored program can use the other process's directory when it repeats `mkdir`.
             self.plan.kept_directories.push(entry.clone());
             self.plan.kept_entries.insert(entry.clone());
             return;
         }
 
         // The rollback, or the program's repeated call, would replace the other process's object.
+        let logged = self.scan.changes.entry_state_at(entry);
         let job_needs_name =
-            logged.is_changed && (object_at_checkpoint.is_some() || last_logged_object.is_some());
+            logged.is_changed && (logged.old.is_some() || logged.current.is_some());
         let would_be_harmed = kind == libc::S_IFREG && self.would_repeated_call_harm(entry);
-        if (job_needs_name || would_be_harmed) && !self.is_exempt(entry) {
-            // If the job has used the name only temporarily, the other process may soon free it
-            // too. `has_file_in_use` makes the rollback retry for a while.
-            self.plan.has_file_in_use |= !job_needs_name;
-            self.report_name_conflict(entry, "another file has taken its name");
-        } else {
+        let is_conflict = (job_needs_name || would_be_harmed) && !self.is_exempt(entry);
+        if !is_conflict {
             self.plan.kept_entries.insert(entry.clone());
+            return;
         }
+        if !job_needs_name {
+            // The job has used the name only briefly, so the other process may soon free it too.
+            self.plan.has_transient_conflict = true;
+        }
+        self.report_name_conflict(entry, "another file has taken its name");
+    }
+
+    /// Returns whether `entry` was free at the checkpoint, and the undo log has a directory there
+    /// that the job has created since.
+    fn has_job_made_directory_at(&self, entry: &Place) -> bool {
+        let changes = &self.scan.changes;
+        let logged = changes.entry_state_at(entry);
+        let is_new_directory = |id: NodeId| changes[id].is_directory() && changes[id].is_new();
+        logged.old.is_none() && logged.current.is_some_and(is_new_directory)
     }
 
     /// Returns whether the restored program would harm another process's file at `entry` when it
@@ -111,42 +115,52 @@ impl Planner<'_> {
     /// Checks the non-empty files that another process has supplied after the checkpoint, and that
     /// the job has then moved or deleted. The restored program expects each where the job first
     /// found it (`old_name`). Reports a conflict if the file cannot return there safely.
-    pub(super) fn plan_consumed_files(&mut self) {
+    pub(super) fn check_consumed_files(&mut self) {
         let scan = self.scan;
         for (&id, found) in &scan.found {
             let node = &scan.changes[id];
             if node.is_new() || found.stat.is_empty() {
                 continue;
             }
-            let Some(entry) = &node.old_name else {
+            if let Some(old_entry) = &node.old_name {
+                self.check_name_not_needed_by_job(id, old_entry);
+                self.check_directory_still_exists(id, old_entry.directory);
+            } else if let Some(name) = scan.changes.taken_name(id) {
                 // The job has found this file at `name`, but the rollback gives that name back to
                 // an older file, which the job had removed from there.
-                if let Some(name) = scan.changes.taken_name(id) {
-                    self.report_conflict(name, "another process has replaced it in between");
-                }
-                continue;
-            };
-            let logged = scan.changes.entry_state_at(entry);
-            // The file can return, but the job had used the same name for a file of its own before
-            // this one arrived, and will do so again.
-            if logged.old == Some(id) && self.would_repeated_call_harm(entry) {
-                let name = scan.entry_location(entry).unwrap_or_default();
-                self.report_conflict(&name, "another file has taken its name");
-                if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {
-                    self.plan.forced_rollbacks.insert(id);
-                }
+                self.report_conflict(name, "another process has replaced it in between");
             }
-            // The job has moved the file out of a new directory, which is gone by now. A deleted
-            // file (`is_hidden`, among the backups) is no conflict, and is preserved for the user.
-            let has_no_directory = scan.changes[entry.directory].is_new()
-                && !scan.found.contains_key(&entry.directory);
-            if has_no_directory
-                && let Some(name) = scan.object_location(id)
-                && !name.is_hidden()
-            {
-                let problem = "another process has put it into a directory that no longer exists";
-                self.report_conflict(&name, problem);
+        }
+    }
+
+    /// Reports a conflict if the file `id` returns to `old_entry`, but the job had used that name
+    /// for a file of its own before this one arrived, and will do so again.
+    fn check_name_not_needed_by_job(&mut self, id: NodeId, old_entry: &Place) {
+        let returns_to_entry = self.scan.changes.entry_state_at(old_entry).old == Some(id);
+        if returns_to_entry && self.would_repeated_call_harm(old_entry) {
+            let name = self.scan.entry_location(old_entry).unwrap_or_default();
+            self.report_conflict(&name, "another file has taken its name");
+            if self.is_rollback_forced() && !self.context.shared_paths.contains(&name) {
+                self.plan.forced_rollbacks.insert(id);
             }
+        }
+    }
+
+    /// Reports a conflict if the job has moved the file `id` out of `old_directory`, which is new
+    /// and is gone by now.
+    fn check_directory_still_exists(&mut self, id: NodeId, old_directory: NodeId) {
+        let scan = self.scan;
+        let is_gone =
+            scan.changes[old_directory].is_new() && !scan.found.contains_key(&old_directory);
+        if !is_gone {
+            return;
+        }
+        // A deleted file (hidden among the backups) is no conflict, and is preserved for the user.
+        if let Some(name) = scan.object_location(id)
+            && !name.is_hidden()
+        {
+            let problem = "another process has put it into a directory that no longer exists";
+            self.report_conflict(&name, problem);
         }
     }
 
@@ -165,7 +179,8 @@ impl Planner<'_> {
         // be uncertain only if `infer_creation` made the record, which has one of these two kinds.
         let may_be_reconstructed =
             matches!(node.creation, Some(Creation::Other | Creation::Directory));
-        if !(node.is_unattributed && may_be_reconstructed) {
+        let is_creator_uncertain = node.is_unattributed && may_be_reconstructed;
+        if !is_creator_uncertain {
             return;
         }
         // On a local disk, any other creator has failed with the host, and no longer uses the
@@ -324,6 +339,11 @@ impl Planner<'_> {
         !(is_only_a_backup && self.plan.keeping_name.contains(&directory))
     }
 
+    /// Returns whether the plan lets an object return to `entry`.
+    fn can_restore_entry(&self, entry: &Place) -> bool {
+        self.will_be_visible(entry.directory) && !self.plan.kept_entries.contains(entry)
+    }
+
     /// Makes each object from the checkpoint stay where it is if it cannot return to its old name.
     /// The exception is a file whose loss the restore can cope with, as by re-creating it.
     fn keep_objects_that_cannot_return(&mut self) {
@@ -333,18 +353,19 @@ impl Planner<'_> {
             if node.is_new() || is_top_directory || !scan.found.contains_key(&id) {
                 continue;
             }
-
-            // The return needs a known old name, whose directory will be visible, and which the
-            // plan does not keep as it is.
-            let can_return = node.old_name.as_ref().is_some_and(|old_entry| {
-                self.will_be_visible(old_entry.directory)
-                    && !self.plan.kept_entries.contains(old_entry)
-            });
+            let can_return = node
+                .old_name
+                .as_ref()
+                .is_some_and(|old_entry| self.can_restore_entry(old_entry));
             if can_return {
                 continue;
             }
-            let is_loss_covered = |old: Location| recovery.covers_loss_of(root, &old);
-            if node.is_directory() || !scan.changes.old_location(id).is_some_and(is_loss_covered) {
+            let is_loss_covered = !node.is_directory()
+                && scan
+                    .changes
+                    .old_location(id)
+                    .is_some_and(|old| recovery.covers_loss_of(root, &old));
+            if !is_loss_covered {
                 self.plan.keeping_name.insert(id);
             }
         }

@@ -16,23 +16,16 @@ pub(super) enum Verdict {
     /// The file stays as it is, and the program's repeated appends are dropped.
     Stay,
     /// A conflict: another process has changed the file after the job did.
-    Changed,
+    ChangedByOther,
     /// A conflict: another process has the file open.
-    InUse,
+    InUseByOther,
 }
 
 /// Decides whether the rollback undoes the job's changes to one file, leaves it as it is, or
 /// reports a conflict. `node` is what the undo log records about the file. At present the file has
 /// `size` bytes, its latest change is by `author`, and other processes (`users`) may have it open.
 pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Verdict {
-    let old_state = node.claim.as_ref();
-    let is_in_use = match users {
-        Users::None => false,
-        // Readers matter only if overwritten bytes are restored. Deletion does not affect an open
-        // descriptor, and a reader that follows a log expects truncation.
-        Users::Readers => old_state.is_some_and(|old| !old.contents.is_empty()),
-        Users::Writers => true,
-    };
+    let is_in_use = is_use_affected_by_undo(node, users);
     // `is_contended` means that the running job has noticed changes by another process.
     let is_shared = author == Author::Other || is_in_use || node.sharing.is_contended;
 
@@ -42,27 +35,42 @@ pub(super) fn judge(node: &Node, author: Author, users: Users, size: u64) -> Ver
     }
     // The shell's `>` truncates such a file when the job is resumed. Undoing would pad it with
     // zeros to its old size, so leave it for a later stage to refill from the checkpoint.
-    let has_shrunk = old_state.is_some_and(|old| size < old.version.size);
+    let has_shrunk = node
+        .claim
+        .as_ref()
+        .is_some_and(|old| size < old.version.size);
     if node.sharing.is_output && has_shrunk {
         return Verdict::Stay;
     }
     // Deleting a lock file would let two processes hold the lock.
-    if size == 0 && node.is_lock_file() && (is_shared || users != Users::None) {
+    let is_empty_lock_file = size == 0 && node.is_lock_file();
+    if is_empty_lock_file && (is_shared || users != Users::None) {
         return Verdict::Stay;
     }
-    // A shared log can stay, because the program's repeated appends are dropped.
-    let is_append_only_log = node.can_stay_as_log();
-    // Dropping them requires the original appends, which another process may have truncated away.
+    // A shared log can stay, because the program's repeated appends are dropped. That requires the
+    // original appends, which another process may have truncated away.
     let has_lost_appends = author == Author::Other && node.appended.overlaps(size..u64::MAX);
-    if is_shared && is_append_only_log && !has_lost_appends {
+    if is_shared && node.can_stay_as_log() && !has_lost_appends {
         return Verdict::Stay;
     }
 
     match author {
-        Author::Other => Verdict::Changed,
-        Author::Job | Author::Unknown if is_in_use => Verdict::InUse,
+        Author::Other => Verdict::ChangedByOther,
+        Author::Job | Author::Unknown if is_in_use => Verdict::InUseByOther,
         Author::Unknown => Verdict::SalvageAndUndo,
         Author::Job => Verdict::Undo,
+    }
+}
+
+/// Returns whether undoing the job's changes to the file `node` would disturb its other `users`.
+fn is_use_affected_by_undo(node: &Node, users: Users) -> bool {
+    let old_state = node.claim.as_ref();
+    match users {
+        Users::None => false,
+        // Readers matter only if overwritten bytes are restored. Deletion does not affect an open
+        // descriptor, and a reader that follows a log expects truncation.
+        Users::Readers => old_state.is_some_and(|old| !old.contents.is_empty()),
+        Users::Writers => true,
     }
 }
 
@@ -135,21 +143,21 @@ mod tests {
         let cases = [
             (Overwritten, Author::Job, Users::None, 100, Undo),
             (Overwritten, Author::Unknown, Users::None, 100, SalvageAndUndo),
-            (Overwritten, Author::Other, Users::None, 100, Changed),
-            (Overwritten, Author::Job, Users::Readers, 100, InUse),
-            (Overwritten, Author::Other, Users::Writers, 100, Changed),
+            (Overwritten, Author::Other, Users::None, 100, ChangedByOther),
+            (Overwritten, Author::Job, Users::Readers, 100, InUseByOther),
+            (Overwritten, Author::Other, Users::Writers, 100, ChangedByOther),
             (Extended, Author::Job, Users::Readers, 110, Undo),
-            (Extended, Author::Job, Users::Writers, 110, InUse),
+            (Extended, Author::Job, Users::Writers, 110, InUseByOther),
             (Appended, Author::Job, Users::Readers, 110, Undo),
             (Appended, Author::Job, Users::Writers, 110, Stay),
             (Appended, Author::Other, Users::None, 120, Stay),
-            (Appended, Author::Other, Users::None, 0, Changed),
+            (Appended, Author::Other, Users::None, 0, ChangedByOther),
             (Printed, Author::Job, Users::None, 110, Undo),
             (Printed, Author::Job, Users::None, 0, Stay),
             (Printed, Author::Other, Users::None, 0, Stay),
             (Locked, Author::Job, Users::None, 0, Undo),
             (Locked, Author::Job, Users::Readers, 0, Stay),
-            (Locked, Author::Other, Users::None, 5, Changed),
+            (Locked, Author::Other, Users::None, 5, ChangedByOther),
         ];
         for case @ (history, author, users, size, expected) in cases {
             let (changes, id) = record(history);

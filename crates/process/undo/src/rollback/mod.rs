@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -137,17 +138,12 @@ impl Files {
         let scratch_space = snapshot.catalog.scratch_space.clone();
         let recorder = Recorder::new(restored_root, host, journal, policy, scratch_space)?;
         let mut files = Self::new(recorder);
-        // The rollback may have moved the job's directory. `publish_root` reports the present path
-        // to the host only if it differs from `root_path`, so set that to the earlier one.
-        files.root_path = old_root_path;
-        files.publish_root()?;
+        files.publish_root_if_moved_from(old_root_path)?;
         // Hand the updated inventory to `files`, as the basis of the next checkpoint.
         recovery.finish(&mut files, policy, &snapshot.catalog);
         files.restore_bookkeeping(snapshot);
         files.adopt_log(log, snapshot.log_position)?;
-        for location in snapshot.catalog.files_open_for_reading() {
-            files.check_read(&files.root.resolve(location))?;
-        }
+        files.check_reads_of_shared_logs(&snapshot.catalog)?;
 
         // Protect the files that can change or vanish without an intercepted call.
         snapshot.catalog.retain_write_ahead_logs(&files.recorder)?;
@@ -155,13 +151,34 @@ impl Files {
             // Staged files are those that the user has put into `TMPDIR` before the job's start.
             files.inventory.lock().add_staged(&files.recorder)?;
         }
+        files.save_mapped_in_full(writable)?;
+        Ok(files)
+    }
+
+    /// Reports the path of the job's directory to the host, if the rollback has moved the directory
+    /// from `old_path`.
+    fn publish_root_if_moved_from(&mut self, old_path: Option<PathBuf>) -> Result<()> {
+        self.root_path = old_path;
+        self.publish_root()
+    }
+
+    /// Fails if a file that the program has open for reading is a shared log in which it must not
+    /// see its lines about rolled-back work.
+    fn check_reads_of_shared_logs(&self, catalog: &Catalog) -> Result<()> {
+        for location in catalog.files_open_for_reading() {
+            self.check_read(&self.root.resolve(location))?;
+        }
+        Ok(())
+    }
+
+    /// Saves the contents of the files that are mapped `writable`, without reusing earlier backups.
+    fn save_mapped_in_full(&self, writable: &[&Location]) -> Result<()> {
         let (no_earlier_backups, no_unchanged_bytes) = (ChangeSet::default(), BTreeMap::new());
-        files.save_mapped(
+        self.save_mapped(
             writable.iter().copied(),
             &no_earlier_backups,
             &no_unchanged_bytes,
-        )?;
-        Ok(files)
+        )
     }
 
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
@@ -188,9 +205,7 @@ impl Files {
         }
         // These filters drop the lines that the program appends to a shared log a second time.
         for (location, filter) in &snapshot.replays {
-            if !self.recorder.shared_paths.contains(location)
-                && let Some(id) = file_id_at(&self.root, location)
-            {
+            if let Some(id) = self.id_of_log_to_filter(location) {
                 self.recorder
                     .shared_logs
                     .restore(id, location.clone(), filter.clone());
@@ -231,14 +246,8 @@ impl Files {
                 .hidden_files
                 .retained_directories()
                 .extend(leftover.directories);
-            // Expect each append again, unless its log has been deleted or rotated since.
             for (location, range, checksum) in leftover.appends {
-                if !self.recorder.shared_paths.contains(&location)
-                    && let Some(id) = file_id_at(&self.root, &location)
-                    && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
-                {
-                    self.recorder.shared_logs.expect(id, location, &bytes);
-                }
+                self.expect_repeated_append(location, range, checksum)?;
             }
         }
         // A `--shared` directory is never rolled back, so the program sees it as it is.
@@ -254,6 +263,31 @@ impl Files {
         }
         Ok(())
     }
+
+    /// Has the recorder drop the repetition of an append, whose bytes are in `range` of the shared
+    /// log at `location`. Does nothing if that log has been deleted or rotated since.
+    fn expect_repeated_append(
+        &self,
+        location: Location,
+        range: Range<u64>,
+        checksum: u32,
+    ) -> Result<()> {
+        if let Some(id) = self.id_of_log_to_filter(&location)
+            && let Some(bytes) = read_append(&self.root, &location, range, checksum)?
+        {
+            self.recorder.shared_logs.expect(id, location, &bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns the identity of the shared log at `location`, unless the file is missing, or the
+    /// user has exempted it from rollbacks with `--shared`.
+    fn id_of_log_to_filter(&self, location: &Location) -> Option<FileId> {
+        if self.recorder.shared_paths.contains(location) {
+            return None;
+        }
+        file_id_at(&self.root, location)
+    }
 }
 
 /// Refreshes this host's NFS cache, which may predate the job's changes on another host, for the
@@ -262,6 +296,24 @@ fn refresh_nfs_cache(root: &Root, open: &[&Location], snapshot: &Snapshot) {
     let marker = root.history.marker();
     let used_files = open.iter().copied().chain(snapshot.catalog.files());
     nfs::revalidate_all(root, used_files.chain([&marker]));
+}
+
+/// Deletes the `.nfsXXXX` names of the files that the program had deleted, but still had open, at
+/// the checkpoint of `snapshot`. An NFS client removes such a name when the file is closed, which a
+/// failed host never does.
+fn delete_nfs_leftovers(root: &Root, snapshot: &Snapshot) {
+    // `hidden` lists these deleted files. Their `.nfsXXXX` names are found by inode number.
+    for (inode, location) in &snapshot.hidden {
+        let directory = location.parent();
+        let path = root.resolve(&directory);
+        nfs::delete_silly_renamed(&path, |found| found == *inode);
+        if directory.is_hidden() {
+            // The file was in a backup directory, whose deletion the `.nfsXXXX` name may have
+            // prevented. Retry that, which fails harmlessly if backups remain. `keeping_time`
+            // preserves the modification time of the parent, which the user can see.
+            let _ = backup::keeping_time(&path, || std::fs::remove_dir(&path));
+        }
+    }
 }
 
 /// Returns the error for a backup that a rollback needs.
@@ -324,10 +376,10 @@ fn undo_once(
     let mut log = read_log(context)?;
     let mut recovery = Recovery::new(context, &log)?;
     let changes = std::mem::take(&mut log.changes);
-    let mut scan = Scan::new(context.root, changes, &recovery.catalog, context.snapshot)?;
+    let mut scan = Scan::new(context.root, changes, &recovery.catalog)?;
+    delete_nfs_leftovers(context.root, context.snapshot);
     let plan = Plan::new(context, &scan, &recovery)?;
-    // Retry for a while, because the other process may close the file.
-    if plan.has_file_in_use && started_at.elapsed() < IN_USE_TIMEOUT {
+    if plan.has_transient_conflict && started_at.elapsed() < IN_USE_TIMEOUT {
         return Err(Error::Busy);
     }
 

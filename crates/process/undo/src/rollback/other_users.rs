@@ -26,7 +26,7 @@ impl Users {
     /// lease if it is open for writing. This process must have no other descriptor of the file.
     ///
     /// A granted lease lasts until `file` is closed, and makes conflicting `open` calls wait.
-    pub(super) fn of(file: &File) -> Self {
+    pub(super) fn probe_and_lease(file: &File) -> Self {
         let is_refused =
             |kind| sys::lease(file, kind).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         // An NFS or SMB client refuses leases even without other users, so assume that there are

@@ -36,22 +36,8 @@ impl AppendedFile<'_> {
     /// opposed to the lines of other processes. Returns no ranges if the file has been rotated
     /// since.
     pub(super) fn own_appends(&self) -> OwnAppends {
-        let Self {
-            root,
-            node,
-            location,
-            size,
-            ..
-        } = *self;
-        let mut bytes = node.appended.clone();
-        // The job may have failed during its last append. Other processes may have appended first,
-        // so search for where its bytes have really landed.
-        if let Some(change) = &node.unfinished_change
-            && let Some(last) = change.find_append(root, location, size)
-        {
-            bytes.remove(last.intended);
-            bytes.insert(last.actual);
-        }
+        let Self { node, size, .. } = *self;
+        let mut bytes = self.logged_appends();
 
         // The file has been rotated if it no longer contains the job's first append.
         let Some(first_append) = bytes.within(0..size).next() else {
@@ -61,23 +47,43 @@ impl AppendedFile<'_> {
             return OwnAppends::default();
         }
 
-        // A failed host may have lost the records of the last appends, unless the job knew of other
-        // writers (`is_contended`) and therefore synced each record first.
-        let has_host_failed = !self.changes.unrecorded_periods.is_empty();
-        let may_lack_records = has_host_failed && !node.sharing.is_contended;
-        let is_output = node.sharing.is_output;
-        if may_lack_records && is_output {
-            // On standard output or standard error, count everything up to the end as the job's.
-            // Other processes are not expected to add lines there until the job is resumed.
-            bytes.insert(first_append.start..size);
+        let mut may_be_incomplete = false;
+        if self.may_lack_records() {
+            if node.sharing.is_output {
+                // On standard output or standard error, count everything up to the end as the
+                // job's. Other processes are not expected to add lines until the job is resumed.
+                bytes.insert(first_append.start..size);
+            } else {
+                // The unrecorded bytes may be anyone's. Only report the doubt, if the job has used
+                // the file purely as a log.
+                may_be_incomplete = node.access == Access::Appended;
+            }
         }
-        // In another file, the unrecorded bytes may be anyone's. Only report the doubt, if the job
-        // has used the file purely as a log.
-        let is_ordinary_log = !is_output && node.access == Access::Appended;
         OwnAppends {
             bytes: bytes.within(0..size).collect(),
-            may_be_incomplete: may_lack_records && is_ordinary_log,
+            may_be_incomplete,
         }
+    }
+
+    /// Returns the byte ranges that the job has appended according to the undo log.
+    fn logged_appends(&self) -> RangeSet {
+        let mut bytes = self.node.appended.clone();
+        // The job may have failed during its last append. Other processes may have appended first,
+        // so search for where its bytes have really landed.
+        if let Some(change) = &self.node.unfinished_change
+            && let Some(last) = change.find_append(self.root, self.location, self.size)
+        {
+            bytes.remove(last.intended);
+            bytes.insert(last.actual);
+        }
+        bytes
+    }
+
+    /// Returns whether a failed host may have lost the records of the job's last appends.
+    fn may_lack_records(&self) -> bool {
+        let has_host_failed = !self.changes.unrecorded_periods.is_empty();
+        // If the job knew of other writers, it has synced each record before the append.
+        has_host_failed && !self.node.sharing.is_contended
     }
 
     /// Returns whether the range `first` still starts with the logged bytes of the job's first
@@ -94,7 +100,7 @@ impl AppendedFile<'_> {
     /// append these lines again.
     ///
     /// Returns `None` if there are none or too many, or if another process has added other text.
-    pub(super) fn find_messages(&self) -> Option<Vec<u8>> {
+    pub(super) fn find_plurix_messages(&self) -> Option<Vec<u8>> {
         let size_at_checkpoint = self.node.claim.as_ref()?.version.size;
         let added = RangeSet::from(size_at_checkpoint..self.size);
         // The added bytes that the program itself has not written.

@@ -20,13 +20,13 @@ use rustc_hash::FxHashMap;
 
 use super::identify::ExaminedEntry;
 use super::missing_backup;
-use crate::backup::{BackupName, keeping_time};
+use crate::backup::BackupName;
 use crate::error::Context as _;
 use crate::inventory::{Catalog, is_own};
 use crate::location::is_hidden_name;
 use crate::log::change_set::{Author, ChangeSet, NodeId, Place, location_by};
 use crate::log::record::{Event, Record, hash_name};
-use crate::{Error, FileId, Location, Result, Root, Snapshot, Stat, nfs};
+use crate::{Error, FileId, Location, Result, Root, Stat, nfs};
 
 /// An object of the change set that exists.
 #[derive(Debug)]
@@ -93,12 +93,7 @@ impl Scan {
     /// After a crash or an interrupted rollback, each may be under any name that it has had, or in
     /// a backup directory. Also reconstructs lost records from what is on disk, and collects them
     /// in `inferred_records`. `catalog` identifies outdated copies on this host, which are skipped.
-    pub(super) fn new(
-        root: &Root,
-        changes: ChangeSet,
-        catalog: &Catalog,
-        snapshot: &Snapshot,
-    ) -> Result<Self> {
+    pub(super) fn new(root: &Root, changes: ChangeSet, catalog: &Catalog) -> Result<Self> {
         let mut scan = Self {
             changes,
             found: BTreeMap::new(),
@@ -123,8 +118,6 @@ impl Scan {
         scan.add_top_directories(root)?;
         scan.visit_all(root, catalog)?;
         scan.add_backups(root, catalog, backups)?;
-
-        delete_nfs_leftovers(root, snapshot);
         scan.record_copies();
         Ok(scan)
     }
@@ -146,13 +139,13 @@ impl Scan {
         catalog: &Catalog,
         backups: Vec<FoundBackup>,
     ) -> Result<()> {
-        // For each object, `note_found` keeps the first inode that it is given, and backups with
+        // For each object, `found_or_insert` keeps the first inode that it is given. Backups with
         // another inode are ignored. The originals must therefore come first.
         let (copies, originals): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .partition(|backup| self.is_copy(backup.node, &backup.stat));
         for backup in originals.into_iter().chain(copies) {
-            let found = self.note_found(backup.node, backup.stat);
+            let found = self.found_or_insert(backup.node, backup.stat);
             let is_first_inode_found = found.stat.id == backup.stat.id;
             if is_first_inode_found {
                 found.backups.push(backup.location);
@@ -309,7 +302,7 @@ impl Scan {
 
     /// Returns what is known about the present state of the object `id`. The first call for an
     /// object records `stat`, and queues a directory for `visit_all`. Later calls ignore `stat`.
-    fn note_found(&mut self, id: NodeId, stat: Stat) -> &mut Found {
+    fn found_or_insert(&mut self, id: NodeId, stat: Stat) -> &mut Found {
         let is_copy = self.is_copy(id, &stat);
         self.found.entry(id).or_insert_with(|| {
             if stat.is_directory() {
@@ -329,14 +322,14 @@ impl Scan {
     fn add_top_directories(&mut self, root: &Root) -> Result<()> {
         for id in [NodeId::WORKING, NodeId::ROOT] {
             if let Some(stat) = stat(root, &self.changes.location(id).unwrap_or_default())? {
-                self.note_found(id, stat);
+                self.found_or_insert(id, stat);
             }
         }
-        // `has_original_inodes` stays false once the job has been resumed in a copy. The log may
+        // `is_copy_of_original` stays true once the job has been resumed in a copy. The log may
         // have been written in that copy, so also compare with the logged inode (`is_copy`).
         let working = self.found.get(&NodeId::WORKING);
         self.is_working_directory_copy =
-            !root.has_original_inodes && working.is_some_and(|found| found.is_copy);
+            root.is_copy_of_original && working.is_some_and(|found| found.is_copy);
         Ok(())
     }
 
@@ -363,11 +356,7 @@ impl Scan {
                     // This does nothing if the log has the deletion.
                     self.infer_deletion(former_directory, former_name, backup.id, stat.kind());
                 }
-                // The file type must match too, because inode numbers are reused.
-                if let Some(node) = self.changes.find(backup.id)
-                    && !self.changes[node].is_new()
-                    && self.changes[node].kind == stat.kind()
-                {
+                if let Some(node) = self.find_old_object(backup.id, stat.kind()) {
                     backups.push(FoundBackup {
                         node,
                         location,
@@ -383,6 +372,13 @@ impl Scan {
             }
         }
         Ok(backups)
+    }
+
+    /// Returns the node of the object `id` if it existed at the checkpoint. Its file type must be
+    /// `kind`, because inode numbers are reused.
+    fn find_old_object(&self, id: FileId, kind: u32) -> Option<NodeId> {
+        let node = self.changes.find(id)?;
+        (!self.changes[node].is_new() && self.changes[node].kind == kind).then_some(node)
     }
 
     /// Visits the unvisited directories, and all that it finds in them.
@@ -465,35 +461,41 @@ impl Scan {
         location: &Location,
         mut stat: Stat,
     ) -> Result<()> {
-        let logged = self.changes.entry_state_at(&entry);
-        let (object_at_checkpoint, is_changed_by_job) = (logged.old, logged.is_changed);
-        // A directory that has become a symbolic link without the job's doing was moved by the
-        // user. Examine the link's target instead.
-        let was_directory = object_at_checkpoint.is_some_and(|id| self.changes[id].is_directory());
-        if was_directory && !is_changed_by_job && stat.kind() == libc::S_IFLNK {
+        // The user may have moved a directory and left a link in its place. Examine the target.
+        if stat.kind() == libc::S_IFLNK && self.should_be_directory(&entry) {
             let parent = &self.found[&entry.directory].stat;
             stat = follow_moved_directory(root, location, parent)?.unwrap_or(stat);
         }
-
-        // Find the logged object that the entry refers to. The log explains why it is here if the
-        // job has changed this name, or if the object had this name at the checkpoint.
-        let recognized = self.recognize(&entry, location, &stat);
-        let is_explained_by_log =
-            recognized.is_some() && (is_changed_by_job || recognized == object_at_checkpoint);
-        let node = if is_explained_by_log {
-            recognized
-        } else {
-            // The record may have been lost. This gives `None` if the entry is not the job's.
-            self.infer_unlogged_entry(&entry, &stat, recognized)
-        };
-        match node {
+        match self.recognize_or_infer(&entry, location, &stat) {
             Some(id) => {
                 self.entries.push((entry.clone(), Occupant::Node(id)));
-                self.note_found(id, stat).visible_names.push(entry);
+                self.found_or_insert(id, stat).visible_names.push(entry);
             }
             None => self.entries.push((entry, Occupant::Foreign(stat.kind()))),
         }
         Ok(())
+    }
+
+    /// Returns whether `entry` was a directory at the checkpoint, and the job has not changed it.
+    fn should_be_directory(&self, entry: &Place) -> bool {
+        let logged = self.changes.entry_state_at(entry);
+        !logged.is_changed && logged.old.is_some_and(|id| self.changes[id].is_directory())
+    }
+
+    /// Returns the object at `entry`, or `None` if another process has put it there. If the undo
+    /// log does not explain the entry, this tries to reconstruct lost records.
+    fn recognize_or_infer(
+        &mut self,
+        entry: &Place,
+        location: &Location,
+        stat: &Stat,
+    ) -> Option<NodeId> {
+        let logged = self.changes.entry_state_at(entry);
+        match self.recognize(entry, location, stat) {
+            // The job has changed this name, or the object had it at the checkpoint.
+            Some(id) if logged.is_changed || logged.old == Some(id) => Some(id),
+            recognized => self.infer_unlogged_entry(entry, stat, recognized),
+        }
     }
 
     pub(super) fn examine<'a>(&'a self, entry: &'a Place, stat: &'a Stat) -> ExaminedEntry<'a> {
@@ -525,24 +527,6 @@ impl Scan {
         examined
             .expected_object()
             .filter(|id| examined.is_copy_of(*id))
-    }
-}
-
-/// Deletes the `.nfsXXXX` names of the files that the program had deleted, but still had open, at
-/// the checkpoint of `snapshot`. An NFS client removes such a name when the file is closed, which a
-/// failed host never does.
-fn delete_nfs_leftovers(root: &Root, snapshot: &Snapshot) {
-    // `hidden` lists these deleted files. Their `.nfsXXXX` names are found by inode number.
-    for (inode, location) in &snapshot.hidden {
-        let directory = location.parent();
-        let path = root.resolve(&directory);
-        nfs::delete_silly_renamed(&path, |found| found == *inode);
-        if directory.is_hidden() {
-            // The file was in a backup directory, whose deletion the `.nfsXXXX` name may have
-            // prevented. Retry that, which fails harmlessly if backups remain. `keeping_time`
-            // preserves the modification time of the parent, which the user can see.
-            let _ = keeping_time(&path, || fs::remove_dir(&path));
-        }
     }
 }
 

@@ -47,7 +47,7 @@ fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
             _ => foreign.as_ref().unwrap_or(&mapping)[0].store(7, Relaxed),
         }
         survey.run();
-        let is_valid = files.validate(&survey, [&file].into_iter());
+        let is_valid = files.validate_survey(&survey, [&file].into_iter());
         assert_eq!(is_valid, change == "own store", "{change}");
         if change == "own store" {
             survey.exclude(&name, &(0..PAGE_BYTES).into());

@@ -187,13 +187,13 @@ impl World {
         for (other, Node { cache, .. }) in self.nodes.iter().enumerate().filter(current) {
             let is_shared = pages.addresses().any(|it| {
                 // A new owner may have relayed copies, but only to nodes with higher ids.
-                let is_alone = is_moved && other < node || own.cache.permits(it, Access::Write);
+                let is_alone = is_moved && other < node || own.cache.is_mapped(it, Access::Write);
                 let access = if is_alone {
                     Access::Read
                 } else {
                     Access::Write
                 };
-                cache.permits(it, access)
+                cache.is_mapped(it, access)
             });
             require!(!is_shared, "nodes {node} and {other} share {pages:x?}");
         }
@@ -300,7 +300,7 @@ impl World {
                 );
             }
             Operation::Meet(_) => futexes.arrive(thread, address, self.machine.threads.len(), now),
-            _ if !cache.permits(address, Access::Read) => {
+            _ if !cache.is_mapped(address, Access::Read) => {
                 self.machine.threads[id].state = State::Fetching;
                 cache.on_fault(&mut self.machine, fault(address, Access::Read), now)?;
             }

@@ -83,6 +83,22 @@ fn warning(text: String) -> (Instant, Input) {
     (Instant::now(), Input::Event(message))
 }
 
+/// Makes `dir` absolute, and removes redundant slashes and dots.
+fn normalize_dir(dir: &Path) -> Result<PathBuf> {
+    let absolute = std::path::absolute(dir);
+    let absolute = absolute.context("cannot resolve --dir against the working directory")?;
+    Ok(PathBuf::from_iter(absolute.components()))
+}
+
+/// Derives the daemons' names from the normalized `dir`, so that a later launcher with the same
+/// `--dir` finds the same daemons.
+fn daemon_name_prefix(dir: Option<&Path>) -> u64 {
+    match dir {
+        Some(dir) => crc32fast::hash(dir.as_os_str().as_bytes()).into(),
+        None => random(),
+    }
+}
+
 impl Connections {
     /// Returns the data directory if this process sees in it the leases of all hosts that are up.
     /// The lease of a single host does not show that the directory is on a shared file system.
@@ -99,18 +115,12 @@ impl Connections {
         dir: Option<&Path>,
         failure_timeout: Duration,
     ) -> Result<Self> {
-        let dir = dir.map(std::path::absolute).transpose();
-        let dir = dir.context("cannot resolve --dir against the working directory")?;
-        let dir = dir.map(|it| PathBuf::from_iter(it.components()));
-        // The hash of the normalized path becomes part of the daemons' names, so that a later
-        // launcher with the same `--dir` finds the same daemons. Without `--dir`, the name is
-        // random.
-        let hash = |dir: &PathBuf| crc32fast::hash(dir.as_os_str().as_bytes()).into();
+        let dir = dir.map(normalize_dir).transpose()?;
         let (sender, inbox) = channel();
         Ok(Self {
             hosts: config.names.iter().map(|it| Host::new(it)).collect(),
             config,
-            daemon_name_prefix: dir.as_ref().map_or_else(random, hash),
+            daemon_name_prefix: daemon_name_prefix(dir.as_deref()),
             dir,
             identity: String::new(),
             job: None,
@@ -203,19 +213,11 @@ impl Connections {
         }
     }
 
-    /// Handles the report that a process on host number `index` has received a stop signal. The
-    /// job continues without that host if its agent is leaving (the host is probably shutting
-    /// down), the other hosts keep a quorum, and the job is not being stopped anyway. Otherwise the
-    /// whole run is asked to stop.
+    /// Handles the report that a process on host number `index` has received a stop signal. Asks
+    /// the whole run to stop, unless only that host is going away (it is probably shutting down).
     fn on_signaled(&mut self, index: usize) {
-        let is_leaving = self.hosts[index].is_leaving;
-        let remains = |name: &str| {
-            let mut hosts = self.hosts.iter();
-            hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
-        };
         let name = self.hosts[index].name.clone();
-        let keeps_quorum = self.job.as_ref().is_some_and(|job| job.has_quorum(remains));
-        if is_leaving && !self.is_stopping_job && keeps_quorum {
+        if self.hosts[index].is_leaving && self.continues_without_leaving_hosts() {
             let text = format!("host {name} has received a stop signal");
             self.pending.push(notice(text));
             return;
@@ -232,26 +234,42 @@ impl Connections {
         self.pending.push((Instant::now(), Input::Stop(cause)));
     }
 
+    /// Whether the job is meant to continue, and the hosts that stay have a quorum of its voters.
+    fn continues_without_leaving_hosts(&self) -> bool {
+        let stays = |name: &str| {
+            let mut hosts = self.hosts.iter();
+            hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
+        };
+        !self.is_stopping_job && self.job.as_ref().is_some_and(|job| job.has_quorum(stays))
+    }
+
+    /// Returns the arguments for the agent on host number `index`. The daemon's name identifies the
+    /// run and the host, so a reconnection finds the same daemon.
+    fn agent_arguments(&self, index: usize) -> String {
+        let host_hash = crc32fast::hash(self.hosts[index].name.as_bytes());
+        let is_slurm = self.config.is_slurm();
+        let in_step = if is_slurm { " --in-step" } else { "" };
+        format!(
+            "--name={:x}-{host_hash:x}{in_step}",
+            self.daemon_name_prefix
+        )
+    }
+
     /// Starts a remote shell (`ssh` or `srun`) that connects to the agent on host number `index`,
     /// and closes any earlier one. The shell's events arrive later in `poll`. If the shell cannot
     /// be started, only records the problem, and the host stays disconnected.
     fn open(&mut self, index: usize) {
+        let arguments = self.agent_arguments(index);
         let host = &mut self.hosts[index];
         if let Some(link) = host.link.take() {
             link.close();
         }
         host.last_seen = self.clock.now();
 
-        let is_slurm = self.config.is_slurm();
-        let in_step = if is_slurm { " --in-step" } else { "" };
         let inputs = self.inputs.clone();
-        // The daemon's name identifies the run and the host, so a reconnection finds the same
-        // daemon.
-        let hash = crc32fast::hash(host.name.as_bytes());
-        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.daemon_name_prefix);
         let events = move |event| inputs(Input::Link(index, event));
-        let open = |script| Link::open(&self.config.shell, &host.name, script, events);
-        match bootstrap_script(&self.identity, &arguments).and_then(open) {
+        let open_link = |script| Link::open(&self.config.shell, &host.name, script, events);
+        match bootstrap_script(&self.identity, &arguments).and_then(open_link) {
             Ok(link) => {
                 host.link = Some(link);
                 host.is_link_open = true;
@@ -488,21 +506,22 @@ impl Connections {
         }
     }
 
-    /// Records that host number `index` is unusable because of `problem`, and puts it into `state`.
-    /// Warns the user if the host was up until now, or is now excluded, but not after each failed
-    /// reconnection.
-    fn mark_lost(&mut self, index: usize, state: State, problem: String) {
+    /// Puts host number `index`, which is unusable because of `problem`, into `new_state`, unless
+    /// it is excluded. Warns the user if the host was up until now, or is now excluded, but not
+    /// after each failed reconnection.
+    fn mark_lost(&mut self, index: usize, new_state: State, problem: String) {
         let host = &mut self.hosts[index];
         if host.state == State::Excluded {
             return;
         }
-        // Without a job, the run is still starting, and the start-up reports the problem itself.
-        let is_news = host.state == State::Up || state == State::Excluded;
-        if self.job.is_some() && is_news {
+        let is_news = host.state == State::Up || new_state == State::Excluded;
+        // The start-up reports such problems itself.
+        let is_starting = self.job.is_none();
+        if is_news && !is_starting {
             let text = format!("lost host {}: {problem}", host.name);
             self.pending.push(warning(text));
         }
-        host.state = state;
+        host.state = new_state;
         host.problem = problem;
     }
 

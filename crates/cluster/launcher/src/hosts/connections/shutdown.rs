@@ -33,33 +33,60 @@ pub(crate) enum FinalBackup {
     Expected,
 }
 
+impl FinalBackup {
+    /// Returns the deadline for the agents to stop.
+    fn stop_timeout(self) -> Duration {
+        match self {
+            Self::None => STOP_TIMEOUT,
+            Self::Expected => STOP_TIMEOUT + BACKUP_GRACE,
+        }
+    }
+}
+
 impl Connections {
-    /// Stops the job on all hosts, waits for the agents and any final `backup`, and closes the
-    /// remote shells. Reports to `emit` whatever could not be confirmed. A launcher that may not
-    /// stop the job only disconnects, and leaves the job running.
+    /// Ends a run: stops the job if this launcher may do so, and otherwise only disconnects. Passes
+    /// the last events for the user to `emit`.
     pub(crate) fn shut_down(&mut self, backup: FinalBackup, emit: impl Fn(Instant, Event)) {
-        let has_backup = backup == FinalBackup::Expected;
-        // Without `may_stop_job`, this only closes the agents' input, and sends no `Stop`.
-        self.request_stop();
-        let mut unconfirmed_hosts = self.unreachable_job_hosts();
-        if !self.may_stop_job && self.config.shell == Shell::Slurm {
+        if self.may_stop_job {
+            self.stop_job(backup, emit);
+        } else {
+            self.leave_job_running(backup.stop_timeout(), emit);
+        }
+    }
+
+    /// Stops agents that run no job, and discards their last reports.
+    pub(crate) fn stop_agents(&mut self) {
+        self.stop_job(FinalBackup::None, |_, _| {});
+    }
+
+    /// Disconnects from the agents without stopping them, and discards their last reports.
+    pub(crate) fn disconnect(&mut self) {
+        self.leave_job_running(STOP_TIMEOUT, |_, _| {});
+    }
+
+    /// Closes the connections without stopping the agents, and waits up to `timeout` for the remote
+    /// shells to end.
+    fn leave_job_running(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
+        for host in &mut self.hosts {
+            close_input_unless_excluded(host);
+        }
+        if self.config.shell == Shell::Slurm {
             // Leave the srun processes running, because killing them would end the job's steps.
             return;
         }
+        self.await_agents(timeout, emit);
+        self.close_links();
+    }
 
-        let timeout = if has_backup {
-            STOP_TIMEOUT + BACKUP_GRACE
-        } else {
-            STOP_TIMEOUT
-        };
-        self.await_agents(timeout, &emit);
+    /// Stops the job on all hosts, waits for the agents and any final `backup`, and closes the
+    /// remote shells. Reports to `emit` whatever could not be confirmed.
+    fn stop_job(&mut self, backup: FinalBackup, emit: impl Fn(Instant, Event)) {
+        self.request_stop();
+        let mut unconfirmed_hosts = self.unreachable_job_hosts();
+        self.await_agents(backup.stop_timeout(), &emit);
         unconfirmed_hosts.extend(self.close_links());
-        if !self.may_stop_job {
-            // The job is meant to continue, so there is no stop or backup to confirm.
-            return;
-        }
 
-        if has_backup
+        if backup == FinalBackup::Expected
             && let Some(job) = &self.job
             && self.is_backup_unconfirmed(job)
         {
@@ -75,12 +102,10 @@ impl Connections {
         }
     }
 
-    /// Asks the agents to stop the job. A launcher that may not stop the job only closes its
-    /// connections.
+    /// Asks the agents to stop the job. Without a majority of the hosts, this launcher may be cut
+    /// off from a healthy job. It then asks only the hosts that are up, because a queued `Stop`
+    /// could arrive after the partition has healed, and end that job.
     fn request_stop(&mut self) {
-        // Without a majority of the hosts, this launcher may be cut off from a healthy job. It then
-        // sends `Stop` only to the hosts that are up, because a queued `Stop` could arrive after
-        // the partition has healed, and end that job.
         let job = self.job.as_ref();
         let is_drained = |host: &Host| job.is_some_and(|job| job.is_drained(&host.name));
         let in_job = self.hosts.iter().filter(|host| !is_drained(host)).count();
@@ -88,12 +113,10 @@ impl Connections {
         let has_majority = 2 * up > in_job;
 
         for host in &mut self.hosts {
-            let is_up = host.state == State::Up;
-            if self.may_stop_job && (is_up || has_majority) {
+            if host.state == State::Up || has_majority {
                 host.send(Request::Stop);
-            } else if host.state != State::Excluded {
-                // Dropping the sender closes the connection without stopping the agent.
-                host.requests = None;
+            } else {
+                close_input_unless_excluded(host);
             }
         }
     }
@@ -196,8 +219,20 @@ impl Connections {
     /// Whether a voter's host was lost during the shutdown, or all of them before it.
     fn is_backup_unconfirmed(&self, job: &Job) -> bool {
         let votes = |host: &Host| job.servers.iter().any(|it| job.hosts[it.host] == host.name);
-        let mut voters = self.hosts.iter().filter(|it| self.is_local() || votes(it));
-        let has_backup = voters.clone().any(|it| it.has_stopped);
-        voters.any(|it| !it.has_stopped && (it.state == State::Up || !has_backup))
+        let mut voter_hosts = self.hosts.iter().filter(|it| self.is_local() || votes(it));
+        if voter_hosts.clone().any(|it| it.has_stopped) {
+            // `state` is still that from the start of the shutdown.
+            voter_hosts.any(|it| it.state == State::Up && !it.has_stopped)
+        } else {
+            // There is no host if a local agent has stopped: `handle_while_stopping` removes it.
+            voter_hosts.next().is_some()
+        }
+    }
+}
+
+/// Closes the connection to `host`, by dropping its sender, without stopping its agent.
+fn close_input_unless_excluded(host: &mut Host) {
+    if host.state != State::Excluded {
+        host.requests = None;
     }
 }

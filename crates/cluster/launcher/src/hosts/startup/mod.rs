@@ -62,6 +62,15 @@ enum SilentHosts {
     DoNotCount,
 }
 
+/// What a cluster still lacks before the launcher can use it.
+enum Readiness<'a> {
+    /// No leader has answered, or its status lacks a page server, agent or station.
+    AwaitingMembers,
+    /// The shard store of this page server does not report to the leader yet.
+    AwaitingStore(&'a Server),
+    Ready,
+}
+
 /// A host that has answered [`Request::Prepare`].
 struct Prepared {
     /// The index among the connections.
@@ -108,24 +117,17 @@ struct Startup<'a, 'b> {
 
 impl Startup<'_, '_> {
     /// Waits until the agent on every host has answered, failed or timed out, or until the answers
-    /// show a running job. Slow hosts get less time once a majority is up, because the job can
-    /// start without them.
+    /// show a running job.
     fn connect(&mut self) -> Result<()> {
         let mut is_reported = false;
         loop {
             let now = self.run.poll(Duration::MAX)?;
-            let timeout = if self.run.remote.is_majority_up() {
-                STRAGGLER_TIMEOUT
-            } else {
-                ANSWER_TIMEOUT
-            };
-            let hosts = self.run.remote.hosts.iter();
-            let connecting = hosts.filter(|it| it.state == State::Connecting);
-            let not_timed_out = connecting.filter(|it| now - it.last_seen < timeout);
-            let awaited: Vec<_> = not_timed_out.map(|it| it.name.as_str()).collect();
-            if awaited.is_empty()
-                || find_running_job(&self.run.remote.hosts, SilentHosts::DoNotCount).is_some()
-            {
+            let awaited = self.hosts_still_connecting(now);
+            if awaited.is_empty() {
+                return Ok(());
+            }
+            // Attaching to a running job does not need the remaining hosts.
+            if find_running_job(&self.run.remote.hosts, SilentHosts::DoNotCount).is_some() {
                 return Ok(());
             }
 
@@ -137,6 +139,20 @@ impl Startup<'_, '_> {
                 self.run.view.print(Level::Failures, text);
             }
         }
+    }
+
+    /// Returns the names of the hosts that are connecting and have not timed out. Slow hosts get
+    /// less time once a majority is up, because the job can start without them.
+    fn hosts_still_connecting(&self, now: Duration) -> Vec<&str> {
+        let timeout = if self.run.remote.is_majority_up() {
+            STRAGGLER_TIMEOUT
+        } else {
+            ANSWER_TIMEOUT
+        };
+        let hosts = self.run.remote.hosts.iter();
+        let connecting = hosts.filter(|it| it.state == State::Connecting);
+        let not_timed_out = connecting.filter(|it| now - it.last_seen < timeout);
+        not_timed_out.map(|it| it.name.as_str()).collect()
     }
 
     /// Becomes the launcher of a `job` that an earlier `plurix run` has started, and waits until
@@ -247,7 +263,8 @@ impl Startup<'_, '_> {
         }
         match answer.take() {
             Some(Reply::InUse(error)) => bail!(Directory: "{error}"),
-            Some(Reply::Waiting(text)) if printed.insert(text.clone()) => {
+            Some(Reply::Waiting(text)) if !printed.contains(&text) => {
+                printed.insert(text.clone());
                 self.run.view.print(Level::Warnings, text);
             }
             _ => {}
@@ -266,25 +283,24 @@ impl Startup<'_, '_> {
         let Some(prepared) = self.prepare()? else {
             return Ok(None);
         };
-        // The job's hosts, as indices among the connections.
-        let up = self.run.remote.hosts_up();
+        // For each host number in the job, the host's index among the connections.
+        let job_hosts = self.run.remote.hosts_up();
         let Some(addresses) = self.choose_servers(&prepared)? else {
             return Ok(None);
         };
-        let job = self.plan(&up, &prepared, &addresses)?;
+        let job = self.plan(&job_hosts, &prepared, &addresses)?;
 
-        // The job numbers its hosts in the order of `up`.
-        for (host, connection) in up.iter().enumerate() {
+        for (host, connection) in job_hosts.iter().enumerate() {
             let job = Box::new(job.clone());
             self.run.remote.hosts[*connection].send(Request::Start { job, host });
         }
-        let cluster = self.await_cluster(&job, &up, |status| have_all_joined(&job, status))?;
-        match cluster {
-            Some(_) => self.commit(job, &up)?,
-            // A host was lost. A retry is safe unless the job resumes from that host's replica.
-            None => self.fail_if_seed_lost(&job, &up)?,
-        }
-        Ok(cluster)
+        let is_complete = |status: &Status| have_all_joined(&job, status);
+        let Some(cluster) = self.await_cluster(&job, &job_hosts, is_complete)? else {
+            self.fail_if_seed_lost(&job, &job_hosts)?;
+            return Ok(None);
+        };
+        self.commit(job, &job_hosts)?;
+        Ok(Some(cluster))
     }
 
     /// Has each host that is up reserve a port for a page server, and describe the data that
@@ -309,24 +325,24 @@ impl Startup<'_, '_> {
 
     /// After a failed attempt to start `job`, fails if the host of its seed was lost. The seed
     /// is the replica from which the job resumes, so a retry without it could silently discard the
-    /// job's progress. `up` maps the job's hosts to their indices among the connections.
-    fn fail_if_seed_lost(&self, job: &Job, up: &[usize]) -> Result<()> {
+    /// job's progress. `job_hosts` maps the job's hosts to their indices among the connections.
+    fn fail_if_seed_lost(&self, job: &Job, job_hosts: &[usize]) -> Result<()> {
         for seed in job.servers.iter().filter(|it| it.is_seed) {
             let Host {
                 name,
                 problem,
                 state,
                 ..
-            } = &self.run.remote.hosts[up[seed.host]];
+            } = &self.run.remote.hosts[job_hosts[seed.host]];
             ensure!(*state == State::Up, Directory: "cannot resume on host {name}: {problem}");
         }
         Ok(())
     }
 
-    /// Marks `job` as committed (fully started), sends it to the agents on the hosts `up`, and
+    /// Marks `job` as committed (fully started), sends it to the agents on the `job_hosts`, and
     /// waits for their confirmation. Work must not begin earlier, because a later launcher can
     /// attach only to a committed job.
-    fn commit(&mut self, mut job: Job, up: &[usize]) -> Result<()> {
+    fn commit(&mut self, mut job: Job, job_hosts: &[usize]) -> Result<()> {
         job.is_committed = true;
         let servers = Vec::from_iter(job.servers.iter().map(|it| job.hosts[it.host].as_str()));
         let text = format!(
@@ -338,7 +354,7 @@ impl Startup<'_, '_> {
 
         // `send_job` sends `remote.job`. `await_answers` waits for each host without an `answer`.
         self.run.remote.job = Some(job);
-        for &index in up {
+        for &index in job_hosts {
             self.run.remote.hosts[index].answer = None;
             self.run.remote.send_job(index);
         }
@@ -418,14 +434,14 @@ impl Startup<'_, '_> {
         Ok(())
     }
 
-    /// Waits until the leader's status satisfies `is_ready` and, for a new cluster, until all shard
-    /// stores report to the leader. Returns the cluster, or `None` if one of the `required` hosts
-    /// is lost. Warns periodically about what is missing, and fails after a timeout.
+    /// Waits until the leader's status satisfies `has_members` and, for a new cluster, until all
+    /// shard stores report to the leader. Returns the cluster, or `None` if one of the `required`
+    /// hosts is lost. Warns periodically about what is missing, and fails after a timeout.
     fn await_cluster(
         &mut self,
         job: &Job,
         required: &[usize],
-        is_ready: impl Fn(&Status) -> bool,
+        has_members: impl Fn(&Status) -> bool,
     ) -> Result<Option<Cluster>> {
         let cluster = job.cluster()?;
         let started_at = self.run.remote.clock.now();
@@ -438,7 +454,7 @@ impl Startup<'_, '_> {
 
         let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
         // Copying a resumed heap to the other page servers can take any time, so in that case the
-        // deadline is set only once the status is ready.
+        // deadline is set only once all members have joined.
         let is_copying_heap = job.is_resumed && !job.is_committed;
         let mut deadline = (!is_copying_heap).then_some(started_at + timeout);
         loop {
@@ -449,26 +465,22 @@ impl Startup<'_, '_> {
                 return Ok(None);
             }
 
-            let mut reason = "waiting for all page servers and agents".to_owned();
-            if let Some((_, status)) = &stall.status
-                && is_ready(status)
-            {
-                let Some(server) = awaited_store(job, status) else {
-                    // The cluster is ready. Do not count its startup as a stall of the program.
+            let awaited = match readiness(job, stall.latest_status(), &has_members) {
+                Readiness::AwaitingMembers => "waiting for all page servers and agents".to_owned(),
+                Readiness::AwaitingStore(server) => {
+                    deadline.get_or_insert(now + timeout);
+                    format!("waiting for the shard store on {}", job.hosts[server.host])
+                }
+                Readiness::Ready => {
+                    // Do not count the cluster's startup as a stall of the program.
                     stall.reset(now);
                     return Ok(Some(cluster));
-                };
-                deadline.get_or_insert(now + timeout);
-                reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
-            }
+                }
+            };
 
             // `fault` describes a missing leader or station, which is the more specific reason.
-            let reason = stall.fault(now).unwrap_or(reason);
-            // Use `take_report` only as a timer: with constant progress, it fires at growing
-            // intervals.
-            let progress = 0;
-            let is_warning_due = stall.take_report(now, progress).is_some();
-            if is_warning_due {
+            let reason = stall.fault(now).unwrap_or(awaited);
+            if stall.take_due_stall(now).is_some() {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view.warning(text);
             }
@@ -496,13 +508,24 @@ fn find_running_job(hosts: &[Host], silent: SilentHosts) -> Option<Job> {
     job.cloned()
 }
 
-/// Returns a page server of a starting `job` whose shard store does not report to the leader yet. A
-/// resumed program would consider the shards of such a store lost.
-fn awaited_store<'a>(job: &'a Job, status: &Status) -> Option<&'a Server> {
+/// Determines from the leader's latest `status` what the cluster of `job` still lacks.
+fn readiness<'a>(
+    job: &'a Job,
+    status: Option<&Status>,
+    has_members: impl Fn(&Status) -> bool,
+) -> Readiness<'a> {
+    let Some(status) = status.filter(|&it| has_members(it)) else {
+        return Readiness::AwaitingMembers;
+    };
     if job.is_committed {
-        return None;
+        // The job is already running, and this launcher only attaches to it.
+        return Readiness::Ready;
     }
-    job.all_servers().find(|it| !it.stores_shards(status))
+    // A resumed program would consider the shards of a store that has not reported to be lost.
+    match job.all_servers().find(|it| !it.stores_shards(status)) {
+        Some(server) => Readiness::AwaitingStore(server),
+        None => Readiness::Ready,
+    }
 }
 
 /// Whether all page servers vote, and all agents and stations have joined.

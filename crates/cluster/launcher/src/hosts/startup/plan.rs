@@ -18,6 +18,7 @@ use crate::job::keys::JobKeys;
 use crate::job::mixed_cpus::Cpu;
 use crate::job::stores::Candidate;
 use crate::job::{Job, Server};
+use crate::member::STANDALONE_SERVER;
 use crate::protocol::Replica;
 use crate::random;
 
@@ -94,29 +95,38 @@ impl Startup<'_, '_> {
         prepared: &'a [Prepared],
         voters: &[(usize, IpAddr)],
     ) -> Result<Option<Seed<'a>>> {
-        let name_of = |host: &Prepared| &self.run.remote.hosts[host.connection].name;
         // `prepared` is sorted with the most recent replica first, so the lowest index is the best.
         let best_voter = voters.iter().map(|(index, _)| *index).min();
-        if let Some(prepared_index) = best_voter
-            && let Some(replica) = &prepared[prepared_index].info.replica
-        {
-            // Fail if another replica has shards of a different job, which resuming would delete.
-            replica.check_same_job(prepared.iter().flat_map(|it| &it.info.replica))?;
-            let text = format!(
-                "resuming from the heap {} in --dir on host {}",
-                replica.name,
-                name_of(&prepared[prepared_index])
-            );
-            self.run.view.print(Level::Warnings, text);
-            return Ok(Some(Seed {
+        let seed = best_voter.and_then(|prepared_index| {
+            let replica = prepared[prepared_index].info.replica.as_ref()?;
+            Some(Seed {
                 prepared_index,
                 replica,
-            }));
-        }
+            })
+        });
+        let Some(seed) = seed else {
+            self.fail_if_hosts_have_old_data(prepared)?;
+            return Ok(None);
+        };
 
-        // No voter has a replica. If any other host has one, that host is first in `prepared`.
+        // Fail if another replica has shards of a different job, which resuming would delete.
+        let all_replicas = prepared.iter().flat_map(|it| &it.info.replica);
+        seed.replica.check_same_job(all_replicas)?;
+        let text = format!(
+            "resuming from the heap {} in --dir on host {}",
+            seed.replica.name,
+            self.name_of(&prepared[seed.prepared_index])
+        );
+        self.run.view.print(Level::Warnings, text);
+        Ok(Some(seed))
+    }
+
+    /// Fails if one of the `prepared` hosts has a replica or shards of an earlier run. Called when
+    /// no voter has a replica, so that the job would start over and lose that data.
+    fn fail_if_hosts_have_old_data(&self, prepared: &[Prepared]) -> Result<()> {
+        // Hosts with a replica are sorted first.
         if prepared[0].info.replica.is_some() {
-            let host = name_of(&prepared[0]);
+            let host = self.name_of(&prepared[0]);
             bail!(
                 Directory: "cannot resume: host {host} has the heap, but not all hosts can connect \
                  to it; check its firewall, or copy --dir to a host that all others can reach"
@@ -124,14 +134,18 @@ impl Startup<'_, '_> {
         }
         if let Some(host) = prepared.iter().find(|it| !it.info.shard_dirs.is_empty()) {
             // The leader of a new cluster would order the deletion of these shards.
-            let host = name_of(host);
+            let host = self.name_of(host);
             bail!(
                 Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no \
                  host has their heap; add a host that ran a voting page server, or use a new \
                  --dir"
             );
         }
-        Ok(None)
+        Ok(())
+    }
+
+    fn name_of(&self, host: &Prepared) -> &str {
+        &self.run.remote.hosts[host.connection].name
     }
 }
 
@@ -153,8 +167,11 @@ fn add_voters(
             Some(seed) => seed.replica.name.clone(),
             None => format!("server-{number}-{:08x}", job.id as u32),
         };
-        // A standalone page server has the number 0.
-        let member_number = if voters.len() == 1 { 0 } else { number };
+        let member_number = if voters.len() == 1 {
+            STANDALONE_SERVER
+        } else {
+            number
+        };
         let host =
             position_in_job(job_hosts, *connection).expect("only hosts that are up were surveyed");
         let address = SocketAddr::new(ip, info.endpoint.port);

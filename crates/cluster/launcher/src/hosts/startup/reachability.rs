@@ -71,14 +71,10 @@ impl Startup<'_, '_> {
             return Err(self.unreachable_from_launcher(prepared, from_launcher));
         }
 
-        // Exclude each host that cannot reach one of the voters.
         let mut problems = Vec::new();
         for (tester, reached) in testers.into_iter().zip(&from_hosts) {
-            let missed = voters
-                .iter()
-                .find(|(voter, ip)| !reached[*voter].contains(ip));
-            if let Some((voter, ip)) = missed {
-                problems.push((tester, self.describe_failure(&prepared[*voter], &[*ip])));
+            if let Some(problem) = self.describe_missed_voter(prepared, &voters, reached) {
+                problems.push((tester, problem));
             }
         }
         if !problems.is_empty() {
@@ -87,6 +83,19 @@ impl Startup<'_, '_> {
 
         let all = best_addresses(endpoints, &from_hosts);
         Ok(Addresses { voters, all })
+    }
+
+    /// Describes the first of the `voters` that a host cannot connect to, if any. `reached` lists,
+    /// for each of the `prepared` hosts, the addresses that the testing host has reached.
+    fn describe_missed_voter(
+        &self,
+        prepared: &[Prepared],
+        voters: &[(usize, IpAddr)],
+        reached: &[Vec<IpAddr>],
+    ) -> Option<String> {
+        let mut voters = voters.iter();
+        let (voter, ip) = voters.find(|(voter, ip)| !reached[*voter].contains(ip))?;
+        Some(self.describe_failure(&prepared[*voter], &[*ip]))
     }
 
     /// Returns the `prepared` hosts to which this machine cannot connect, each with a message.

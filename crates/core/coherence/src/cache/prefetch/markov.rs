@@ -29,8 +29,9 @@ struct Key {
 pub(crate) struct Markov {
     /// The recent faults, each with the computing time since the previous one.
     faults: VecDeque<(Key, Micros)>,
-    /// Number of faults that have been forgotten, and the number of each key's latest fault.
-    dropped_faults: usize,
+    /// Faults are numbered consecutively. This is the number of the oldest one in `faults`.
+    oldest_number: usize,
+    /// The number of each key's latest fault.
     latest_number: BTreeMap<Key, usize>,
 }
 
@@ -53,12 +54,13 @@ impl Markov {
             access,
         };
 
-        // Faults are numbered consecutively, including those that have left the bounded history.
-        let number = self.dropped_faults + self.faults.len();
-        let followers = match self.latest_number.insert(key, number) {
+        let number = self.oldest_number + self.faults.len();
+        let previous_occurrence = self.latest_number.insert(key, number);
+        let followers = match previous_occurrence {
             Some(previous) => self.followers(previous, position),
             None => Vec::new(),
         };
+
         self.faults.push_back((key, time_since_previous));
         if self.faults.len() > HISTORY {
             self.forget_oldest();
@@ -74,8 +76,7 @@ impl Markov {
     fn followers(&self, number: usize, position: u64) -> Vec<(Pages, Access)> {
         let mut followers = Vec::new();
         let mut elapsed = 0;
-        // Sequence numbers also count the faults that have been dropped from the front.
-        let next_index = number + 1 - self.dropped_faults;
+        let next_index = number + 1 - self.oldest_number;
         for (key, time_since_previous) in self.faults.range(next_index..).take(DEPTH) {
             elapsed += time_since_previous;
             if key.position != position || elapsed > HORIZON {
@@ -89,10 +90,10 @@ impl Markov {
     /// Removes the oldest fault, and its key unless that has occurred again.
     fn forget_oldest(&mut self) {
         if let Some((oldest, _)) = self.faults.pop_front() {
-            if self.latest_number.get(&oldest) == Some(&self.dropped_faults) {
+            if self.latest_number.get(&oldest) == Some(&self.oldest_number) {
                 self.latest_number.remove(&oldest);
             }
-            self.dropped_faults += 1;
+            self.oldest_number += 1;
         }
     }
 

@@ -47,36 +47,39 @@ impl Sequential {
 /// Returns the pages to fetch for a miss on page number `page`, and records them in `detector`, if
 /// the miss continues a known sweep over consecutive pages. The request's size (its `window`)
 /// doubles each time, within the limits `GROWTH_MAX` and `WINDOW_MAX`.
-///
-/// The `cached_below` pages directly below `page` cause no miss, so a sweep may have passed them.
 fn continue_sweep(
     detector: &mut Detector<STREAMS>,
     page: i64,
     cached_below: u32,
 ) -> Option<Stream> {
+    let (sweep, expected_page) = find_sweep(detector, page, cached_below)?;
+    let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
+    let request = Stream {
+        first: page,
+        stride: sweep.stride,
+        window: sweep.next_window(window_max),
+    };
+    // The detector finds the request to replace by the page at which it has expected the miss.
+    detector.record_request(expected_page, EXACT, request);
+    Some(request)
+}
+
+/// Returns the latest request of the sweep that a miss on page number `page` continues, and the
+/// page at which that sweep has expected its next miss. That is `page` itself, or one of the
+/// `cached_below` pages directly below it, which the sweep has passed without a miss.
+fn find_sweep(detector: &Detector<STREAMS>, page: i64, cached_below: u32) -> Option<(Stream, i64)> {
     for skipped in 0..=i64::from(cached_below) {
-        // Look for a sweep whose next expected page is `skipped` pages below this one.
-        let sweep_end = page - skipped;
-        let Some((sweep, _was_continued)) = detector.stream(sweep_end, EXACT) else {
+        let expected_page = page - skipped;
+        let Some((sweep, _was_continued)) = detector.stream(expected_page, EXACT) else {
             continue;
         };
 
         // Only an ascending sweep can have skipped the pages below. It must have requested more
         // than one page, because a single earlier miss is no evidence of a sweep.
         let may_have_skipped = sweep.stride > 0 && sweep.window > 1;
-        if skipped > 0 && !may_have_skipped {
-            continue;
+        if skipped == 0 || may_have_skipped {
+            return Some((sweep, expected_page));
         }
-
-        let window_max = WINDOW_MAX.min(sweep.window + GROWTH_MAX);
-        let request = Stream {
-            first: page,
-            stride: sweep.stride,
-            window: sweep.next_window(window_max),
-        };
-        // This replaces the previous request of the sweep, which is found by its end.
-        detector.record_request(sweep_end, EXACT, request);
-        return Some(request);
     }
     None
 }

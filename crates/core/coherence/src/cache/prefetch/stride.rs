@@ -14,6 +14,10 @@ const TOLERANCE: u64 = 256;
 const DEPTH_MAX: u32 = 32;
 /// Number of addresses that a new stream prefetches.
 const INITIAL_WINDOW: u32 = 2;
+/// A fault continues a stream if it is at most this many bytes from the stream's next address.
+const SAME_PAGE: u64 = PAGE_BYTES - 1;
+/// Strides of up to about a page are left to the sequential prefetcher.
+const LONGEST_IGNORED_STRIDE: u64 = PAGE_BYTES + TOLERANCE;
 
 /// The recent faults and the streams, for reading and for writing.
 #[derive(Debug, Default)]
@@ -30,26 +34,9 @@ impl Strides {
         address: u64,
         access: Access,
     ) -> impl Iterator<Item = u64> + use<> {
-        // A fault continues a stream if it is less than a page from the stream's next address.
-        const SAME_PAGE: u64 = PAGE_BYTES - 1;
         let detector = &mut self.0[access];
         let address = address as i64;
-
-        // Strides of up to about a page are left to the sequential prefetcher.
-        let longest_ignored_stride = PAGE_BYTES + TOLERANCE;
-        let pattern = if let Some((known, _was_continued)) = detector.stream(address, SAME_PAGE) {
-            Some((known.stride, known.next_window(DEPTH_MAX)))
-        } else {
-            let new_stride = detector.stride(address, TOLERANCE, longest_ignored_stride);
-            new_stride.map(|stride| (stride, INITIAL_WINDOW))
-        };
-
-        let request = if let Some((stride, window)) = pattern {
-            let stream = Stream {
-                first: address + stride,
-                stride,
-                window,
-            };
+        let request = if let Some(stream) = predict(detector, address) {
             // This replaces the stream that the fault has continued, or else adds a stream.
             detector.record_request(address, SAME_PAGE, stream);
             stream
@@ -62,6 +49,23 @@ impl Strides {
         // A descending stream can reach negative addresses, which are dropped.
         request.positions().filter_map(|it| u64::try_from(it).ok())
     }
+}
+
+/// Returns the addresses to prefetch if a fault at `address` continues a known stream, or starts a
+/// new one together with two recent faults.
+fn predict(detector: &Detector<STREAMS>, address: i64) -> Option<Stream> {
+    let (stride, window) = match detector.stream(address, SAME_PAGE) {
+        Some((known, _was_continued)) => (known.stride, known.next_window(DEPTH_MAX)),
+        None => {
+            let new_stride = detector.stride(address, TOLERANCE, LONGEST_IGNORED_STRIDE)?;
+            (new_stride, INITIAL_WINDOW)
+        }
+    };
+    Some(Stream {
+        first: address + stride,
+        stride,
+        window,
+    })
 }
 
 #[cfg(test)]

@@ -46,8 +46,17 @@ impl Surroundings {
     /// Only the known system call wrappers of C libraries qualify. Other code, such as that of Go,
     /// may run on a stack that is too small for the handler.
     pub(crate) fn replaceable(&self) -> Option<Instruction> {
+        if !self.is_known_wrapper() {
+            return None;
+        }
+        let [_preceding_byte, rest @ ..] = self.code;
+        rest.first_chunk().copied().map(Instruction)
+    }
+
+    /// Returns whether the code is that of a system call wrapper in glibc or musl.
+    fn is_known_wrapper(&self) -> bool {
         // `code` is one preceding byte, the five bytes, `syscall` (0f 05), and the six bytes after.
-        let is_wrapper = match self.code {
+        match self.code {
             // With a REX prefix, the `b8` below would be part of another instruction.
             [0x40..=0x4f, 0xb8, ..] => false,
             // mov eax, NUMBER; syscall; cmp rax, -4096 or -4095 (the check for an error)
@@ -57,12 +66,7 @@ impl Surroundings {
             // mov [rsp + 8], r11; syscall (cancellation points in musl and glibc 2.41)
             | [0x08, 0x4c, 0x89, 0x5c, 0x24, 0x08, 0x0f, 0x05, 0xc3, ..] => true,
             _ => false,
-        };
-        if !is_wrapper {
-            return None;
         }
-        // Skip the preceding byte, and take the five bytes of the instruction.
-        self.code[1..].first_chunk().copied().map(Instruction)
     }
 
     /// Returns whether the code already jumps to a trampoline for its site.

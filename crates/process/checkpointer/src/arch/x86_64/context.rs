@@ -15,6 +15,8 @@ use crate::sys::ptrace;
 /// bitmap of the components that are in use.
 const XSAVE_LEGACY: Range<usize> = 0..464;
 const XSAVE_BITMAP: Range<usize> = 512..520;
+/// The bits of x87 and SSE in the bitmap of XSAVE components.
+const XSAVE_LEGACY_COMPONENTS: u64 = 0b11;
 /// The XSAVE components of the protection keys and of the AMX tile data.
 const XSAVE_PKRU: u32 = 9;
 pub(crate) const XSAVE_TILE_DATA: u32 = 18;
@@ -63,25 +65,22 @@ impl Context {
 
     /// Replaces the registers of a stopped thread.
     pub(crate) fn write(&self, tid: Pid) -> Result<()> {
-        xsave::write_area(tid, &self.xsave(tid)?).context(ACTION)?;
+        xsave::write_area(tid, &self.to_host_area(tid)?).context(ACTION)?;
         ptrace::set_registers(tid, self.registers).context(ACTION)
     }
 
     /// Builds an XSAVE area in this CPU's layout from the saved floating-point and vector
     /// registers, which may come from another CPU model. Fails if they use a component that this
     /// CPU lacks, unless `can_drop_component` permits omitting it.
-    fn xsave(&self, tid: Pid) -> Result<Vec<u8>> {
+    fn to_host_area(&self, tid: Pid) -> Result<Vec<u8>> {
         // Start from the current area of thread `tid`, which has the size that the kernel expects.
         let mut area = xsave::read_area(tid).context(ACTION)?;
         area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
 
-        // One bit for each component in use. Bits 0 and 1 are x87 and SSE, which were just copied.
-        let mut bitmap = 0b11_u64;
+        // One bit for each component in use.
+        let mut bitmap = XSAVE_LEGACY_COMPONENTS;
         for (index, bytes) in &self.components {
-            // The component's place in the area, if this CPU has it with the same size.
-            let range = HOST_LAYOUT.component(*index);
-            let destination = range.and_then(|it| area.get_mut(it));
-            if let Some(destination) = destination.filter(|it| it.len() == bytes.len()) {
+            if let Some(destination) = host_component_mut(&mut area, *index, bytes.len()) {
                 destination.copy_from_slice(bytes);
                 bitmap |= 1 << index;
             } else if !can_drop_component(*index, bytes) {
@@ -94,6 +93,13 @@ impl Context {
         area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
         Ok(area)
     }
+}
+
+/// Returns the bytes of component `index` in an XSAVE `area` of this CPU, or `None` if the CPU
+/// lacks that component or has it with another `size`.
+fn host_component_mut(area: &mut [u8], index: u32, size: usize) -> Option<&mut [u8]> {
+    let bytes = area.get_mut(HOST_LAYOUT.component(index)?)?;
+    (bytes.len() == size).then_some(bytes)
 }
 
 /// Returns whether a thread can continue on a CPU that lacks the XSAVE component `index`, whose

@@ -6,6 +6,8 @@ use std::ops::Range;
 /// component index. Components 0 and 1 (x87 and SSE) are omitted, because their position is fixed.
 pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>> {
     use std::arch::x86_64::{__cpuid_count, _xgetbv};
+    const FEATURES_LEAF: u32 = 1;
+    const XSAVE_LEAF: u32 = 0xd;
     const OSXSAVE: u32 = 1 << 27;
     // SAFETY: every x86-64 CPU has the instruction. Newer compilers consider it safe.
     #[allow(unused_unsafe)]
@@ -13,16 +15,16 @@ pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>
 
     // The register XCR0 has one bit for each component that the kernel has enabled. It can be read
     // only if CPUID reports OSXSAVE; otherwise there are no such components.
-    let enabled = match cpuid(1, 0).ecx & OSXSAVE {
+    let enabled = match cpuid(FEATURES_LEAF, 0).ecx & OSXSAVE {
         0 => 0,
         // SAFETY: the kernel has enabled the instruction.
         _ => unsafe { _xgetbv(0) },
     };
 
-    // CPUID leaf 0xd reports a component's offset in `ebx` and its size in `eax`.
     let locate = |index| {
-        let leaf = cpuid(0xd, index);
-        (index, leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize)
+        let leaf = cpuid(XSAVE_LEAF, index);
+        let (offset, size) = (leaf.ebx, leaf.eax);
+        (index, offset as usize..(offset + size) as usize)
     };
     let indexes = (2..64).filter(|it| enabled >> it & 1 == 1);
     indexes.map(locate).collect()

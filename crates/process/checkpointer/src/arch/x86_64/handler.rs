@@ -67,32 +67,29 @@ pub(crate) fn enter(registers: &mut Registers, site: u64) {
 /// Returns the system call that the thread was making, and the lock in shared memory that it may
 /// hold, so that the caller can finish or restart the call.
 pub(crate) fn unwind(tracee: Tracee, registers: &mut Registers) -> io::Result<Frame> {
-    // The handler takes a lock by storing the thread's `owner` value in the word at address `lock`.
-    // Both are zero until the handler has saved its state.
-    let (mut owner, mut lock) = (0, 0);
-
-    // From offset `SAVED` on, the handler has saved the entry registers below the stack pointer,
-    // and may have changed them. Before that, they are still intact.
     let offset_in_handler = registers.instruction_pointer() - HANDLER;
-    if offset_in_handler >= SAVED {
-        let stack = registers.stack_pointer();
-        let saved_words: [u64; 9] = tracee.read(stack - FRAME)?;
-        let [number, site, arguments @ .., saved_owner] = saved_words;
-        // The result register, `rax`, has the call's number at the entry.
-        registers.set_result(number as i64);
-        // The handler is entered with the address of the program's `syscall` instruction in `rcx`.
-        registers.rcx = site;
-        registers.set_arguments(arguments);
-        owner = saved_owner;
-        lock = tracee.read(stack - LOCK)?;
+    if offset_in_handler < SAVED {
+        // The registers are still intact, and the handler has not taken a lock.
+        return Ok(Frame {
+            number: registers.next_syscall_number(),
+            site: registers.rcx,
+            owner: 0,
+            lock: 0,
+        });
     }
 
-    // In both cases, `rax` now has the call's number, and `rcx` the address of its instruction.
+    // The handler has saved the entry registers below the stack pointer, and may have changed them.
+    let stack = registers.stack_pointer();
+    let saved_words: [u64; 9] = tracee.read(stack - FRAME)?;
+    let [rax, rcx, arguments @ .., owner] = saved_words;
+    registers.set_result(rax as i64);
+    registers.rcx = rcx;
+    registers.set_arguments(arguments);
     Ok(Frame {
-        number: registers.next_syscall_number(),
-        site: registers.rcx,
+        number: rax as i64,
+        site: rcx,
         owner,
-        lock,
+        lock: tracee.read(stack - LOCK)?,
     })
 }
 

@@ -5,6 +5,7 @@
 //! calls `sched_yield`, executes the instruction, and jumps back.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use iced_x86::{
     Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic, OpAccess,
@@ -64,11 +65,8 @@ impl SpinLoop {
         let start = address.checked_sub(RADIUS)?;
         let bytes_from = |at: u64| &code[(at - start) as usize..];
 
-        // A loop around `address` ends with a later jump back to `address` or before it. Search for
-        // such jumps up to the next call or return. Other instructions have a branch target of 0.
-        let mut jumps_back = decode(bytes_from(address), address)
-            .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
-            .filter(|it| (start..=address).contains(&it.near_branch_target()));
+        // A loop around `address` ends with a later jump back to `address` or before it.
+        let mut jumps_back = jumps_to(start..=address, bytes_from(address), address);
         let (body, jump) = jumps_back.find_map(|jump| {
             let body = spin_loop_body(bytes_from(jump.near_branch_target()), &jump)?;
             Some((body, jump))
@@ -137,6 +135,19 @@ pub(crate) fn has_spin_hint(code: &Code) -> bool {
 fn decode(bytes: &[u8], address: u64) -> impl Iterator<Item = Instruction> {
     let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
     std::iter::repeat_with(move || decoder.decode()).take_while(|it| !it.is_invalid())
+}
+
+/// Iterates over the jumps to `targets` in `bytes`, which are at `address`, up to the first call or
+/// return.
+fn jumps_to(
+    targets: RangeInclusive<u64>,
+    bytes: &[u8],
+    address: u64,
+) -> impl Iterator<Item = Instruction> {
+    // The branch target of any other instruction is 0.
+    decode(bytes, address)
+        .take_while(|it| !matches!(it.mnemonic(), Mnemonic::Call | Mnemonic::Ret))
+        .filter(move |it| targets.contains(&it.near_branch_target()))
 }
 
 /// Encodes the distance between two addresses, if it fits into 32 bits.

@@ -137,23 +137,35 @@ fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
 /// xsave, xsavec or xrstor [rsp + N]
 /// ```
 fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
-    // Search for `xor edx, edx`, and then check the instructions around it.
-    memchr::memmem::find_iter(code, &[0x31, 0xd2]).filter_map(|at| {
-        // `mov eax, MASK` is the opcode b8 and the four bytes of the mask.
-        let [0xb8, mask @ ..] = *code[..at].last_chunk::<5>()? else {
+    const MOV_EAX: u8 = 0xb8;
+    const XOR_EDX_EDX: &[u8] = &[0x31, 0xd2];
+    memchr::memmem::find_iter(code, XOR_EDX_EDX).filter_map(|xor_offset| {
+        let [MOV_EAX, mask @ ..] = *code[..xor_offset].last_chunk::<5>()? else {
             return None;
         };
-        let mut rest = &code[at + 2..];
-        // Skip each `mov [rsp + N], rdx`, which has eight bytes.
-        while rest.starts_with(&[0x48, 0x89, 0x94, 0x24]) {
-            rest = rest.get(8..)?;
-        }
-        // `xsave`, `xsavec` or `xrstor`, with an 8-bit or a 32-bit `N`.
-        let [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..] = rest else {
-            return None;
-        };
-        Some((at - 4, u32::from_le_bytes(mask)))
+        let after_xor = &code[xor_offset + XOR_EDX_EDX.len()..];
+        let is_xsave_mask = starts_with_xsave_or_xrstor(skip_rdx_stores(after_xor)?);
+        is_xsave_mask.then_some((xor_offset - mask.len(), u32::from_le_bytes(mask)))
     })
+}
+
+/// Skips each `mov [rsp + N], rdx` at the start of `code`. Returns `None` if one is truncated.
+fn skip_rdx_stores(mut code: &[u8]) -> Option<&[u8]> {
+    const STORE_PREFIX: &[u8] = &[0x48, 0x89, 0x94, 0x24];
+    const STORE_BYTES: usize = 8;
+    while code.starts_with(STORE_PREFIX) {
+        code = code.get(STORE_BYTES..)?;
+    }
+    Some(code)
+}
+
+/// Returns whether `code` starts with `xsave`, `xsavec` or `xrstor [rsp + N]`, where `N` has 8 or
+/// 32 bits.
+fn starts_with_xsave_or_xrstor(code: &[u8]) -> bool {
+    matches!(
+        code,
+        [0x0f, 0xae | 0xc7, 0x64 | 0x6c | 0xa4 | 0xac, 0x24, ..]
+    )
 }
 
 /// Raises `AT_MINSIGSTKSZ` in the auxiliary vector on the initial `stack` of a new program. The
@@ -164,27 +176,29 @@ fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
     tracee.read_bytes(stack.start, words.as_mut_bytes())?;
 
-    // The stack has the number of arguments, the arguments, a null, the environment, another null,
-    // and then the keys and values of the auxiliary vector.
+    let mut key_index = auxiliary_vector_index(&words);
+    while let Some(&[key, value]) = words.get(key_index..key_index + 2)
+        && key != libc::AT_NULL
+    {
+        if key == AT_MINSIGSTKSZ {
+            let value_address = stack.start + 8 * (key_index as u64 + 1);
+            tracee.write(value_address, &value.max(SIGNAL_FRAME_BYTES))?;
+        }
+        key_index += 2;
+    }
+    Ok(())
+}
+
+/// Returns where the auxiliary vector starts in the `words` of a new program's stack. It follows
+/// the number of arguments, the arguments, a null, the environment, and another null.
+fn auxiliary_vector_index(words: &[u64]) -> usize {
     let argument_count = words[0] as usize;
     let environment_index = 1 + argument_count + 1;
     let variables = words
         .iter()
         .skip(environment_index)
         .take_while(|it| **it != 0);
-    let mut index = environment_index + variables.count() + 1;
-
-    // `index` is that of a key in the auxiliary vector. Its value is the next word.
-    while let Some(&[key, value]) = words.get(index..index + 2)
-        && key != libc::AT_NULL
-    {
-        if key == AT_MINSIGSTKSZ {
-            let address = stack.start + 8 * (index as u64 + 1);
-            tracee.write(address, &value.max(SIGNAL_FRAME_BYTES))?;
-        }
-        index += 2;
-    }
-    Ok(())
+    environment_index + variables.count() + 1
 }
 
 /// Handles an `rt_sigreturn` at whose entry `tracee` has stopped. The signal handler may have

@@ -21,15 +21,16 @@ use std::collections::BTreeSet;
 
 use plurix_coherence::Futexes;
 
+use super::delegated_call::{Delegation, Stage};
 use super::signals::{Disposition, STOP_SIGNALS};
-use super::syscall_delegation::{ACTION, Delegation, Stage};
+use super::syscall_delegation::{ACTION, InterruptedCall};
 use super::{Home, NO_SIGNAL, Phase, StopReason, Thread};
-use crate::arch::stub;
+use crate::arch::{Context, stub};
 use crate::distributed::message::ToNode;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop};
-use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
+use crate::tracer::{Host, ProcessTree, RESERVED, TimedWait, ignore_gone};
 
 /// The deputies whose `ptrace` events the home expects.
 #[derive(Debug, Default)]
@@ -64,16 +65,8 @@ impl Home {
 
         let task = tree.tasks.get(tid);
         task.is_paused = false;
-
-        // `timed_wait` is the tracer's record of an interrupted call's timeout. Take the record,
-        // because the tracer would apply it to the sleep in the stub.
         if let Some(thread) = self.threads.get_mut(&tid) {
-            let timed_wait = task.timed_wait.take();
-
-            // Save the record only if the call has no result yet, and so will continue.
-            if timed_wait.is_some() && thread.result.is_none() {
-                thread.timed_wait = timed_wait;
-            }
+            set_aside_timed_wait(&mut task.timed_wait, thread);
         }
         tree.tasks.resume(tid, NO_SIGNAL)
     }
@@ -105,10 +98,8 @@ impl Home {
                 self.on_spawned(tree, tid)?;
                 tree.handle(host, tid, stop)
             }
-            // The signal is saved for later or dropped. What remains is a stopped deputy, as after
-            // an interrupt.
             Stop::Signal(_) => {
-                self.on_deputy_signal(tid)?;
+                self.defer_signal(tid)?;
                 self.on_deputy_stopped(tree, tid)
             }
             Stop::Interrupted => self.on_deputy_stopped(tree, tid),
@@ -133,15 +124,10 @@ impl Home {
     /// Saves the signal, and requests that all threads stop and return their registers, after which
     /// it is delivered. A signal that the program ignores, or that is meant for the tracer's
     /// parent, is not saved.
-    fn on_deputy_signal(&mut self, tid: Pid) -> Result<()> {
+    fn defer_signal(&mut self, tid: Pid) -> Result<()> {
         let info = ptrace::signal_info(tid).context(ACTION)?;
-        // As in the kernel, SIGCONT discards all threads' saved stop signals, such as SIGTSTP.
         if info.signal == libc::SIGCONT {
-            for thread in self.threads.values_mut() {
-                thread
-                    .signals
-                    .retain(|it| !STOP_SIGNALS.contains(&it.signal));
-            }
+            self.discard_stop_signals();
         }
 
         let is_intercepted = crate::sys::outside_signals::intercept(tid, &info);
@@ -160,6 +146,15 @@ impl Home {
         Ok(())
     }
 
+    /// Discards all threads' saved stop signals, such as SIGTSTP, as the kernel does for SIGCONT.
+    fn discard_stop_signals(&mut self) {
+        for thread in self.threads.values_mut() {
+            thread
+                .signals
+                .retain(|it| !STOP_SIGNALS.contains(&it.signal));
+        }
+    }
+
     /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks the
     /// deputy, unless it has a system call to start or continue, or all deputies are being stopped
     /// (`Phase::Pausing`).
@@ -172,9 +167,8 @@ impl Home {
 
         match self.calls.by_tid.get(&tid).map(Delegation::stage) {
             Some(Stage::Executing { .. }) => {
-                // If the call has not ended, this postpones it or resumes the deputy.
-                let has_call_ended = self.on_call_interrupted(tree, tid)?;
-                if !has_call_ended {
+                let outcome = self.on_call_interrupted(tree, tid)?;
+                if outcome != InterruptedCall::Ended {
                     return Ok(());
                 }
             }
@@ -182,18 +176,21 @@ impl Home {
             Some(Stage::Waiting { .. }) => return Ok(()),
             // The call waits for pages or for answers from the nodes, and not for the deputy.
             Some(Stage::Pinning | Stage::Updating { .. }) => {}
-            None => {
-                // Use the idle deputy to `madvise` away the pages that have moved to the nodes.
-                if self.should_free_pages() {
-                    let mut batch = self.memory.take_madvise_calls(&self.cache);
-                    tree.events.run(self.deputy(tid), &mut batch)?;
-                }
-            }
+            None => self.free_evicted_pages_if_due(tree, tid)?,
         }
 
         // No call needs the deputy now.
         if self.phase != Phase::Pausing {
             self.park(tree, tid)?;
+        }
+        Ok(())
+    }
+
+    /// Uses the stopped, idle deputy `tid` to free the pages that have moved to the nodes.
+    fn free_evicted_pages_if_due(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
+        if self.should_free_pages() {
+            let mut batch = self.memory.take_madvise_calls(&self.cache);
+            tree.events.run(self.deputy(tid), &mut batch)?;
         }
         Ok(())
     }
@@ -213,29 +210,32 @@ impl Home {
 
         let clone_call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
         let context = clone_call.context_of_new_thread(tid)?;
-        let node_count = self.peers.len();
-        let node = self.placement.place(tid, node_count);
+        self.add_thread(tid, context)?;
+
+        // One host is faster for so many threads, provided that it has room for all pages.
+        if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
+            self.request_gather();
+        }
+        self.park(tree, tid)
+    }
+
+    /// Places the new thread `tid` on a node, and starts it there with the registers in `context`.
+    fn add_thread(&mut self, tid: Pid, context: Context) -> Result<()> {
+        let node = self.placement.place(tid, self.peers.len());
         let mut thread = Thread::new(node);
         if self.phase == Phase::Distributed {
-            self.peers.send(
-                thread.node,
-                ToNode::Start {
-                    id: tid,
-                    context: Box::new(context),
-                    timeout: None,
-                },
-            )?;
+            let start = ToNode::Start {
+                id: tid,
+                context: Box::new(context),
+                timeout: None,
+            };
+            self.peers.send(node, start)?;
         } else {
             // All threads are returning their registers to the home, so this one's stay here.
             thread.context = Some(context);
         }
         self.threads.insert(tid, thread);
-
-        // One host is faster for so many threads, provided that it has room for all pages.
-        if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
-            self.request_gather(None);
-        }
-        self.park(tree, tid)
+        Ok(())
     }
 
     /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.
@@ -257,13 +257,27 @@ impl Home {
         self.placement.remove(tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.peers.send(thread.node, ToNode::Exit(tid))?;
+        self.wake_joining_threads(tid_address)
+    }
 
-        // The kernel has cleared the word at `tid_address` (`CLONE_CHILD_CLEARTID`), but the
-        // joining threads wait on the nodes, where the kernel's wake-up does not reach them. Have
-        // the node that manages this futex wake them. A waiter that is stopped first loses nothing,
-        // because it repeats its wait, and finds the word changed.
+    /// Wakes the threads that wait for the word at `tid_address`, which the kernel has cleared at a
+    /// thread's exit (`CLONE_CHILD_CLEARTID`). The kernel's own wake-up does not reach the nodes.
+    ///
+    /// A waiter that is stopped first loses nothing, because it repeats its wait, and finds the
+    /// word changed.
+    fn wake_joining_threads(&mut self, tid_address: u64) -> Result<()> {
         let node_count = self.peers.ids().end;
         let manager = Futexes::manager(tid_address, node_count);
         self.peers.send(manager, ToNode::WakeAll(tid_address))
+    }
+}
+
+/// Removes the tracer's `record` of an interrupted call's timeout, because the tracer would apply
+/// it to the sleep in the stub. Saves it in `thread` if that call has no result, and so continues.
+fn set_aside_timed_wait(record: &mut Option<TimedWait>, thread: &mut Thread) {
+    if let Some(timed_wait) = record.take()
+        && thread.result.is_none()
+    {
+        thread.timed_wait = Some(timed_wait);
     }
 }

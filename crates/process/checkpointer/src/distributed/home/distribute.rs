@@ -30,7 +30,18 @@ const OBSTACLE_PERIOD: Micros = 500_000;
 /// Such threads mostly wait, and the cost of every event grows with their number.
 const THREADS_MAX: usize = 256;
 const THREADS_PER_CPU_MAX: usize = 8;
+/// The OpenMP thread number of a team's primary thread.
+const PRIMARY_THREAD_NUMBER: usize = 0;
 const ACTION: &str = "move a thread";
+
+/// The outcome of [`Home::prepare_nodes`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Preparation {
+    /// The job is paused, and the nodes can run its threads.
+    Ready,
+    /// The home is the only node left. The job has not been paused.
+    NoRemoteNode,
+}
 
 impl Home {
     /// Returns whether `count` threads are too many to gain from the CPUs of all nodes.
@@ -41,8 +52,7 @@ impl Home {
     /// Moves the threads of the most suitable process from this host (the *home*) to the nodes, if
     /// that process has run here long enough. Until then, patches its spin loops to yield.
     ///
-    /// `schedule.retry_at` is the earliest time for the move, and `schedule.check_at` is when the
-    /// tracer must call this function again.
+    /// Also sets `schedule.check_at`, which is when the tracer must call this function again.
     pub(super) fn try_to_distribute(
         &mut self,
         tree: &mut ProcessTree,
@@ -54,12 +64,12 @@ impl Home {
             return Ok(());
         };
 
-        // This postpones `retry_at` if the process has not run here long enough.
-        self.schedule.update_retry_time(tree, pid, &self.options);
-        if now() < self.schedule.retry_at {
+        self.schedule
+            .extend_stay_if_too_short(tree, pid, &self.options);
+        if now() < self.schedule.stay_until {
             // The threads share this host's cores for now, so patch their spin loops to yield.
             let home_cpus = self.peers.home().cpus.count();
-            let next_search = self.spin_search.run(tree, host, pid, home_cpus)?;
+            let next_search = self.spin_search.run_if_due(tree, host, pid, home_cpus)?;
             self.schedule.check_no_later_than(next_search);
             return Ok(());
         }
@@ -73,27 +83,17 @@ impl Home {
     /// distributed in its present state, warns the user, lets it continue here, and schedules a
     /// further attempt.
     fn distribute(&mut self, tree: &mut ProcessTree, host: &mut dyn Host, pid: Pid) -> Result<()> {
-        // With far more threads than cores, distribution is slower. It still happens if the program
-        // needs the memory of the other hosts.
-        let is_oversubscribed = self.is_oversubscribed(tree.tasks.threads(pid).len());
-        let prepared = if is_oversubscribed && !self.schedule.is_short_of_memory {
-            Err(unsupported(
-                "has far more threads than its stations have cores",
-            ))
-        } else {
-            // This pauses the job and sets up the nodes. It returns whether there are remote ones.
-            self.prepare_nodes(tree, host, pid)
-        };
-        match prepared {
+        let preparation = self
+            .check_thread_count(tree, pid)
+            .and_then(|()| self.prepare_nodes(tree, host, pid));
+        match preparation {
             // `self.resume` starts the threads on the nodes, whereas `tree.resume` does so here.
-            Ok(true) => self.resume(tree),
-            // No remote node is left, and the job has not been paused.
-            Ok(false) => Ok(()),
-            // The process has too many threads, or `prepare_nodes` has found another obstacle.
+            Ok(Preparation::Ready) => self.resume(tree),
+            Ok(Preparation::NoRemoteNode) => Ok(()),
             Err(Error::Unsupported(reason)) => {
                 let text = format!("the program runs on one station while it {reason}");
                 self.warn(host, text);
-                self.schedule.retry_at = now() + OBSTACLE_PERIOD;
+                self.schedule.stay_until = now() + OBSTACLE_PERIOD;
                 tree.resume()
             }
             // The process has exited before its distribution began, so resume the rest of the job.
@@ -102,21 +102,32 @@ impl Home {
         }
     }
 
+    /// Fails with `Error::Unsupported` if process `pid` has so many threads that distribution would
+    /// be slower, unless the process needs the memory of the other hosts.
+    fn check_thread_count(&self, tree: &ProcessTree, pid: Pid) -> Result<()> {
+        let is_oversubscribed = self.is_oversubscribed(tree.tasks.threads(pid).len());
+        if is_oversubscribed && !self.schedule.is_short_of_memory {
+            return Err(unsupported(
+                "has far more threads than its stations have cores",
+            ));
+        }
+        Ok(())
+    }
+
     /// Pauses the job, and sets up all nodes to run the threads of process `pid`: each gets its id,
     /// its CPUs, the program's vDSO and the program's mappings. `resume` then starts the threads.
     ///
-    /// Returns `false`, without pausing, if no remote node is left. Fails with `Error::Unsupported`
-    /// if the process cannot be distributed in its present state.
+    /// Fails with `Error::Unsupported` if the process cannot be distributed in its present state.
     pub(super) fn prepare_nodes(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         pid: Pid,
-    ) -> Result<bool> {
+    ) -> Result<Preparation> {
         // Admit the nodes that have joined, and drop those that have failed.
         self.peers.update_membership();
         if !self.peers.has_remote() {
-            return Ok(false);
+            return Ok(Preparation::NoRemoteNode);
         }
 
         // The program can notice a pause, so check first whether that would be in vain. Only the
@@ -145,7 +156,7 @@ impl Home {
         self.monitor
             .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
         self.peers.broadcast_layout(regions)?;
-        Ok(true)
+        Ok(Preparation::Ready)
     }
 
     /// Starts the [paused](Phase::Paused) threads on their nodes, and resumes the other processes.
@@ -153,8 +164,8 @@ impl Home {
         if self.phase == Phase::Paused {
             self.start_threads(tree)?;
         }
-        tree.tasks
-            .resume_paused_except((self.phase != Phase::Local).then_some(self.memory.pid))
+        let distributed_process = self.is_distributed().then_some(self.memory.pid);
+        tree.tasks.resume_paused_except(distributed_process)
     }
 
     /// Starts the paused threads on the nodes, which begins a *round* that lasts until they stop
@@ -176,31 +187,32 @@ impl Home {
         // Serve the nodes' requests for the process's pages again, if a checkpoint stopped that.
         self.cache.thaw();
 
-        // The members of the team are placed by their OpenMP thread number, which is the index into
-        // both `members` and `team_nodes`.
+        // The index into `members` and `team_nodes` is the OpenMP thread number.
         let members = team.threads();
         let team_nodes = place_team(members.len(), self.peers.len());
+        self.place_primary_thread(&mut team);
 
-        // The primary thread (number zero) may follow its pages to another node, but only in serial
-        // code. Elsewhere, `place_primary` returns the home instead of the wanted node.
-        let wanted_node = self.primary.node;
-        self.primary.node = team.place_primary(wanted_node);
-
-        // Send the team and its placement to the nodes, and start measuring the round's speed.
         self.peers.announce_round(&team, &team_nodes)?;
-        self.monitor.on_round(&self.peers, &members);
+        self.monitor.start_measuring_round(&self.peers, &members);
 
         for (tid, context) in contexts {
             // Every thread gets a default node, which applies while it is not in the team.
             let default_node = self.placement.place(tid, self.peers.len());
             let node = match members.iter().position(|member| *member == tid) {
-                Some(0) => self.primary.node,
+                Some(PRIMARY_THREAD_NUMBER) => self.primary.node,
                 Some(number) => team_nodes[number],
                 None => default_node,
             };
             self.start_thread(tree, tid, context, node)?;
         }
         Ok(())
+    }
+
+    /// Sets the node of the `team`'s primary thread. That thread may follow its pages to another
+    /// node, but only in serial code. In a parallel region, it runs at home.
+    fn place_primary_thread(&mut self, team: &mut Team) {
+        let wanted_node = self.primary.node;
+        self.primary.node = team.place_primary(wanted_node);
     }
 
     /// Sends the registers (`context`) of the paused thread `tid` to `node`, which runs the thread

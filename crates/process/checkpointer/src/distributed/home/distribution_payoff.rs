@@ -47,6 +47,15 @@ pub(super) struct Totals {
     pub(super) pushed_pages: u64,
 }
 
+/// The decision at the end of a measurement window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Distribution pays, or its loss is still tolerable.
+    RemainDistributed,
+    /// The threads should move to the home, and remain there for the duration `stay`.
+    Gather { stay: Micros },
+}
+
 /// How one window compares with running at home.
 struct Estimate {
     /// The time that distribution has saved, in microseconds. A loss is negative.
@@ -102,11 +111,12 @@ impl Totals {
     }
 }
 
+/// The account of what distribution has gained and lost, over consecutive measurement windows.
 #[derive(Debug, Default)]
 pub(super) struct Balance {
     /// The start of the current window, and the totals by then.
-    start: Micros,
-    totals: Totals,
+    window_start: Micros,
+    totals_at_window_start: Totals,
     /// The time that distribution has saved, in microseconds. A loss is negative.
     total_gain: f64,
     /// The highest value of `total_gain` in this distribution.
@@ -126,13 +136,13 @@ pub(super) struct Balance {
 impl Balance {
     /// Starts a window, so that the time before `now` does not count.
     pub(super) fn start_window(&mut self, now: Micros, totals: Totals) {
-        self.start = now;
-        self.totals = totals;
+        self.window_start = now;
+        self.totals_at_window_start = totals;
     }
 
     /// Returns when the current window has started.
-    pub(super) fn start(&self) -> Micros {
-        self.start
+    pub(super) fn window_start(&self) -> Micros {
+        self.window_start
     }
 
     /// Returns how many microseconds distribution may lose: `LOSS_MIN` plus the cost of moving
@@ -143,13 +153,17 @@ impl Balance {
         if !self.is_learning {
             return LOSS_MIN + moving;
         }
+        LOSS_MIN + moving.max(self.learning_allowance(pages))
+    }
+
+    /// Returns how many microseconds the nodes may spend on learning when to push `pages` pages.
+    fn learning_allowance(&self, pages: u64) -> f64 {
         // The clock starts at zero in this process, so a timestamp approximates the job's age.
-        let job_age = self.start;
+        let job_age = self.window_start;
 
         // A program that starts out slower rarely gains later, so a young job may lose only little.
         let limit = self.computing_time.max(job_age / LEARNING_ONE_IN);
-        let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
-        LOSS_MIN + moving.max(learning)
+        (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64))
     }
 
     /// Returns how much more may be lost. Earlier gains replace the tolerance instead of adding to
@@ -169,19 +183,15 @@ impl Balance {
     /// Ends a measurement window, and decides whether running the threads on several nodes still
     /// pays, compared with running them on the home host's `cpus` cores. `totals` has the threads'
     /// times so far, and `pages` is the number of pages that the nodes cache.
-    ///
-    /// Returns `None` to leave the threads distributed. Otherwise, they should move home, and the
-    /// result is how long they should stay there.
-    pub(super) fn update(
+    pub(super) fn end_window(
         &mut self,
         now: Micros,
         totals: Totals,
         cpus: f64,
         pages: u64,
-    ) -> Option<Micros> {
-        // Add this window's gain or loss to `total_gain` and `thrashing_loss`, and start the next.
-        let window = totals.since(self.totals);
-        let estimate = window.estimate(now - self.start, cpus);
+    ) -> Verdict {
+        let window = totals.since(self.totals_at_window_start);
+        let estimate = window.estimate(now - self.window_start, cpus);
         self.start_window(now, totals);
         self.computing_time += window.computing;
         self.peak_pages = self.peak_pages.max(pages);
@@ -194,15 +204,18 @@ impl Balance {
             self.stay_factor = 0;
         }
 
-        // The threads may lose their earlier gains, or the tolerance if that is more. A long period
-        // of thrashing, in which the home would be several times as fast, has a separate limit.
-        let is_loss_tolerable = self.remaining_tolerance(pages) > 0.0;
-        let moving_cost = PAGE_COST * pages as f64;
-        let is_thrashing_tolerable = self.thrashing_loss < THRASHING_MAX + moving_cost;
-        if is_loss_tolerable && is_thrashing_tolerable {
-            return None;
+        if self.is_loss_tolerable(pages) {
+            return Verdict::RemainDistributed;
         }
-        Some(self.end_distribution(tolerance, pages))
+        let stay = self.end_distribution(tolerance, pages);
+        Verdict::Gather { stay }
+    }
+
+    /// Returns whether the loss so far is within both limits: the general one, which grows with
+    /// earlier gains, and the one for uninterrupted thrashing, which does not.
+    fn is_loss_tolerable(&self, pages: u64) -> bool {
+        let thrashing_limit = THRASHING_MAX + PAGE_COST * pages as f64;
+        self.remaining_tolerance(pages) > 0.0 && self.thrashing_loss < thrashing_limit
     }
 
     /// Adds one measurement window's `gain`, which is negative for a loss, to `total_gain`. Also
@@ -259,7 +272,10 @@ mod tests {
             now += WINDOW;
             totals.computing += (computing * WINDOW as f64) as Micros;
             totals.communicating += (communicating * WINDOW as f64) as Micros;
-            balance.update(now, totals, cpus, pages)
+            match balance.end_window(now, totals, cpus, pages) {
+                Verdict::RemainDistributed => None,
+                Verdict::Gather { stay } => Some(stay),
+            }
         });
         stays.collect()
     }
@@ -287,9 +303,8 @@ mod tests {
                 cold_miss_time,
                 pushed_pages,
             };
-            Balance::default()
-                .update(1_000_000, totals, 1.0, 0)
-                .is_some()
+            let verdict = Balance::default().end_window(1_000_000, totals, 1.0, 0);
+            matches!(verdict, Verdict::Gather { .. })
         };
         assert!(!gathers(0, 0, 0) && !gathers(900_000, 900_000, 0));
         assert!(gathers(0, 900_000, 0) && gathers(0, 0, 10_000));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use plurix_coherence::{MEMORY, Micros, NodeId, NodeState, Outcome, Waiter};
 use rustix::event::{PollFd, PollFlags};
 
-use super::syscall_delegation::Delegation;
+use super::delegated_call::Delegation;
 use super::{Home, Phase, StopReason};
 use crate::distributed::message::{Body, Envelope, SerialCost, StoppedThread, ToHome, ToNode};
 use crate::distributed::node::Node;
@@ -27,6 +27,21 @@ use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::Stop;
 use crate::tracer::{Host, ProcessTree, ignore_gone};
+
+/// What the event loop has found ready in one poll.
+struct Ready {
+    /// Indexed by node id: whether node 0 has page faults, or a remote node has sent messages.
+    nodes: Vec<Readiness>,
+    has_ptrace_events: bool,
+    /// Whether the caller's descriptor `wake` is readable.
+    is_woken: bool,
+}
+
+impl Ready {
+    fn has_node(&self, node: NodeId) -> bool {
+        self.nodes[usize::from(node)] == Readiness::Ready
+    }
+}
 
 impl Home {
     /// Returns whether the tracer must call [`run`](Self::run) instead of its own event loop:
@@ -141,6 +156,34 @@ impl Home {
         wake: Option<BorrowedFd<'_>>,
         deadline: Option<Micros>,
     ) -> Result<bool> {
+        let ready = self.poll_sources(tree, wake, deadline)?;
+        for node in self.peers.ids() {
+            if node != HOME_NODE && ready.has_node(node) {
+                for message in self.peers.receive(node)? {
+                    self.on_message(tree, node, message)?;
+                }
+            }
+        }
+        if ready.has_node(HOME_NODE) {
+            self.with_home_node(Node::on_faults)?;
+        }
+        if ready.has_ptrace_events {
+            // Clear the notification first, so that an event during the loop sets it again.
+            tree.namespaces.drain_signals();
+            while let Some((tid, stop)) = tree.events.try_next()? {
+                self.on_ptrace_event(tree, host, tid, stop)?;
+            }
+        }
+        Ok(ready.is_woken)
+    }
+
+    /// Waits until a node, a traced thread or `wake` has an event, or the `deadline` has passed.
+    fn poll_sources(
+        &self,
+        tree: &ProcessTree,
+        wake: Option<BorrowedFd<'_>>,
+        deadline: Option<Micros>,
+    ) -> Result<Ready> {
         // The index of each node's descriptor equals its id. Node 0 runs in this process and has no
         // connection, so its entry is the descriptor that reports its page faults.
         let home_node = self.node.as_ref().ok_or(Error::Gone)?;
@@ -159,26 +202,16 @@ impl Home {
 
         // Node 0 decides whether to spin before sleeping, because it knows whether a core is idle.
         let wait_mode = home_node.waiting();
-        let polled = wait(&mut fds, deadline, wait_mode)?;
+        let mut polled = wait(&mut fds, deadline, wait_mode)?;
 
-        for node in self.peers.ids() {
-            if node != HOME_NODE && polled[usize::from(node)] == Readiness::Ready {
-                for message in self.peers.receive(node)? {
-                    self.on_message(tree, node, message)?;
-                }
-            }
-        }
-        if polled[usize::from(HOME_NODE)] == Readiness::Ready {
-            self.with_home_node(Node::on_faults)?;
-        }
-        if polled[ptrace_index] == Readiness::Ready {
-            // Clear the notification first, so that an event during the loop sets it again.
-            tree.namespaces.reset_children();
-            while let Some((tid, stop)) = tree.events.try_next()? {
-                self.on_event(tree, host, tid, stop)?;
-            }
-        }
-        Ok(wake.is_some() && polled[wake_index] == Readiness::Ready)
+        let has_ptrace_events = polled[ptrace_index] == Readiness::Ready;
+        let is_woken = wake.is_some() && polled[wake_index] == Readiness::Ready;
+        polled.truncate(ptrace_index);
+        Ok(Ready {
+            nodes: polled,
+            has_ptrace_events,
+            is_woken,
+        })
     }
 
     /// Does all work that needs no waiting, until none is left, and then flushes the messages to
@@ -188,11 +221,9 @@ impl Home {
         tree: &mut ProcessTree,
         host: &mut dyn Host,
     ) -> Result<Option<Micros>> {
-        // The send budget is the number of bytes of pages that may be queued. It is zero while a
-        // connection is congested.
-        let was_congested_at_start = send_budget(self.peers.connections()) == 0;
-        let (deadline, last_budget) = self.advance_until_idle(tree, host)?;
-        let was_congested_at_end = last_budget == 0;
+        let was_congested_at_start = self.peers.is_congested();
+        let (deadline, last_send_budget) = self.advance_until_idle(tree, host)?;
+        let was_congested_at_end = last_send_budget == 0;
         self.peers.flush()?;
 
         // Threads that have passed a barrier resume only now, so that they do not delay the
@@ -203,7 +234,7 @@ impl Home {
         // can be sent immediately.
         let may_have_unsent =
             was_congested_at_start || was_congested_at_end || self.snapshot.has_orders();
-        if may_have_unsent && send_budget(self.peers.connections()) > 0 {
+        if may_have_unsent && !self.peers.is_congested() {
             return Ok(Some(IMMEDIATELY));
         }
 
@@ -227,7 +258,7 @@ impl Home {
 
             // Deferred events have arrived while the tracer was waiting for one particular thread.
             while let Some((tid, stop)) = tree.events.next_deferred() {
-                self.on_event(tree, host, tid, stop)?;
+                self.on_ptrace_event(tree, host, tid, stop)?;
             }
 
             // The inbox has the messages for node 0, which runs in this process.
@@ -298,7 +329,7 @@ impl Home {
     /// Dispatches a `ptrace` event of thread `tid`, which is one of three kinds: a thread that runs
     /// the program's code on this host's node, a *deputy* (a thread of the original process, which
     /// executes system calls for a distributed one), or a thread of another process of the job.
-    fn on_event(
+    fn on_ptrace_event(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
@@ -352,8 +383,7 @@ impl Home {
             }
             ToHome::Mapped => self.peers.on_mapped(),
             ToHome::Call(tid, call) => self.on_delegated_call(tid, Delegation::new(*call)),
-            // A thread has done something that works only on one host.
-            ToHome::Gather(reason) => self.request_gather(Some(reason)),
+            ToHome::Gather(action) => self.request_gather_for_action(action),
             ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
             ToHome::Stopped {
                 threads,
@@ -375,7 +405,7 @@ impl Home {
     /// Handles the report of `node` that OpenMP's primary thread, which runs serial code there,
     /// fetches much data from `cost.node`. It may be faster to move the thread to that data.
     fn on_serial_cost(&mut self, node: NodeId, cost: SerialCost) -> Result<()> {
-        let is_moving = self.primary.on_cost(cost);
+        let is_moving = self.primary.consider_move(cost);
         if is_moving {
             self.stops.needs_new_placement = true;
             // The node must not learn to predict these transfers, because the move ends them.
@@ -428,7 +458,7 @@ impl Home {
         // After a breakpoint, the node has moved the thread back to that instruction. All threads
         // then move home (a gather), where it traps again, so no signal needs to be saved.
         let (fault, stop_reason) = if info.signal == libc::SIGTRAP {
-            (None, StopReason::Gather(None))
+            (None, StopReason::Gather)
         } else {
             (Some(info), StopReason::Signal)
         };

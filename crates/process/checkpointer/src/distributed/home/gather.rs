@@ -29,6 +29,33 @@ use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
 
 const ACTION: &str = "move a thread";
 
+/// Why the threads are gathered.
+#[derive(Debug)]
+enum GatherCause {
+    /// [`StopReason::Gather`], which is usually for speed or to add a node.
+    Request,
+    /// A signal cannot be delivered while the pages are on the nodes, or only more slowly.
+    Signal,
+    /// The program has done something that works only on one host. The text is phrased to follow
+    /// "the program".
+    Action(String),
+}
+
+impl GatherCause {
+    /// Returns the error for a gather whose pages do not fit on this host.
+    fn does_not_fit(&self) -> Error {
+        let action = match self {
+            Self::Action(action) => action.as_str(),
+            // A request has no description, so it is reported like a signal.
+            Self::Signal | Self::Request => "handles a signal",
+        };
+        Error::Incompatible(format!(
+            "the program {action}, which requires all of its memory on one host; resume the job on \
+             a larger host"
+        ))
+    }
+}
+
 impl Home {
     /// Returns whether this host has room for the pages of all nodes.
     pub(super) fn fits_at_home(&self) -> bool {
@@ -71,19 +98,16 @@ impl Home {
             return Ok(());
         }
 
-        match self.stops.reason.take() {
-            // The home has decided on the gather, usually for speed or to add a node.
-            Some(StopReason::Gather(None)) => self.gather_and_warn(tree, host, None)?,
-            // The program has done something that works only on one host.
-            Some(StopReason::Gather(Some(action))) => {
-                self.gather_for_program(tree, host, Some(action))?;
-            }
+        let cause = match self.stops.reason.take() {
+            Some(StopReason::Gather) => GatherCause::Request,
+            Some(StopReason::GatherForAction(action)) => GatherCause::Action(action),
             // Most signals need no gather. `is_reason_due` has ruled out `None`.
             Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
                 Handling::Done => return Ok(()),
-                Handling::NeedsGather => self.gather_for_program(tree, host, None)?,
+                Handling::NeedsGather => GatherCause::Signal,
             },
-        }
+        };
+        self.gather_and_report(tree, host, &cause)?;
 
         // Keep the threads here for a multiple of the time that the gather has taken, and discard
         // the state of the distribution.
@@ -91,47 +115,29 @@ impl Home {
         self.clear(tree)
     }
 
-    /// Performs a gather that the program has forced, with a signal or with the `action` that is
-    /// shown to the user. If page accesses are being recorded, marks the recording as incomplete,
-    /// because the accesses that follow on this host will be missing.
-    fn gather_for_program(
+    /// Moves the paused threads and all pages to this host, or fails if the pages do not fit.
+    /// Depending on the `cause`, also warns the user, and marks a gap in any recording.
+    fn gather_and_report(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
-        action: Option<String>,
-    ) -> Result<()> {
-        self.gather_and_warn(tree, host, action)?;
-        Record::mark_gap()?;
-        Ok(())
-    }
-
-    /// Moves the paused threads and all pages to this host, or fails if the pages do not fit. Warns
-    /// the user only if there is a `reason`.
-    ///
-    /// `reason` is what the program has done that works only on one host, if anything. It is shown
-    /// to the user, and is phrased to follow "the program".
-    fn gather_and_warn(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        reason: Option<String>,
+        cause: &GatherCause,
     ) -> Result<()> {
         if !self.fits_at_home() {
-            // The error must name a cause. A gather for a signal has no `reason`, so assume a
-            // signal.
-            let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
-            return Err(Error::Incompatible(format!(
-                "the program {reason}, which requires all of its memory on one host; resume the \
-                 job on a larger host"
-            )));
+            return Err(cause.does_not_fit());
         }
 
         // The nodes are cleared after the gather, so fetch their measurements now.
         self.collect_profile(tree, host)?;
         self.gather(tree, host)?;
-        if let Some(reason) = reason {
-            let text = format!("the program's threads return to one station whenever it {reason}");
+
+        if let GatherCause::Action(action) = cause {
+            let text = format!("the program's threads return to one station whenever it {action}");
             self.warn(host, text);
+        }
+        if matches!(cause, GatherCause::Signal | GatherCause::Action(_)) {
+            // A recording of page accesses will miss those that follow on this host.
+            Record::mark_gap()?;
         }
         Ok(())
     }
@@ -147,7 +153,7 @@ impl Home {
 
         // Then the deputies stop.
         self.enter(Phase::Pausing);
-        self.run_until(tree, host, None, Self::stop_all_deputies)?;
+        self.run_until(tree, host, None, Self::try_to_stop_deputies)?;
 
         // Apply the futex wake-ups that were still in transit, before the registers are loaded.
         self.complete_ended_waits();
@@ -186,7 +192,7 @@ impl Home {
 
     /// Interrupts the running deputies. Returns whether all have stopped, and all nodes know the
     /// current mappings.
-    fn stop_all_deputies(&mut self, tree: &mut ProcessTree) -> Result<bool> {
+    fn try_to_stop_deputies(&mut self, tree: &mut ProcessTree) -> Result<bool> {
         let mut is_done = !self.calls.is_updating();
         for tid in Vec::from_iter(self.threads.keys().copied()) {
             if !self.deputies.try_to_stop(tree, tid)? {
@@ -217,17 +223,7 @@ impl Home {
             Phase::Paused,
             "running threads would take their pages back"
         );
-
-        // Stop answering the nodes' requests for pages.
-        self.cache.freeze();
-
-        // Pin for writing every page that a node owns or has a copy of (`not_exclusive`), which
-        // takes it from the nodes. The pin is never released, because the caller discards the whole
-        // cache.
-        let on_nodes = Vec::from_iter(self.cache.not_exclusive(0..u64::MAX));
-        let claims = on_nodes.into_iter().map(|pages| (pages, Claim::Write));
-        let pin = self.cache.pin(claims);
-        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
+        self.fetch_all_pages(tree, host)?;
 
         // Restore what was held back for each thread: the state of its call with a timeout, and its
         // pending signals.
@@ -237,6 +233,19 @@ impl Home {
             signals::queue(tree, self.deputy(tid), &thread.signals)?;
         }
         Ok(())
+    }
+
+    /// Takes every page that a node owns or has a copy of back into the original process.
+    fn fetch_all_pages(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+        // Stop answering the nodes' requests for pages.
+        self.cache.freeze();
+
+        // A pin for writing takes the pages from the nodes. It is never released, because `clear`
+        // discards the whole cache.
+        let on_nodes = Vec::from_iter(self.cache.not_exclusive(0..u64::MAX));
+        let claims = on_nodes.into_iter().map(|pages| (pages, Claim::Write));
+        let pin = self.cache.pin(claims);
+        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))
     }
 
     /// Discards all state of the distributed process, after its threads have returned to this host

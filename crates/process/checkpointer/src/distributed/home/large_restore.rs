@@ -7,9 +7,9 @@
 use plurix_coherence::{NodeId, Pages};
 
 use super::Home;
+use super::distribute::Preparation;
 use crate::RangeSet;
 use crate::distributed::node::{RESERVE_BYTES, too_small};
-use crate::distributed::openmp::Team;
 use crate::error::Result;
 use crate::memory::{self, PageSource, Shifted};
 use crate::sys::Pid;
@@ -47,22 +47,16 @@ impl Home {
         unloaded: Unloaded,
     ) -> Result<()> {
         // Set up the nodes for this process, without starting its threads.
-        let has_remote_nodes = self.prepare_nodes(tree, host, unloaded.pid)?;
-        if !has_remote_nodes {
+        if self.prepare_nodes(tree, host, unloaded.pid)? == Preparation::NoRemoteNode {
             return Err(too_small());
         }
 
         // The nodes accept pages, and report their free memory, only during a round, in which they
-        // normally run threads. Begin one without threads, and wait for the first reports.
-        self.peers.announce_round(&Team::default(), &[])?;
-        self.serve_until(tree, host, |home| {
-            home.peers.iter().all(|it| it.report.available > 0)
-        })?;
-
-        // Fail early if the nodes together lack the room. `pages.len()` is in bytes.
-        let available = self.peers.iter().map(|it| it.report.available);
-        let mut free_bytes = Vec::from_iter(available.map(|it| it.saturating_sub(RESERVE_BYTES)));
-        if free_bytes.iter().sum::<u64>() < unloaded.pages.len() {
+        // normally run threads.
+        self.peers.announce_round_without_threads()?;
+        let mut free_bytes = self.wait_for_free_bytes(tree, host)?;
+        let needed_bytes = unloaded.pages.len();
+        if free_bytes.iter().sum::<u64>() < needed_bytes {
             return Err(too_small());
         }
 
@@ -88,6 +82,21 @@ impl Home {
                 .run(main, &mut self.memory.take_madvise_calls(&self.cache))?;
         }
         self.resume(tree)
+    }
+
+    /// Waits until every node has reported its memory, and returns how many bytes each can accept.
+    fn wait_for_free_bytes(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<Vec<u64>> {
+        self.serve_until(tree, host, |home| {
+            home.peers.iter().all(|it| it.report.available > 0)
+        })?;
+        let available = self.peers.iter().map(|it| it.report.available);
+        Ok(Vec::from_iter(
+            available.map(|it| it.saturating_sub(RESERVE_BYTES)),
+        ))
     }
 }
 

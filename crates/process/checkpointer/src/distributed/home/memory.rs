@@ -76,7 +76,7 @@ impl Memory {
         let evicted_pages = evicted
             .iter()
             .flat_map(|range| range.step_by(PAGE_BYTES as usize));
-        let absent_pages = evicted_pages.filter(|page| !cache.permits(*page, Access::Read));
+        let absent_pages = evicted_pages.filter(|page| !cache.is_mapped(*page, Access::Read));
         let to_free = RangeSet::from_iter(absent_pages.map(|page| page..page + PAGE_BYTES));
 
         let mut batch = Batch::default();
@@ -94,43 +94,57 @@ impl Memory {
     /// Returns the mask of those anonymous `pages` that the process has never accessed, according
     /// to `/proc/PID/pagemap`. They are zero, so they need not be read. If the file cannot be read,
     /// no page qualifies.
-    fn untouched(&self, pages: Pages) -> u64 {
+    fn untouched_mask(&self, pages: Pages) -> u64 {
         // Stack pages are always read, because that makes the kernel grow the stack's mapping over
         // them, which a checkpoint needs.
         let stack = Pages::within(pages.block, &self.layout.stack).mask;
-        let candidates = self.anonymous(pages) & !stack;
+        let candidates = self.anonymous_mask(pages) & !stack;
         if candidates == 0 {
             return 0;
         }
-        let Some(pagemap) = &self.pagemap else {
-            return 0;
-        };
+        candidates & self.unpopulated_mask(pages.block).unwrap_or(0)
+    }
 
-        // The file has one word of flags for each page. Read those of the 64-page block of `pages`.
+    /// Returns the mask of the pages of `block` that are neither in memory nor swapped out, or
+    /// `None` if `/proc/PID/pagemap` cannot be read.
+    fn unpopulated_mask(&self, block: u64) -> Option<u64> {
+        // The file has one word of flags for each page.
+        let pagemap = self.pagemap.as_ref()?;
         let mut entries = [0_u64; BLOCK_PAGES];
-        let offset = pages.block * size_of_val(&entries) as u64;
-        if pagemap
-            .read_exact_at(entries.as_mut_bytes(), offset)
-            .is_err()
-        {
-            return 0;
-        }
-        let exists = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
+        let offset = block * size_of_val(&entries) as u64;
+        pagemap.read_exact_at(entries.as_mut_bytes(), offset).ok()?;
 
-        // Bit `n` is set if page `n` of the block is neither in memory nor swapped out.
-        let mut absent = 0;
-        for (n, entry) in entries.iter().enumerate() {
-            absent |= u64::from(entry & exists == 0) << n;
+        let populated = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
+        let mut mask = 0;
+        for (page_index, entry) in entries.iter().enumerate() {
+            mask |= u64::from(entry & populated == 0) << page_index;
         }
-        candidates & absent
+        Some(mask)
     }
 
     /// Returns the mask of those `pages` that belong to no file.
-    fn anonymous(&self, pages: Pages) -> u64 {
+    fn anonymous_mask(&self, pages: Pages) -> u64 {
         let block = pages.with(!0).ranges();
         let anonymous = block.flat_map(|range| self.layout.anonymous.within(range));
         let masks = anonymous.map(|range| Pages::within(pages.block, &range).mask);
         pages.mask & masks.fold(0, |all, mask| all | mask)
+    }
+
+    /// Reads `pages` into `bytes`, except for the first `skipped_pages`. This goes through
+    /// `/proc/PID/mem`, which also reads pages that the program itself may not read at the moment.
+    fn read_page_by_page(
+        &self,
+        pages: Pages,
+        bytes: &mut [u8],
+        skipped_pages: usize,
+    ) -> Result<()> {
+        let memory = File::open(format!("/proc/{}/mem", self.pid)).map_err(|_| Error::Gone)?;
+        let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
+        for (address, page) in chunks.skip(skipped_pages) {
+            // A page that cannot be read even this way stays zero.
+            let _ = memory.read_exact_at(page, address);
+        }
+        Ok(())
     }
 }
 
@@ -173,21 +187,14 @@ impl Frames for Memory {
     fn read(&mut self, requested: Pages) -> Result<Contents> {
         // Pages that have never been accessed are known to be zero, so only the others are read.
         // `with` selects pages of the same block by their mask.
-        let zero_mask = self.untouched(requested);
-        let pages = requested.with(requested.mask & !zero_mask);
-        let mut bytes = vec![0; pages.bytes()];
-        let ranges = Vec::from_iter(pages.ranges());
-        let copied = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
-        if copied < bytes.len() {
-            // The bulk read stops at the first inaccessible page. `/proc/PID/mem` also reads pages
-            // that the program itself may not read at the moment.
-            let opened = File::open(format!("/proc/{}/mem", self.pid));
-            let memory = opened.map_err(|_| Error::Gone)?;
-            let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
-            for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
-                // A page that cannot be read even this way stays zero.
-                let _ = memory.read_exact_at(page, address);
-            }
+        let zero_mask = self.untouched_mask(requested);
+        let to_read = requested.with(requested.mask & !zero_mask);
+        let mut bytes = vec![0; to_read.bytes()];
+        let ranges = Vec::from_iter(to_read.ranges());
+        let copied_bytes = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
+        if copied_bytes < bytes.len() {
+            // The bulk read has stopped at the first inaccessible page.
+            self.read_page_by_page(to_read, &mut bytes, copied_bytes / PAGE_BYTES as usize)?;
         }
         Ok(Contents::with_zeros(requested, zero_mask, bytes))
     }
@@ -196,9 +203,10 @@ impl Frames for Memory {
     fn evict(&mut self, pages: Pages) -> Result<()> {
         // `ps` reads the command line and the environment from the top of the stack.
         let top = self.layout.stack.end.saturating_sub(BLOCK_BYTES)..self.layout.stack.end;
-        let anonymous = pages.with(self.anonymous(pages) & !Pages::within(pages.block, &top).mask);
-        self.evicted.extend(anonymous.ranges());
-        self.evicted_bytes += anonymous.bytes() as u64;
+        let top_mask = Pages::within(pages.block, &top).mask;
+        let to_free = pages.with(self.anonymous_mask(pages) & !top_mask);
+        self.evicted.extend(to_free.ranges());
+        self.evicted_bytes += to_free.bytes() as u64;
         Ok(())
     }
 
@@ -208,6 +216,6 @@ impl Frames for Memory {
 
     /// Pages of files stay, because freeing them gains nothing.
     fn unneeded(&self, pages: Pages) -> u64 {
-        self.anonymous(pages)
+        self.anonymous_mask(pages)
     }
 }

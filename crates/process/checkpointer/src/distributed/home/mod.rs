@@ -18,6 +18,7 @@
 //! 2. In `Local`, the home has no distributed threads and no delegated calls.
 //! 3. In `Paused`, once the threads have stopped, each deputy has the registers of its thread.
 
+mod delegated_call;
 mod deputy;
 mod distribute;
 mod distribution_payoff;
@@ -54,6 +55,7 @@ use crate::procfs::Vma;
 use crate::sys::Pid;
 use crate::tracer::{Events, Host, ProcessTree, Tracee};
 use crate::{CpuFeatures, Image};
+use delegated_call::Calls;
 use deputy::Deputies;
 pub(crate) use large_restore::Unloaded;
 use memory::Memory;
@@ -67,7 +69,6 @@ use snapshot::Snapshot;
 pub use snapshot::UploadProgress;
 use spin_yield::SpinSearch;
 use stop_requests::{StopReason, StopRequests};
-use syscall_delegation::Calls;
 use thread::Thread;
 
 /// The signal number with which a thread is resumed without delivering a signal.
@@ -260,8 +261,14 @@ impl Home {
     }
 
     /// Schedules the return of all threads and pages to the home.
-    fn request_gather(&mut self, reason: Option<String>) {
-        self.request_stop(StopReason::Gather(reason));
+    fn request_gather(&mut self) {
+        self.request_stop(StopReason::Gather);
+    }
+
+    /// Schedules a gather because the program has done something that works only on one host. The
+    /// user is warned about that `action`, which is phrased to follow "the program".
+    fn request_gather_for_action(&mut self, action: String) {
+        self.request_stop(StopReason::GatherForAction(action));
     }
 
     /// Schedules a stop for `reason`, unless one that includes it is already pending.
@@ -282,7 +289,7 @@ impl Home {
     pub(crate) fn attach(&mut self, link: Link) {
         self.peers.join(link);
         if self.is_distributed() && self.fits_at_home() {
-            self.request_gather(None);
+            self.request_gather();
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use plurix_coherence::{Micros, NodeId};
 
-use super::distribution_payoff::{Balance, Totals};
+use super::distribution_payoff::{Balance, Totals, Verdict};
 use super::peers::{Peer, Peers};
 use super::{Home, HomeOptions, Phase};
 use crate::PAGE_BYTES;
@@ -22,7 +22,7 @@ use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree};
 
 /// Length of the intervals in which the share of communication is measured.
-const WINDOW: Micros = 3_000_000;
+const COMMUNICATION_WINDOW: Micros = 3_000_000;
 /// A window is ignored if the nodes' pages have grown by this much.
 const GROWTH_BYTES: u64 = 64 << 20;
 /// A node's threads wait by spinning if more than one in this many samples is in a spin loop that
@@ -50,28 +50,28 @@ impl Monitor {
     }
 
     /// Starts measuring a round, whose OpenMP team has these `members`.
-    pub(super) fn on_round(&mut self, peers: &Peers, members: &[Pid]) {
-        self.discard_window(peers);
+    pub(super) fn start_measuring_round(&mut self, peers: &Peers, members: &[Pid]) {
+        self.discard_balance_window(peers);
         self.balance.is_learning = !members.is_empty();
     }
 
     /// Returns whether the balance's measurement window is over. It spans two report periods, so
     /// that every node has reported in it.
-    fn is_window_over(&self) -> bool {
-        now() >= self.balance.start() + 2 * self.report_period
+    fn is_balance_window_over(&self) -> bool {
+        now() >= self.balance.window_start() + 2 * self.report_period
     }
 
     /// Starts the balance's next window, without counting the current one.
-    fn discard_window(&mut self, peers: &Peers) {
+    fn discard_balance_window(&mut self, peers: &Peers) {
         self.balance.start_window(now(), totals(peers));
     }
 
-    /// Counts the balance's current window, and starts the next. If the threads should now be
-    /// gathered, returns how long they should stay at home.
-    fn evaluate_window(&mut self, peers: &Peers) -> Option<Micros> {
+    /// Counts the balance's current window, and starts the next.
+    fn end_balance_window(&mut self, peers: &Peers) -> Verdict {
         let home_cpus = Cpus::capacity(&peers.cpus());
         let pages = peers.resident_bytes() / PAGE_BYTES;
-        self.balance.update(now(), totals(peers), home_cpus, pages)
+        self.balance
+            .end_window(now(), totals(peers), home_cpus, pages)
     }
 
     /// Passes on what the nodes have reported, at most once per `REPORT_PERIOD_MIN`.
@@ -102,8 +102,22 @@ impl Monitor {
         peers.broadcast(|| ToNode::ReportEvery(period))
     }
 
+    /// Makes the nodes report frequently only while that can lead to a gather, because reports
+    /// interrupt the threads.
+    fn adapt_report_period(&mut self, peers: &mut Peers, may_gather: bool) -> Result<()> {
+        let period = if may_gather {
+            self.balance.report_period()
+        } else {
+            REPORT_PERIOD_MAX
+        };
+        if period != self.report_period {
+            self.set_report_period(peers, period)?;
+        }
+        Ok(())
+    }
+
     /// Warns the user, at most once, if the distributed threads have spent most of the latest
-    /// `WINDOW` communicating. Does nothing until that measurement window is over. There is no
+    /// `COMMUNICATION_WINDOW` communicating. Does nothing until that window is over. There is no
     /// warning with `--profile`, which the warning would only recommend.
     pub(super) fn warn_if_communication_dominates(
         &mut self,
@@ -113,18 +127,15 @@ impl Monitor {
     ) {
         let now = now();
         let communication = &mut self.communication;
-        if now < communication.start + WINDOW {
+        if now < communication.window_start + COMMUNICATION_WINDOW {
             return;
         }
         let times = Times {
             running: peers.iter().map(|it| it.report.usage.running).sum(),
             communicating: totals(peers).communicating,
         };
-
-        // This starts the next window. It returns the percentage of communication only for the
-        // first window that deserves the warning.
-        let percent_to_report = communication.end_window(now, times, peers.resident_bytes());
-        if let Some(share) = percent_to_report
+        let warning = communication.end_window_and_take_warning(now, times, peers.resident_bytes());
+        if let Some(share) = warning
             && !options.is_profiling
         {
             host.warn(format!(
@@ -146,9 +157,9 @@ struct Times {
 #[derive(Debug, Default)]
 struct Communication {
     /// The start of the current window, and the times and the size of the nodes' pages by then.
-    start: Micros,
-    times: Times,
-    resident: u64,
+    window_start: Micros,
+    times_at_start: Times,
+    resident_at_start: u64,
     has_warned: bool,
 }
 
@@ -156,29 +167,44 @@ impl Communication {
     /// Ends a measurement window, and starts the next. `times` has the threads' cumulative times,
     /// and `resident` is the size of the pages on all nodes in bytes.
     ///
-    /// Returns the percentage of the window's active time that went to communication, if
-    /// communication dominated and the user has not been warned yet. Then sets `has_warned`, and
-    /// leaves the warning to the caller.
-    fn end_window(&mut self, now: Micros, times: Times, resident: u64) -> Option<u64> {
-        let running = times.running.saturating_sub(self.times.running);
-        let waiting = times.communicating.saturating_sub(self.times.communicating);
+    /// Returns the percentage about which the caller should warn the user. Only the first window in
+    /// which communication dominates has one.
+    fn end_window_and_take_warning(
+        &mut self,
+        now: Micros,
+        times: Times,
+        resident: u64,
+    ) -> Option<u64> {
+        let percent = self.percent_if_dominant(now, times, resident);
+        self.window_start = now;
+        self.times_at_start = times;
+        self.resident_at_start = resident;
 
-        // The wait must also be a large part of the window, because communication does not slow
-        // down a program that is mostly idle.
-        let is_slow = waiting > running && waiting > (now - self.start) / 2;
+        if self.has_warned {
+            return None;
+        }
+        self.has_warned = percent.is_some();
+        percent
+    }
+
+    /// Returns the percentage of the threads' active time in the current window that has gone to
+    /// communication, if that communication slows the program down.
+    fn percent_if_dominant(&self, now: Micros, times: Times, resident: u64) -> Option<u64> {
+        let before = self.times_at_start;
+        let running = times.running.saturating_sub(before.running);
+        let communicating = times.communicating.saturating_sub(before.communicating);
+
+        // Communication must also be a large part of the window, because it does not slow down a
+        // program that is mostly idle.
+        let is_slow = communicating > running && communicating > (now - self.window_start) / 2;
 
         // While the nodes are still fetching their data for the first time, the share is not
         // typical of the program.
-        let is_growing = resident > self.resident + GROWTH_BYTES;
-        self.start = now;
-        self.times = times;
-        self.resident = resident;
-
-        if !is_slow || is_growing || self.has_warned {
+        let is_growing = resident > self.resident_at_start + GROWTH_BYTES;
+        if !is_slow || is_growing {
             return None;
         }
-        self.has_warned = true;
-        Some(100 * waiting / (running + waiting))
+        Some(100 * communicating / (running + communicating))
     }
 }
 
@@ -235,46 +261,38 @@ impl Home {
     /// the nodes report.
     pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
         let is_running = self.phase == Phase::Distributed && self.stops.reason.is_none();
-        if !self.monitor.is_window_over() || !is_running {
+        if !self.monitor.is_balance_window_over() || !is_running {
             return Ok(());
         }
 
         let may_gather = !self.options.always_distributes && self.fits_at_home();
-        // Reports interrupt the threads, so they are frequent only while they can lead to a gather.
-        let period = if may_gather {
-            self.monitor.balance.report_period()
-        } else {
-            REPORT_PERIOD_MAX
-        };
-        if period != self.monitor.report_period {
-            self.monitor.set_report_period(&mut self.peers, period)?;
-        }
-        if !may_gather {
-            self.monitor.discard_window(&self.peers);
+        self.monitor
+            .adapt_report_period(&mut self.peers, may_gather)?;
+        if !may_gather || self.is_estimate_too_optimistic() {
+            self.monitor.discard_balance_window(&self.peers);
             return Ok(());
         }
-
-        // The estimate is too optimistic about this host during a checkpoint, which would slow it
-        // down too, and if threads would spin here without yielding.
-        if self.snapshot.is_active() || self.would_spin_at_home() {
-            self.monitor.discard_window(&self.peers);
-            return Ok(());
-        }
-
-        // If this host would be faster, the result is how long the threads should stay here before
-        // they are distributed again.
-        if let Some(stay) = self.monitor.evaluate_window(&self.peers) {
-            self.schedule.retry_at = now() + stay;
-            self.request_gather(None);
-
-            // The following warning replaces the general one about communication.
-            self.monitor.communication.has_warned = true;
-            let text = "the program's threads communicate so much that one station is faster, so \
-                        they run there while that lasts; use --profile to see which data they \
-                        share, or --always-distribute to leave them on all stations";
-            self.warn(host, text.to_owned());
+        if let Verdict::Gather { stay } = self.monitor.end_balance_window(&self.peers) {
+            self.schedule.stay_until = now() + stay;
+            self.request_gather();
+            self.warn_that_home_is_faster(host);
         }
         Ok(())
+    }
+
+    /// Returns whether this host would be slower than the [`Balance`] estimates: because a running
+    /// checkpoint would slow it down too, or because threads would spin here without yielding.
+    fn is_estimate_too_optimistic(&self) -> bool {
+        self.snapshot.is_active() || self.would_spin_at_home()
+    }
+
+    fn warn_that_home_is_faster(&mut self, host: &mut dyn Host) {
+        // This warning replaces the general one about communication.
+        self.monitor.communication.has_warned = true;
+        let text = "the program's threads communicate so much that one station is faster, so \
+                    they run there while that lasts; use --profile to see which data they \
+                    share, or --always-distribute to leave them on all stations";
+        self.warn(host, text.to_owned());
     }
 }
 
@@ -295,7 +313,10 @@ mod tests {
         for (number, (running, communicating, share)) in (1..).zip(windows) {
             times.running += running;
             times.communicating += communicating;
-            assert_eq!(communication.end_window(number * WINDOW, times, 0), share);
+            assert_eq!(
+                communication.end_window_and_take_warning(number * COMMUNICATION_WINDOW, times, 0),
+                share
+            );
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Region;
 use crate::distributed::message::{Report, Setup, ToHome, ToNode};
 use crate::distributed::openmp::Team;
-use crate::distributed::{HOME_NODE, Link, PageProfile, receive};
+use crate::distributed::{HOME_NODE, Link, PageProfile, receive, send_budget};
 use crate::error::{Error, Result};
 use crate::image::Vdso;
 
@@ -133,6 +133,11 @@ impl Peers {
         self.nodes.iter().filter_map(|it| it.connection.as_ref())
     }
 
+    /// Returns whether a connection has so many unsent bytes that no pages may be queued.
+    pub(super) fn is_congested(&self) -> bool {
+        send_budget(self.connections()) == 0
+    }
+
     /// Queues `message` for `node`. Node 0 runs in this process, so its messages go to an inbox,
     /// which the event loop empties with [`take_inbox`](Self::take_inbox). Those for remote nodes
     /// are sent by [`flush`](Self::flush).
@@ -225,6 +230,10 @@ impl Peers {
             team: team.clone(),
             placement: placement.to_vec(),
         })
+    }
+
+    pub(super) fn announce_round_without_threads(&mut self) -> Result<()> {
+        self.announce_round(&Team::default(), &[])
     }
 
     pub(super) fn round(&self) -> u64 {

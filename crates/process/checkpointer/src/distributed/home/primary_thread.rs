@@ -42,46 +42,42 @@ impl Primary {
     /// After enough reports, makes that node the thread's `target`, or the home node if an earlier
     /// move has not helped. Returns whether there is a new target, so that the threads must be
     /// placed again.
-    pub(super) fn on_cost(&mut self, cost: SerialCost) -> bool {
-        if cost.phase != self.phase {
-            // A new serial section has begun.
-            self.phase = cost.phase;
-            self.moves = 0;
-            self.reports.clear();
-        }
-
-        // Count the report, and wait until enough of them name the same node.
-        let threshold = self.reports_per_move();
-        let count = self.reports.entry(cost.node).or_default();
-        *count += 1;
+    pub(super) fn consider_move(&mut self, cost: SerialCost) -> bool {
+        let report_count = self.count_report(cost);
         let is_already_moving = self.target.is_some();
-        if *count < threshold || is_already_moving {
+        if report_count < self.reports_per_move() || is_already_moving {
             return false;
         }
         self.reports.clear();
 
-        // `self.node` is where the thread runs now.
-        let target = self.choose_target(cost);
-        self.target = (target != self.node).then_some(target);
-        self.target.is_some()
-    }
-
-    /// Returns the node on which the primary thread should continue, and counts that move. It is
-    /// `cost.node`, from which the thread fetches much data, unless an earlier move has failed.
-    ///
-    /// A move has failed if the thread still mostly waits (`is_stalled`), which means that it needs
-    /// the pages of several nodes. The result is then the home, and the next move takes more
-    /// reports.
-    fn choose_target(&mut self, cost: SerialCost) -> NodeId {
+        // A thread that still mostly waits after a move needs the pages of several nodes.
         let has_move_failed = self.moves > 0 && cost.is_stalled;
-        if has_move_failed {
+        let best_node = if has_move_failed {
             self.failures += 1;
             self.moves = 0;
             HOME_NODE
         } else {
             self.moves += 1;
             cost.node
+        };
+
+        let must_move = best_node != self.node;
+        self.target = must_move.then_some(best_node);
+        must_move
+    }
+
+    /// Counts the report `cost`. Returns how many reports have named its node in the current serial
+    /// section since the latest move.
+    fn count_report(&mut self, cost: SerialCost) -> u64 {
+        let is_new_section = cost.phase != self.phase;
+        if is_new_section {
+            self.phase = cost.phase;
+            self.moves = 0;
+            self.reports.clear();
         }
+        let count = self.reports.entry(cost.node).or_default();
+        *count += 1;
+        *count
     }
 
     /// Returns the node that has run the thread until the threads stopped. A planned move takes
@@ -121,7 +117,7 @@ mod tests {
             node,
             is_stalled,
         };
-        let count = (1..).find(|_| primary.on_cost(cost)).unwrap();
+        let count = (1..).find(|_| primary.consider_move(cost)).unwrap();
         primary.node = primary.target.take().unwrap();
         (count, primary.node)
     }

@@ -31,7 +31,7 @@ const STACK_BYTES: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     /// The earliest time at which the threads are distributed.
-    pub(super) retry_at: Micros,
+    pub(super) stay_until: Micros,
     /// When the home must next be called, even if there is no process to distribute.
     pub(super) check_at: Micros,
     /// Whether this host was running out of memory at the latest such call.
@@ -43,7 +43,7 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Returns whether the memory must be measured again, or a process may be distributed.
     pub(super) fn is_due(&self, tree: &ProcessTree) -> bool {
-        now() >= self.check_at || (now() >= self.retry_at && self.candidate(tree).is_some())
+        now() >= self.check_at || (now() >= self.stay_until && self.candidate(tree).is_some())
     }
 
     /// Measures the available memory. The start of a shortage ends any stay at home.
@@ -51,7 +51,7 @@ impl Schedule {
         let available = available_memory();
         let is_short = available < 2 * RESERVE_BYTES;
         if is_short && !self.is_short_of_memory {
-            self.retry_at = 0;
+            self.stay_until = 0;
         }
         self.is_short_of_memory = is_short;
         self.check_at = now() + measurement_period(available);
@@ -82,18 +82,17 @@ impl Schedule {
         (count > 1).then_some(pid)
     }
 
-    /// Postpones `retry_at`, the earliest time to distribute the threads, if it has passed but
-    /// process `pid` has not run at home long enough.
-    pub(super) fn update_retry_time(
+    /// Postpones `stay_until` if it has passed, but process `pid` has not run at home long enough.
+    pub(super) fn extend_stay_if_too_short(
         &mut self,
         tree: &ProcessTree,
         pid: Pid,
         options: &HomeOptions,
     ) {
-        if now() >= self.retry_at {
+        if now() >= self.stay_until {
             let delay = self.remaining_delay(tree, pid, options);
             // The delay changes with the size of the process, so it is computed again soon.
-            self.retry_at = now() + delay.min(REPORT_PERIOD_MAX);
+            self.stay_until = now() + delay.min(REPORT_PERIOD_MAX);
         }
     }
 
@@ -103,11 +102,7 @@ impl Schedule {
     /// Few programs without an OpenMP team gain from distribution, so such a program must first run
     /// much longer than moving its data would take.
     fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
-        let since = match self.candidate_since {
-            Some((candidate, since)) if candidate == pid => since,
-            _ => now(),
-        };
-        self.candidate_since = Some((pid, since));
+        let since = self.note_candidate(pid);
 
         // There is no wait if the user has asked for distribution, if the program needs the other
         // hosts' memory, or if it uses OpenMP.
@@ -116,23 +111,36 @@ impl Schedule {
             return 0;
         }
 
-        // Estimate the data from `VmData`, which is in KiB. It includes the mostly unused stacks of
-        // all threads but the main one.
-        let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
-        let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
-        let data_pages = data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES;
-        let delay = (data_pages * DELAY_PER_PAGE).min(DELAY_MAX);
+        let delay = (estimate_data_pages(tree, pid) * DELAY_PER_PAGE).min(DELAY_MAX);
         (since + delay).saturating_sub(now())
     }
 
-    /// Brings the next check forward to `time`, or to `retry_at` if that is earlier.
+    /// Records that process `pid` is the candidate for distribution, and returns since when.
+    fn note_candidate(&mut self, pid: Pid) -> Micros {
+        let since = match self.candidate_since {
+            Some((candidate, since)) if candidate == pid => since,
+            _ => now(),
+        };
+        self.candidate_since = Some((pid, since));
+        since
+    }
+
+    /// Brings the next check forward to `time`, or to `stay_until` if that is earlier.
     pub(super) fn check_no_later_than(&mut self, time: Micros) {
-        self.check_at = self.check_at.min(self.retry_at).min(time);
+        self.check_at = self.check_at.min(self.stay_until).min(time);
     }
 
     /// Keeps the threads at home for a while, after gathering them has taken `duration`.
     pub(super) fn on_gathered(&mut self, duration: Micros) {
         let stay = STAY_MIN.max(STAY_FACTOR * duration);
-        self.retry_at = self.retry_at.max(now() + stay);
+        self.stay_until = self.stay_until.max(now() + stay);
     }
+}
+
+/// Estimates the number of pages with data of process `pid`.
+fn estimate_data_pages(tree: &ProcessTree, pid: Pid) -> u64 {
+    // `VmData` is in KiB. It includes the mostly unused stacks of all threads but the main one.
+    let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
+    let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
+    data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES
 }

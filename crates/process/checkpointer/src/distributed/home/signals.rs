@@ -103,13 +103,23 @@ enum Delivery {
 }
 
 impl Pending {
+    /// Looks up how the paused thread `tid` currently treats `signal`.
+    fn of(tid: Pid, signal: i32) -> Result<Self> {
+        let disposition = Disposition::of(tid, signal)?;
+        let blocked_signals = ptrace::signal_mask(tid).context(ACTION)?;
+        Ok(Self {
+            disposition,
+            is_blocked: blocked_signals & mask_of(signal) != 0,
+        })
+    }
+
     /// Chooses how to deliver this signal to a distributed program: *in place*, which leaves the
     /// pages on the nodes, or after a *gather*, which moves all threads and pages to the home host.
     ///
     /// A signal with a handler is normally delivered in place. Any other leads to a gather if the
     /// pages fit at home. If they do not, an unblocked signal that would stop the process is
     /// discarded.
-    fn classify(self, conditions: Conditions) -> Delivery {
+    fn choose_delivery(self, conditions: Conditions) -> Delivery {
         // Each delivery in place stops all nodes, which is too slow for frequent signals.
         let has_handler = self.disposition == Disposition::Handled;
         if has_handler && conditions.is_frequent && conditions.fits_at_home {
@@ -152,10 +162,10 @@ pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInf
 
     // A batch of injected calls ends with a SIGSTOP, for which the kernel discards any pending
     // SIGCONT. Send that again, unless a later stop signal would have discarded it anyway.
-    let last = signals
+    let last_job_control = signals
         .iter()
         .rfind(|it| JOB_CONTROL_SIGNALS.contains(&it.signal));
-    if last.is_some_and(|it| it.signal == SIGCONT) {
+    if last_job_control.is_some_and(|it| it.signal == SIGCONT) {
         sys::kill(pid, SIGCONT).context(ACTION)?;
     }
     Ok(())
@@ -219,20 +229,11 @@ impl Home {
             thread.signals.insert(0, fault);
         }
         if let Some(info) = thread.signals.first() {
-            let disposition = Disposition::of(tid, info.signal)?;
-            let blocked_signals = ptrace::signal_mask(tid).context(ACTION)?;
-            let pending = Pending {
-                disposition,
-                is_blocked: blocked_signals & mask_of(info.signal) != 0,
-            };
-            return self.deliver_first_signal(tree, host, tid, pending.classify(conditions));
+            let delivery = Pending::of(tid, info.signal)?.choose_delivery(conditions);
+            return self.deliver_first_signal(tree, host, tid, delivery);
         }
 
-        // A thread that has called `rt_sigreturn` on its node was stopped with that call still to
-        // be executed, which its registers show as a call to restart.
-        let is_leaving_handler =
-            registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn;
-        if is_leaving_handler {
+        if is_leaving_handler(&registers) {
             // The kernel reads the signal frame, so its pages must be here.
             let frame = signal_frame::read_by_sigreturn(&registers);
             self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
@@ -251,7 +252,8 @@ impl Home {
         tid: Pid,
         delivery: Delivery,
     ) -> Result<Handling> {
-        match delivery {
+        let tracee = self.deputy(tid);
+        let remaining_signals = match delivery {
             Delivery::Gather => return Ok(Handling::NeedsGather),
             Delivery::GatherWhileFrequent => {
                 let text = "the program's threads return to one station while it handles frequent \
@@ -259,30 +261,40 @@ impl Home {
                 self.warn(host, text.to_owned());
                 return Ok(Handling::NeedsGather);
             }
-            Delivery::InPlace | Delivery::Discard => {}
-        }
+            Delivery::InPlace => {
+                let (first, mut others) = self.take_signals_and_end_wait(tree, tid)?;
+                let arrived_meanwhile = self.enter_handler(tree, host, tracee, first)?;
+                others.extend(arrived_meanwhile);
+                others
+            }
+            Delivery::Discard => {
+                let (_discarded, others) = self.take_signals_and_end_wait(tree, tid)?;
+                let text = "the program ignores signals that would stop it, because its memory \
+                            does not fit on one host";
+                self.warn(host, text.to_owned());
+                others
+            }
+        };
 
-        let tracee = self.deputy(tid);
+        // The deputy reports these signals again once it is resumed, and each is then delivered in
+        // a pause of its own.
+        queue(tree, tracee, &remaining_signals)?;
+        Ok(Handling::Done)
+    }
+
+    /// Removes the saved signals of thread `tid`, and returns the first one and the others. A
+    /// signal ends any interrupted call with a timeout, so this also forgets that call's state.
+    fn take_signals_and_end_wait(
+        &mut self,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<(SignalInfo, Vec<SignalInfo>)> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         let mut signals = std::mem::take(&mut thread.signals);
         let first = signals.remove(0);
-
-        // The signal ends any interrupted call with a timeout, so forget that call's saved state.
         thread.timed_wait = None;
         tree.tasks.get(tid).timed_wait = None;
-        if delivery == Delivery::Discard {
-            let text = "the program ignores signals that would stop it, because its memory does \
-                        not fit on one host";
-            self.warn(host, text.to_owned());
-        } else {
-            let arrived_meanwhile = self.enter_handler(tree, host, tracee, first)?;
-            signals.extend(arrived_meanwhile);
-        }
-
-        // Make the other signals pending again. The original thread reports them once it is
-        // resumed, and each is then delivered in a pause of its own.
-        queue(tree, tracee, &signals)?;
-        Ok(Handling::Done)
+        Ok((first, signals))
     }
 
     /// Makes the kernel deliver the signal `info` to the paused thread `tracee`. If the signal has
@@ -355,21 +367,8 @@ fn inject_signal(
     }
     queue(tree, tracee, &[carrier])?;
 
-    // Let the thread sleep in the injected stub, with only the carrier unblocked, until it arrives.
     let mask = ptrace::signal_mask(tid).context(ACTION)?;
-    let mut parked = registers;
-    parked.jump_to(RESERVED.start + stub::END);
-    ptrace::set_registers(tid, parked).context(ACTION)?;
-    ptrace::set_signal_mask(tid, !mask_of(carrier.signal)).context(ACTION)?;
-    let mut others = Vec::new();
-    loop {
-        ptrace::resume(tid, NO_SIGNAL).context(ACTION)?;
-        match tree.events.wait_for(tid)? {
-            Stop::Signal(signal) if signal == carrier.signal => break,
-            Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
-            _ => {}
-        }
-    }
+    let others = sleep_until_signal(tree, tid, registers, carrier.signal)?;
 
     // Restore the thread's state, and replace the carrier with the real signal.
     ptrace::set_registers(tid, registers).context(ACTION)?;
@@ -377,6 +376,36 @@ fn inject_signal(
     ptrace::set_signal_info(tid, info).context(ACTION)?;
     resume_and_stop_in_kernel(tree, tid, info.signal)?;
     Ok(others)
+}
+
+/// Lets the stopped thread `tid` sleep in the stub, with only the signal `expected` unblocked,
+/// until it stops for that signal. Returns the other signals that have arrived meanwhile.
+///
+/// The caller must restore the thread's `registers` and its signal mask.
+fn sleep_until_signal(
+    tree: &mut ProcessTree,
+    tid: Pid,
+    mut registers: Registers,
+    expected: i32,
+) -> Result<Vec<SignalInfo>> {
+    registers.jump_to(RESERVED.start + stub::END);
+    ptrace::set_registers(tid, registers).context(ACTION)?;
+    ptrace::set_signal_mask(tid, !mask_of(expected)).context(ACTION)?;
+    let mut others = Vec::new();
+    loop {
+        ptrace::resume(tid, NO_SIGNAL).context(ACTION)?;
+        match tree.events.wait_for(tid)? {
+            Stop::Signal(signal) if signal == expected => return Ok(others),
+            Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether a thread has called `rt_sigreturn` on its node. It was then stopped with that
+/// call still to be executed, which its `registers` show as a call to restart.
+fn is_leaving_handler(registers: &Registers) -> bool {
+    registers.is_restarting() && registers.syscall_number() == SYS_rt_sigreturn
 }
 
 /// Executes the `rt_sigreturn` call with which the paused thread `tracee` returns from a signal
@@ -398,20 +427,25 @@ fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
         ptrace::resume_to_syscall(tid, NO_SIGNAL).context(ACTION)?;
         if tree.events.wait_for(tid)? == Stop::Seccomp {
             // The tracer's seccomp filter stops this call only if the job has run on several CPU
-            // models, through restores. `return_from_handler` converts the frame's vector registers
-            // if they have the XSAVE layout of an earlier model.
-            let layouts = tree
-                .target(tracee.pid)
-                .state
-                .executable
-                .register_layouts
-                .clone();
-            arch::return_from_handler(&mut tree.events, tracee, &layouts)?;
+            // models, through restores.
+            convert_foreign_frame(tree, tracee)?;
         }
         if ptrace::syscall(tid).context(ACTION)?.has_returned() {
             return resume_and_stop_in_kernel(tree, tid, NO_SIGNAL);
         }
     }
+}
+
+/// Converts the vector registers in the signal frame from which `tracee` is returning, if they have
+/// the XSAVE layout of a CPU model on which the job has run earlier.
+fn convert_foreign_frame(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
+    let layouts = tree
+        .target(tracee.pid)
+        .state
+        .executable
+        .register_layouts
+        .clone();
+    arch::return_from_handler(&mut tree.events, tracee, &layouts)
 }
 
 /// Resumes a thread with `signal`, and stops it before it returns to user mode.
@@ -450,7 +484,7 @@ mod tests {
                     fits_at_home,
                     is_frequent,
                 };
-                let delivery = pending.classify(conditions);
+                let delivery = pending.choose_delivery(conditions);
                 assert_eq!(delivery, expected, "{pending:?} {conditions:?}");
             }
         }

@@ -20,7 +20,7 @@ use super::peers::Peers;
 use super::{Home, Phase};
 use crate::RangeSet;
 use crate::distributed::message::ToNode;
-use crate::distributed::{HOME_NODE, now, send_budget};
+use crate::distributed::{HOME_NODE, now};
 use crate::error::Result;
 use crate::sys::Pid;
 use crate::tracer::{Host, ProcessTree};
@@ -62,8 +62,9 @@ pub(super) struct Snapshot {
     /// Whether node 0 has more pages, and the number of other nodes that are still uploading.
     home_node_has_more: bool,
     unfinished_upload_count: usize,
-    /// The pages from node 0, and the number of those for which it has not been asked for more.
+    /// The pages from node 0 that the checkpoint has not taken yet.
     pages: Vec<Contents>,
+    /// Number of further requests to node 0 that `WINDOW` allows. Each answer adds one.
     blocks_to_request: usize,
     /// The unsent messages for the uploaders, and the unread ones from them.
     orders: VecDeque<(NodeId, Vec<u8>)>,
@@ -165,7 +166,7 @@ impl Snapshot {
     /// threads' messages.
     pub(super) fn send_orders(&mut self, peers: &mut Peers) -> Result<()> {
         while self.has_orders()
-            && send_budget(peers.connections()) > 0
+            && !peers.is_congested()
             && let Some((node, order)) = self.orders.pop_front()
         {
             peers.send(node, ToNode::Upload(self.number, order))?;
@@ -204,23 +205,31 @@ impl Home {
 
         // A page that is in transit is in no node's list, so ask again until all have arrived.
         loop {
-            // Freeze the original process's cache and those of the nodes. The event loop stores
-            // each node's answer in `owners`.
-            self.cache.freeze();
-            self.snapshot.owners.clear();
-            self.peers.broadcast(|| ToNode::Freeze)?;
-            self.serve_until(tree, host, |home| {
-                home.snapshot.owners.len() == home.peers.len()
-            })?;
-
-            // Each cache counts the transfers that it has sent minus those that it has received, so
-            // the sum is the number in transit. Freezing this cache again only reads its count.
-            let nodes_net_sent: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
-            let own_net_sent = self.cache.freeze().in_transit;
-            if nodes_net_sent + own_net_sent == 0 {
+            self.freeze_all_caches(tree, host)?;
+            if self.transfers_in_transit() == 0 {
                 return Ok(());
             }
         }
+    }
+
+    /// Freezes the original process's cache and those of the nodes, and waits until the event loop
+    /// has stored each node's answer in `snapshot.owners`.
+    fn freeze_all_caches(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+        self.cache.freeze();
+        self.snapshot.owners.clear();
+        self.peers.broadcast(|| ToNode::Freeze)?;
+        self.serve_until(tree, host, |home| {
+            home.snapshot.owners.len() == home.peers.len()
+        })
+    }
+
+    /// Returns the number of transfers that the frozen caches have sent, minus those that they have
+    /// received.
+    fn transfers_in_transit(&mut self) -> i64 {
+        let nodes_net_sent: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
+        // This cache is already frozen, so the call only reads its count.
+        let own_net_sent = self.cache.freeze().in_transit;
+        nodes_net_sent + own_net_sent
     }
 
     /// Returns when a paused job must check again whether its wait for reports is over.

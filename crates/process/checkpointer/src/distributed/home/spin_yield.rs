@@ -10,9 +10,10 @@ use std::os::unix::fs::FileExt as _;
 
 use plurix_coherence::Micros;
 
-use crate::arch::spin_loop::{RADIUS, SpinLoop};
+use crate::arch::spin_loop::{Patch, RADIUS, SpinLoop};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
+use crate::procfs::Vma;
 use crate::sys::{Pid, ptrace};
 use crate::tracer::fast_path::free_page;
 use crate::tracer::{Batch, Host, ProcessTree, Tracee};
@@ -37,7 +38,7 @@ pub(super) struct SpinSearch {
 impl SpinSearch {
     /// Searches process `pid` for spin loops and patches them to yield, if a search is due. That
     /// helps while its threads share this host's `cpus` cores. Returns when the next search is due.
-    pub(super) fn run(
+    pub(super) fn run_if_due(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
@@ -134,11 +135,8 @@ fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
         return Ok(false);
     };
 
-    // Only private mappings of files are patched. Anonymous memory has generated code, which the
-    // program may read or move, and a write to a shared mapping would affect others.
     let maps = procfs::maps(tracee.pid)?;
-    let mapping = maps.iter().find(|it| it.range.contains(&site));
-    if mapping.is_none_or(|it| it.inode == 0 || it.is_shared) {
+    if !may_patch(&maps, site) {
         return Ok(false);
     }
 
@@ -149,16 +147,34 @@ fn patch_loop_of(tree: &mut ProcessTree, tracee: Tracee) -> Result<bool> {
     let Some(patch) = spin_loop.patch(page) else {
         return Ok(false);
     };
+    apply_patch(tree, tracee, &patch, page, site)?;
+    Ok(true)
+}
 
-    // Map the page, and write the trampoline and then the jump. Writes through `/proc/PID/mem` work
-    // even on read-only code.
+/// Returns whether `address` is in a private mapping of a file. Anonymous memory has generated
+/// code, which the program may read or move, and a write to a shared mapping would affect others.
+fn may_patch(maps: &[Vma], address: u64) -> bool {
+    let mapping = maps.iter().find(|it| it.range.contains(&address));
+    mapping.is_some_and(|it| it.inode != 0 && !it.is_shared)
+}
+
+/// Maps `page` in the paused process of `tracee`, and writes the trampoline of `patch` to that
+/// page, and then its jump to `site`.
+fn apply_patch(
+    tree: &mut ProcessTree,
+    tracee: Tracee,
+    patch: &Patch,
+    page: u64,
+    site: u64,
+) -> Result<()> {
     let mut batch = Batch::default();
     batch.map(ACTION, page..page + PAGE_BYTES, libc::PROT_EXEC);
     tree.events.run(tracee, &mut batch)?;
+
+    // Writes through `/proc/PID/mem` work even on read-only code.
     let memory = tracee.open_memory().context(ACTION)?;
     memory
         .write_all_at(&patch.trampoline, page)
         .context(ACTION)?;
-    memory.write_all_at(&patch.jump, site).context(ACTION)?;
-    Ok(true)
+    memory.write_all_at(&patch.jump, site).context(ACTION)
 }

@@ -9,8 +9,10 @@ use crate::sys::Pid;
 pub(super) enum StopReason {
     /// A thread enters or leaves a signal handler.
     Signal,
-    /// The threads are gathered, with a reason to show to the user.
-    Gather(Option<String>),
+    /// The threads are gathered.
+    Gather,
+    /// The threads are gathered because of an action of the program, which is shown to the user.
+    GatherForAction(String),
 }
 
 #[derive(Debug, Default)]

@@ -26,14 +26,12 @@
 //! and a *pin* brings their pages from the nodes and keeps them here. A *gather* moves all threads
 //! and pages back to the home.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use plurix_coherence::{Claim, Micros};
 
-use plurix_coherence::{Cache, Claim, Micros, Pages, PinId};
-
-use super::syscall_plan::{self, Plan};
-use super::{Home, NO_SIGNAL, Phase, StopReason, memory};
-use crate::arch::{Context, Registers, SYSCALL_BYTES, legacy_syscalls, stub};
+use super::delegated_call::{Delegation, Stage};
+use super::syscall_plan::{self, BufferContents, Plan};
+use super::{Home, NO_SIGNAL, Phase, StopReason};
+use crate::arch::{Registers, SYSCALL_BYTES, stub};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::syscall_buffers::Buffer;
@@ -52,190 +50,39 @@ const CALL: u64 = RESERVED.start + stub::CALL;
 const RETURN: u64 = CALL + SYSCALL_BYTES;
 pub(super) const ACTION: &str = "execute a system call for a thread";
 
+/// What has become of a call whose deputy an interrupt or a signal has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// Waiting for the deputy to stop, and for a time.
-    Waiting {
-        until: Micros,
-    },
-    /// Waiting for the pages of the call's buffers.
-    Pinning,
-    Executing {
-        since: Micros,
-    },
-    /// Waiting for the nodes to apply a new layout.
-    Updating {
-        result: i64,
-    },
-}
-
-/// A system call in progress.
-#[derive(Debug)]
-pub(super) struct Delegation {
-    call: Call,
-    stage: Stage,
-    plan: Plan,
-    pin: Option<PinId>,
-    /// Whether the deputy's registers describe the call.
-    is_in_deputy_registers: bool,
-    /// Number of bytes that a `write` had written when it was last interrupted. The registers in
-    /// `call` describe the rest.
-    bytes_written: i64,
-}
-
-impl Delegation {
-    /// Creates the state of a system `call` that a thread has made on its node, and that the
-    /// original process is to execute for it. The call may start immediately. Which memory it
-    /// accesses (its `plan`) is determined then.
-    pub(super) fn new(call: Call) -> Self {
-        Self {
-            call,
-            stage: Stage::Waiting { until: IMMEDIATELY },
-            plan: Plan::default(),
-            pin: None,
-            is_in_deputy_registers: false,
-            bytes_written: 0,
-        }
-    }
-
-    pub(super) fn stage(&self) -> Stage {
-        self.stage
-    }
-
-    fn number(&self) -> i64 {
-        self.call.registers.syscall_number()
-    }
-
-    /// Returns the registers of the thread `tid` that this `clone` call has created. It must
-    /// continue where the program has made the call, and not in the injected stub that has executed
-    /// it. Only its stack and TLS pointers therefore come from the kernel.
-    pub(super) fn context_of_new_thread(&self, tid: Pid) -> Result<Context> {
-        let mut context = self.call.inherited.clone().ok_or(Error::Gone)?;
-        let from_kernel = ptrace::registers(tid).context(ACTION)?;
-        context.registers.set_stack_and_tls(&from_kernel);
-
-        // `clone` returns zero in the new thread.
-        context.registers.finish_syscall(0);
-        Ok(context)
-    }
-
-    /// Enters `Pinning`: asks `cache` to fetch and retain the pages of the call's buffers, each for
-    /// reading or writing (its `claim`). Parts that `layout` does not map are skipped.
-    fn pin_buffers(&mut self, cache: &mut Cache, layout: &Layout) {
-        let claims = self.plan.buffers.iter().flat_map(|buffer| {
-            layout
-                .within(buffer.range.clone())
-                .flat_map(Pages::covering)
-                .map(|pages| (pages, buffer.claim))
-        });
-        let pin = cache.pin(claims);
-        self.replace_pin(cache, Some(pin));
-        self.stage = Stage::Pinning;
-    }
-
-    /// Makes `pin` the call's pin, and releases the previous one.
-    fn replace_pin(&mut self, cache: &mut Cache, pin: Option<PinId>) {
-        if let Some(previous) = std::mem::replace(&mut self.pin, pin) {
-            cache.unpin(previous);
-        }
-    }
-
-    /// Returns whether this call, with its `result`, has opened `/proc/*/mem` in process `pid`.
-    fn has_opened_proc_mem(&self, pid: Pid, result: i64) -> bool {
-        let number = self.number();
-        let is_open = number == libc::SYS_openat || legacy_syscalls::OPEN_CALLS.contains(&number);
-        is_open && memory::is_memory_file(format!("/proc/{pid}/fd/{result}").as_ref())
-    }
-
-    /// If the deputy has started an `exit` call, returns the address of the thread id that the
-    /// kernel then clears.
-    pub(super) fn cleared_tid_address(&self) -> Option<u64> {
-        let is_exiting = self.is_in_deputy_registers && self.number() == libc::SYS_exit;
-        if !is_exiting {
-            return None;
-        }
-        // `exit_plan` lists that word first.
-        let buffer = self.plan.buffers.first();
-        Some(buffer.map_or(0, |it| it.range.start))
-    }
-
-    /// Handles a `write` that has returned the short count `result` because the tracer has
-    /// interrupted it. Changes the saved call to write the remaining bytes, so that the program
-    /// does not notice the interruption, and returns `true`. Returns `false` for any other call or
-    /// result.
-    fn skip_written_bytes(&mut self, result: i64) -> bool {
-        let [_, buffer, length, ..] = self.call.registers.arguments();
-        let is_short_count = (1..length as i64).contains(&result);
-        if self.number() != libc::SYS_write || !is_short_count {
-            return false;
-        }
-        self.call.registers.set_argument(1, buffer + result as u64);
-        self.call.registers.set_argument(2, length - result as u64);
-        self.bytes_written += result;
-
-        // The changed arguments must be loaded into the executing thread's registers again.
-        self.is_in_deputy_registers = false;
-        true
-    }
-
-    /// Returns the addresses whose contents the call has replaced, given its `result`.
-    fn replaced(&self, result: i64) -> Option<Range<u64>> {
-        // `madvise` fails with this error after it has applied the advice to all mapped pages.
-        let is_partial = self.number() == libc::SYS_madvise && result == -i64::from(libc::ENOMEM);
-        (result >= 0 || is_partial).then(|| self.plan.replaced.clone())
-    }
-}
-
-/// The system calls in progress.
-#[derive(Debug, Default)]
-pub(super) struct Calls {
-    pub(super) by_tid: BTreeMap<Pid, Delegation>,
-}
-
-impl Calls {
-    /// Returns whether a change of the mappings has not reached all nodes yet.
-    pub(super) fn is_updating(&self) -> bool {
-        self.by_tid
-            .values()
-            .any(|call| matches!(call.stage, Stage::Updating { .. }))
-    }
-
-    /// Returns whether a call that has started may change the mappings.
-    fn may_change_layout(&self) -> bool {
-        self.by_tid.values().any(|call| call.plan.changes_layout)
-    }
-
-    /// Returns whether the `plan` of thread `tid` must wait for another thread's call. Changes of
-    /// the mappings happen one at a time, and one that replaces pages excludes all other calls.
-    fn conflict_with(&self, tid: Pid, plan: &Plan) -> bool {
-        let conflicts = |other: &Plan| {
-            other.changes_layout && (plan.changes_layout || !other.replaced.is_empty())
-        };
-        self.by_tid
-            .iter()
-            .any(|(other, call)| *other != tid && conflicts(&call.plan))
-    }
+pub(super) enum InterruptedCall {
+    /// The call's result has been handled, and the call no longer needs the stopped deputy.
+    Ended,
+    /// The call has released its pages, and the deputy stays stopped to continue it later.
+    Postponed,
+    /// The call has returned, and the deputy has been resumed to report the result.
+    ResultPending,
 }
 
 impl Home {
     /// Advances all delegated system calls. Returns the earliest time that a call waits for.
     pub(super) fn advance_calls(&mut self, tree: &mut ProcessTree) -> Result<Option<Micros>> {
-        // Freeing the pages that have moved to the nodes takes `madvise` calls in the process.
-        // Interrupt an idle deputy for that. `on_deputy_stopped` makes the calls once it has
-        // stopped.
-        if self.should_free_pages()
-            && let Some(&idle) = self
-                .threads
-                .keys()
-                .find(|tid| !self.calls.by_tid.contains_key(tid))
-        {
-            self.deputies.try_to_stop(tree, idle)?;
+        if self.should_free_pages() {
+            // That takes `madvise` calls in the process, which `on_deputy_stopped` makes.
+            self.interrupt_idle_deputy(tree)?;
         }
         let mut deadline = None;
         for tid in Vec::from_iter(self.calls.by_tid.keys().copied()) {
             deadline = earliest(deadline, self.advance_call(tree, tid)?);
         }
         Ok(deadline)
+    }
+
+    /// Interrupts one deputy that has no system call, if there is such a deputy.
+    fn interrupt_idle_deputy(&mut self, tree: &mut ProcessTree) -> Result<()> {
+        let is_idle = |tid: &Pid| !self.calls.by_tid.contains_key(tid);
+        let idle = self.threads.keys().copied().find(is_idle);
+        if let Some(tid) = idle {
+            self.deputies.try_to_stop(tree, tid)?;
+        }
+        Ok(())
     }
 
     /// Returns whether a deputy should free the pages that have moved to the nodes.
@@ -254,22 +101,21 @@ impl Home {
     fn advance_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Micros>> {
         let now = now();
         let delegation = &self.calls.by_tid[&tid];
-        let may_start = self.may_start(&delegation.call);
+        let is_held_by_stop = self.is_held_by_stop(&delegation.call);
         let pin = delegation.pin;
         let has_all_pages = pin.is_none_or(|it| self.cache.is_pinned(it));
         let is_pin_contended = pin.is_some_and(|it| self.cache.is_pin_contended(it));
 
-        // `may_start` is false while the threads are being stopped, or are about to be.
         match delegation.stage() {
             Stage::Waiting { until } if now < until => return Ok(Some(until)),
-            Stage::Waiting { .. } if may_start => {
+            Stage::Waiting { .. } if !is_held_by_stop => {
                 let is_deputy_stopped = self.deputies.try_to_stop(tree, tid)?;
                 if is_deputy_stopped {
                     self.prepare_call(tree, tid)?;
                 }
             }
             // The threads are being stopped, so the call must not retain pages.
-            Stage::Pinning if !may_start => self.postpone_call(tid, IMMEDIATELY),
+            Stage::Pinning if is_held_by_stop => self.postpone_call(tid, IMMEDIATELY),
             // The pages have arrived. This executes the call, or finds further buffers.
             Stage::Pinning if has_all_pages => self.prepare_call(tree, tid)?,
             Stage::Executing { since } if is_pin_contended => {
@@ -291,11 +137,17 @@ impl Home {
         Ok(None)
     }
 
-    /// Returns whether a deputy may start to execute `call`. A pending stop prevents that, because
-    /// a signal must be delivered before its thread's next call. A call from the vDSO is exempt,
-    /// because its thread cannot leave its node before that call has returned.
-    fn may_start(&self, call: &Call) -> bool {
-        self.phase != Phase::Pausing && (self.stops.reason.is_none() || call.is_from_vdso)
+    /// Returns whether `call` must not start, because the threads are being stopped or are about
+    /// to be.
+    fn is_held_by_stop(&self, call: &Call) -> bool {
+        self.phase == Phase::Pausing || self.is_held_by_pending_stop(call.is_from_vdso)
+    }
+
+    /// Returns whether a pending stop keeps a thread from starting a call or continuing after one,
+    /// so that it handles its signals first. A call from the vDSO is exempt, because its thread
+    /// cannot leave its node before that call has returned.
+    fn is_held_by_pending_stop(&self, is_from_vdso: bool) -> bool {
+        self.stops.reason.is_some() && !is_from_vdso
     }
 
     /// Determines which memory the system call of thread `tid` accesses (its *plan*), and starts to
@@ -315,11 +167,7 @@ impl Home {
             return self.finish_call(tid, result);
         }
 
-        // Wait for a conflicting `mmap` or the like of another thread. If this call replaces
-        // pages, also wait for those in transit, whose old contents would overwrite the new ones.
-        let must_wait =
-            self.calls.conflict_with(tid, &plan) || self.cache.is_requested(plan.replaced.clone());
-        if must_wait {
+        if self.is_plan_blocked(tid, &plan) {
             // Release any pages meanwhile. `advance_call` tries again.
             if self.calls.by_tid[&tid].pin.is_some() {
                 self.postpone_call(tid, IMMEDIATELY);
@@ -330,9 +178,9 @@ impl Home {
         // `delegation.plan` is the previous plan, whose buffers are pinned by now. It is empty for
         // a new call, so a call without buffers executes immediately.
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-        let is_pinned = plan.buffers == delegation.plan.buffers;
+        let are_buffers_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
-        if is_pinned {
+        if are_buffers_pinned {
             return self.execute_call(tree, tid);
         }
         delegation.pin_buffers(&mut self.cache, &self.memory.layout);
@@ -340,6 +188,13 @@ impl Home {
         // The event loop must run again before it sleeps, to send the requests for the pages.
         self.has_work = true;
         Ok(())
+    }
+
+    /// Returns whether the `plan` of thread `tid` must wait: for a conflicting `mmap` or the like
+    /// of another thread, or for pages in transit that the call replaces, whose old contents would
+    /// overwrite the new ones.
+    fn is_plan_blocked(&self, tid: Pid, plan: &Plan) -> bool {
+        self.calls.conflict_with(tid, plan) || self.cache.is_requested(plan.replaced.clone())
     }
 
     /// Returns which memory the system call of thread `tid` accesses, so that it can be fetched
@@ -356,13 +211,16 @@ impl Home {
         let registers = delegation.call.registers;
         let number = delegation.number();
 
-        // If the buffers of an earlier plan have arrived, the pointers in them can be followed now.
-        let buffer_reader = (delegation.stage == Stage::Pinning).then_some(self.deputy(tid));
+        // A call that is planned again in `Pinning` has received the buffers of its earlier plan.
+        let contents = match delegation.stage {
+            Stage::Pinning => BufferContents::Fetched(self.deputy(tid)),
+            _ => BufferContents::NotFetched,
+        };
         let plan = match number {
             libc::SYS_exit_group => {
                 // With `exiting` set, the process exits once the threads stop, and no page moves.
                 self.stops.exiting = Some(tid);
-                self.request_gather(None);
+                self.request_gather();
                 return Ok(None);
             }
             libc::SYS_rt_sigreturn => {
@@ -370,26 +228,23 @@ impl Home {
                 self.request_stop(StopReason::Signal);
                 return Ok(None);
             }
-            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), buffer_reader)?,
-            _ => syscall_plan::plan(number, registers.arguments(), buffer_reader),
+            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), contents)?,
+            _ => syscall_plan::plan(number, registers.arguments(), contents),
         };
         let Some(mut plan) = plan else {
             // The threads and all pages move to this host, where the call is repeated.
-            self.request_gather(Some(syscall_plan::describe(number)));
+            self.request_gather_for_action(syscall_plan::describe(number));
             return Ok(None);
         };
 
         // A profile names each allocation by the callers on the thread's stack, so the top of that
         // stack must be fetched too.
         if self.options.is_profiling && Allocations::CALLS.contains(&number) {
-            let stack = Allocations::stack_range(registers.stack_pointer());
-            plan.buffers.insert(
-                0,
-                Buffer {
-                    range: stack,
-                    claim: Claim::Read,
-                },
-            );
+            let stack = Buffer {
+                range: Allocations::stack_range(registers.stack_pointer()),
+                claim: Claim::Read,
+            };
+            plan.buffers.insert(0, stack);
         }
         Ok(Some(plan))
     }
@@ -411,16 +266,18 @@ impl Home {
         }
         delegation.stage = Stage::Executing { since: now() };
 
-        // If this continues an interrupted call with a timeout, the tracer needs its record of that
-        // timeout back, which `park` has saved.
-        let task = tree.tasks.get(tid);
-        let saved_wait = self
-            .threads
-            .get_mut(&tid)
-            .and_then(|it| it.timed_wait.take());
-        task.timed_wait = task.timed_wait.or(saved_wait);
-        task.is_paused = false;
+        self.restore_timed_wait(tree, tid);
+        tree.tasks.get(tid).is_paused = false;
         tree.tasks.resume(tid, NO_SIGNAL)
+    }
+
+    /// Returns to the tracer its record of the timeout of thread `tid`'s interrupted call, if
+    /// `park` has saved one, so that the call continues with the remaining time.
+    fn restore_timed_wait(&mut self, tree: &mut ProcessTree, tid: Pid) {
+        let thread = self.threads.get_mut(&tid);
+        let saved_wait = thread.and_then(|it| it.timed_wait.take());
+        let task = tree.tasks.get(tid);
+        task.timed_wait = task.timed_wait.or(saved_wait);
     }
 
     /// Returns the system call of thread `tid`, if it has one, to its first stage, and releases the
@@ -442,40 +299,47 @@ impl Home {
         self.calls.by_tid.remove(&tid)
     }
 
-    /// Handles deputy `tid`, which an interrupt or a signal has stopped during a call. Returns
-    /// `true` if the call's result has been handled, so that the deputy is free. Otherwise, the
-    /// call is postponed, or the deputy is resumed to report the result.
+    /// Handles deputy `tid`, which an interrupt or a signal has stopped during a call.
     ///
     /// The instruction pointer shows the progress: `CALL` is the system call instruction in the
     /// injected stub, and `RETURN` is directly after it.
-    pub(super) fn on_call_interrupted(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
+    pub(super) fn on_call_interrupted(
+        &mut self,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<InterruptedCall> {
         let registers = ptrace::registers(tid).context(ACTION)?;
         let address = registers.instruction_pointer();
         if address != CALL && address != RETURN {
             // The deputy is further on in the stub, so the call has returned.
             self.on_call_result(tree, tid, stub::call_result(&registers))?;
-            return Ok(true);
+            return Ok(InterruptedCall::Ended);
         }
 
-        // `skip_written_bytes` changes a partial `write` into a call for its remaining bytes, and
-        // returns whether it has done so.
         let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-        let has_begun = address == RETURN;
-        let is_partial_write = has_begun && delegation.skip_written_bytes(registers.result());
-        let is_unfinished = !has_begun || is_partial_write || registers.is_restarting();
-        if is_unfinished {
-            // Release the call's pages for a while, and then continue it.
-            self.postpone_call(tid, now() + BACKOFF);
+        let is_unfinished = if address == CALL {
+            // The call has not begun.
+            true
+        } else if delegation.is_short_write(registers.result()) {
+            // The program must not notice the interruption, so the rest is written too.
+            delegation.skip_written_bytes(registers.result());
+            true
         } else {
-            // The call has returned, but a signal that it may have raised, such as SIGPIPE, must be
-            // seen first. Resume the deputy: it stops for that signal, and then with the result.
-            tree.tasks.get(tid).is_paused = false;
-
-            // It soon stops anyway, so mark it as interrupted, which prevents a further interrupt.
-            self.deputies.interrupted.insert(tid);
-            tree.tasks.resume(tid, NO_SIGNAL)?;
+            registers.is_restarting()
+        };
+        if is_unfinished {
+            self.postpone_call(tid, now() + BACKOFF);
+            return Ok(InterruptedCall::Postponed);
         }
-        Ok(false)
+
+        // The call has returned, but a signal that it may have raised, such as SIGPIPE, must be
+        // seen first. Resume the deputy: it stops for that signal, and then with the result.
+        tree.tasks.get(tid).is_paused = false;
+
+        // It soon stops anyway, so mark it as interrupted, which prevents a further interrupt.
+        self.deputies.interrupted.insert(tid);
+        tree.tasks.resume(tid, NO_SIGNAL)?;
+        Ok(InterruptedCall::ResultPending)
     }
 
     /// Handles the `result` of a system call that the original process has executed for the
@@ -499,7 +363,7 @@ impl Home {
         if delegation.has_opened_proc_mem(self.memory.pid, result) {
             // Accesses through `/proc/PID/mem` would miss the pages on the nodes, so all threads
             // and pages must move to this host.
-            self.request_gather(None);
+            self.request_gather();
             self.finish_call(tid, result)
         } else if delegation.bytes_written > 0 {
             // This was the rest of an interrupted `write`. Return the total, even if the rest
@@ -545,14 +409,12 @@ impl Home {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
         thread.result = Some(result);
         thread.timed_wait = None;
+        let node = thread.node;
 
-        // The threads are about to be stopped, and this one must not continue before it has handled
-        // its signals. It gets the stored result when it is stopped. A thread in the vDSO
-        // must continue, because it cannot leave its node from there.
-        if self.stops.reason.is_some() && !is_from_vdso {
+        if self.is_held_by_pending_stop(is_from_vdso) {
+            // The thread gets the stored result when it is stopped.
             return Ok(());
         }
-        let node = thread.node;
         self.peers.send(node, ToNode::Return(tid, result))
     }
 
@@ -569,19 +431,19 @@ impl Home {
 
         // Repeating a partial `write` would duplicate its data, so it returns a short count.
         if delegation.bytes_written > 0 {
-            self.threads
-                .entry(tid)
-                .and_modify(|it| it.result = Some(delegation.bytes_written));
+            if let Some(thread) = self.threads.get_mut(&tid) {
+                thread.result = Some(delegation.bytes_written);
+            }
             return Ok(None);
         }
         if !delegation.is_in_deputy_registers {
             return Ok(None);
         }
 
-        // `RETURN` is the address after the system call instruction. Only a deputy that is there
-        // has entered the kernel, and has an error code in its result register.
+        // The result register holds an error code only if the deputy has entered the kernel.
         let registers = ptrace::registers(tid).context(ACTION)?;
-        Ok((registers.instruction_pointer() == RETURN).then_some(registers.result()))
+        let has_entered_kernel = registers.instruction_pointer() == RETURN;
+        Ok(has_entered_kernel.then_some(registers.result()))
     }
 }
 

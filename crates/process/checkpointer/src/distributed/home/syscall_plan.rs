@@ -5,7 +5,7 @@
 //! That memory may be on the *nodes*, which run the threads, and must be fetched before the
 //! *deputy*, the original thread, executes a call. `reads` and `writes` take an address and a
 //! length, and describe what the kernel does. Constants such as `PATH` and `TIMESPEC` are sizes in
-//! bytes. `memory` is the deputy, once the buffers that are known so far can be read through it.
+//! bytes.
 
 use std::ops::Range;
 
@@ -44,6 +44,26 @@ const THREAD: c_int = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_
 const THREAD_OPTIONS: c_int =
     CLONE_SYSVSEM | CLONE_SETTLS | CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID | CLONE_DETACHED;
 
+/// Whether the buffers of a call that are known so far can be read, to follow the pointers in them.
+#[derive(Clone, Copy)]
+pub(super) enum BufferContents {
+    /// The buffers may still be on the nodes. The call is planned again once they have arrived.
+    NotFetched,
+    /// The buffers can be read through this deputy.
+    Fetched(Tracee),
+}
+
+impl BufferContents {
+    /// Reads a value from a buffer. Returns `None` if the buffers have not been fetched, or if
+    /// `address` is invalid, which the kernel reports itself.
+    fn read<T: FromBytes + IntoBytes>(self, address: u64) -> Option<T> {
+        match self {
+            Self::NotFetched => None,
+            Self::Fetched(deputy) => deputy.read(address).ok(),
+        }
+    }
+}
+
 /// What a system call needs.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -81,9 +101,9 @@ impl Plan {
 /// original process executes the call for a distributed thread. Returns `None` if the call is
 /// possible only while all threads and pages are on the home host.
 ///
-/// Some buffers contain pointers to further ones. Those are followed only if `memory` is given. The
-/// caller therefore first fetches the buffers of the plan without `memory`, and asks again.
-pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -> Option<Plan> {
+/// Some buffers contain pointers to further ones. The caller therefore fetches the buffers of the
+/// plan, and asks again with their `contents`.
+pub(super) fn plan(number: c_long, arguments: [u64; 6], contents: BufferContents) -> Option<Plan> {
     if matches!(
         number,
         SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk | SYS_mremap | SYS_madvise
@@ -92,8 +112,8 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) 
     }
     // A legacy call, such as `open`, accesses the same memory as its portable form.
     let portable = legacy_syscalls::to_portable(&Syscall::new(number, arguments));
-    let buffers = file_buffers(portable.number, portable.arguments, memory)
-        .or_else(|| thread_buffers(number, arguments, memory))
+    let buffers = file_buffers(portable.number, portable.arguments, contents)
+        .or_else(|| thread_buffers(number, arguments, contents))
         .or_else(|| legacy_syscalls::buffers(number, arguments))?;
     Some(Plan {
         buffers,
@@ -121,55 +141,49 @@ fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
         SYS_mremap if flags & !MREMAP_MAYMOVE == 0 => {
             Plan::remapping(vec![writes(address, length)], none_replaced)
         }
-        SYS_madvise => match advice as c_int {
-            MADV_DONTNEED => Plan::remapping(vec![], pages),
-            // The kernel is free to keep the contents, so the call can succeed without doing
-            // anything.
-            MADV_FREE => Plan::returning(0),
-            // These hints do not change the contents.
-            MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK => Plan::default(),
-            // Newer advice, such as guard pages, is refused as by an older kernel.
-            MADV_COLD.. => Plan::returning(-EINVAL),
-            _ => return None,
-        },
+        SYS_madvise => return madvise_plan(advice as c_int, pages),
         _ => return None,
     })
 }
 
+/// Returns the plan for giving `advice` about `pages`, or `None` if the nodes cannot mirror it.
+fn madvise_plan(advice: c_int, pages: Range<u64>) -> Option<Plan> {
+    match advice {
+        MADV_DONTNEED => Some(Plan::remapping(vec![], pages)),
+        // The kernel is free to keep the contents, so the call can succeed without doing anything.
+        MADV_FREE => Some(Plan::returning(0)),
+        // These hints do not change the contents.
+        MADV_NORMAL..=MADV_WILLNEED | MADV_DONTFORK..=MADV_KEEPONFORK => Some(Plan::default()),
+        // Newer advice, such as guard pages, is refused as by an older kernel.
+        MADV_COLD.. => Some(Plan::returning(-EINVAL)),
+        _ => None,
+    }
+}
+
 /// Returns the memory that the kernel accesses when the thread `tracee` calls `exit`: the thread id
 /// that it clears, which must be the first buffer, and the head of the thread's list of robust
-/// mutexes. That list is examined only if `memory` is given.
+/// mutexes. That list is examined only once its `contents` have been fetched.
 ///
 /// Returns `None` if the thread can exit only while all pages are on this host. That applies to the
 /// main thread, and to one that holds a robust mutex, whose list the kernel would walk.
 pub(super) fn exit_plan(
     tree: &mut ProcessTree,
     tracee: Tracee,
-    memory: Option<Tracee>,
+    contents: BufferContents,
 ) -> Result<Option<Plan>> {
-    // Ask the kernel for both addresses, with injected calls. `query` and `put` reserve space for a
-    // call's output and return its address, from which `get` reads after the calls have run.
-    let mut batch = Batch::default();
-    let output_argument = 1;
-    let tid_output = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], output_argument);
+    let addresses = query_exit_addresses(tree, tracee)?;
+    let head = addresses.robust_list_head;
 
-    // `get_robust_list` stores the address of the list's head, and then its size.
-    let list_output = batch.put(&[0_u64; 2]);
-    let calling_thread = 0;
-    let arguments = [calling_thread, list_output, list_output + 8];
-    batch.call(ACTION, SYS_get_robust_list, &arguments);
-    tree.events.run(tracee, &mut batch)?;
-    let tid_address: u64 = batch.get(tid_output);
-    let head: u64 = batch.get(list_output);
-
-    // The head of an empty list points to itself. Without `memory`, `read` returns `None`, and the
-    // caller asks again once the head has been fetched.
-    let holds_mutex = read::<u64>(memory, head).is_some_and(|first| first != head);
-    if tracee.tid == tracee.pid || holds_mutex {
+    // The head of an empty list points to itself.
+    let holds_mutex = contents
+        .read::<u64>(head)
+        .is_some_and(|first| first != head);
+    let is_main_thread = tracee.tid == tracee.pid;
+    if is_main_thread || holds_mutex {
         return Ok(None);
     }
     let buffers = vec![
-        writes(tid_address, size_of::<Pid>() as u64),
+        writes(addresses.cleared_tid, size_of::<Pid>() as u64),
         reads(head, ROBUST_LIST_HEAD_BYTES),
     ];
     Ok(Some(Plan {
@@ -178,22 +192,44 @@ pub(super) fn exit_plan(
     }))
 }
 
-/// Reads a value if `memory` is given. The kernel reports an invalid address itself.
-fn read<T: FromBytes + IntoBytes>(memory: Option<Tracee>, address: u64) -> Option<T> {
-    memory?.read(address).ok()
+/// The addresses that a thread has registered with the kernel for its exit.
+struct ExitAddresses {
+    cleared_tid: u64,
+    robust_list_head: u64,
+}
+
+/// Asks the kernel for the addresses that it accesses when `tracee` exits, with injected calls.
+fn query_exit_addresses(tree: &mut ProcessTree, tracee: Tracee) -> Result<ExitAddresses> {
+    // `query` and `put` reserve space for a call's output and return its address, from which `get`
+    // reads after the calls have run.
+    let mut batch = Batch::default();
+    let output_argument = 1;
+    let tid_output = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], output_argument);
+
+    let head_output = batch.put(&0_u64);
+    let size_output = batch.put(&0_u64);
+    let calling_thread = 0;
+    let arguments = [calling_thread, head_output, size_output];
+    batch.call(ACTION, SYS_get_robust_list, &arguments);
+
+    tree.events.run(tracee, &mut batch)?;
+    Ok(ExitAddresses {
+        cleared_tid: batch.get(tid_output),
+        robust_list_head: batch.get(head_output),
+    })
 }
 
 /// Returns the memory of a call such as `readv`: the `array` of `count` iovecs, and the buffers
 /// that they point to, which the kernel `reads` or `writes` according to `access`. Those buffers
-/// are known only if `memory` is given.
+/// are known only once the `contents` of the array have been fetched.
 fn iovec_buffers(
-    memory: Option<Tracee>,
+    contents: BufferContents,
     array: u64,
     count: u64,
     access: fn(u64, u64) -> Buffer,
 ) -> Vec<Buffer> {
     let entries = (0..count.min(IOVECS_MAX))
-        .filter_map(|index| read(memory, array.wrapping_add(IOVEC * index)));
+        .filter_map(|index| contents.read(array.wrapping_add(IOVEC * index)));
     let buffers = entries.map(|[address, length]: [u64; 2]| access(address, length));
     std::iter::once(reads(array, count.saturating_mul(IOVEC)))
         .chain(buffers)
@@ -205,11 +241,11 @@ fn iovec_buffers(
 /// a call that is not listed.
 ///
 /// The arguments are named `a` to `e`, in the order of the manual page. Pointers in buffers are
-/// followed only if `memory` is given.
+/// followed only once their `contents` have been fetched.
 fn file_buffers(
     number: c_long,
     arguments: [u64; 6],
-    memory: Option<Tracee>,
+    contents: BufferContents,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, e, _] = arguments;
     Some(match number {
@@ -220,8 +256,8 @@ fn file_buffers(
         }
         SYS_read | SYS_pread64 | SYS_getdents64 => vec![writes(b, c)],
         SYS_write | SYS_pwrite64 => vec![reads(b, c)],
-        SYS_readv | SYS_preadv | SYS_preadv2 => iovec_buffers(memory, b, c, writes),
-        SYS_writev | SYS_pwritev | SYS_pwritev2 => iovec_buffers(memory, b, c, reads),
+        SYS_readv | SYS_preadv | SYS_preadv2 => iovec_buffers(contents, b, c, writes),
+        SYS_writev | SYS_pwritev | SYS_pwritev2 => iovec_buffers(contents, b, c, reads),
         SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
         SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat
         | SYS_fchownat => vec![reads(b, PATH)],
@@ -263,11 +299,11 @@ fn file_buffers(
 /// thread. Returns `None` for a call that is not listed, or that creates a process.
 ///
 /// The arguments are named `a` to `d`, in the order of the manual page. Pointers in buffers are
-/// followed only if `memory` is given.
+/// followed only once their `contents` have been fetched.
 fn thread_buffers(
     number: c_long,
     arguments: [u64; 6],
-    memory: Option<Tracee>,
+    contents: BufferContents,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, ..] = arguments;
     // Whether `clone` with these flags creates an ordinary thread, as `pthread_create` does.
@@ -298,7 +334,7 @@ fn thread_buffers(
             .into(),
         // The first fields of `struct clone_args` can be read only after the structure itself has
         // been fetched.
-        SYS_clone3 => match read::<[u64; 4]>(memory, a) {
+        SYS_clone3 => match contents.read::<[u64; 4]>(a) {
             None => vec![reads(a, b.min(PAGE_BYTES))],
             Some([flags, _pidfd, child_tid, parent_tid]) if is_thread(flags) => {
                 vec![

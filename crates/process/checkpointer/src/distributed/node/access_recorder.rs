@@ -161,31 +161,30 @@ impl AccessRecorder {
     fn resolve_faults(&mut self, shadow: &Shadow) -> Result<()> {
         for fault in std::mem::take(&mut self.pending) {
             let page = fault.address & !(PAGE_BYTES - 1);
-            let access = fault.access;
-
-            // Write access includes read access (`Read < Write`).
-            let suffices = |granted: Option<&Access>| granted.is_some_and(|it| *it >= access);
-            if !suffices(self.permitted.get(&page)) {
+            if !allows(&self.permitted, page, fault.access) {
                 self.pending.push(fault);
                 continue;
             }
-            if suffices(self.mapped.get(&page)) {
-                // An earlier fault has already recorded and mapped the page.
-                continue;
-            }
-
-            self.log(match access {
-                Access::Read => Record::Read(page),
-                Access::Write => Record::Write(page),
-            })?;
-            self.mapped.insert(page, access);
-            match self.hidden.remove(&page) {
-                Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access)?,
-                // The page is already mapped for reading, so only the write protection is lifted.
-                None => shadow.set_access(page..page + PAGE_BYTES, access)?,
+            // An earlier fault may already have recorded and mapped the page.
+            if !allows(&self.mapped, page, fault.access) {
+                self.record_and_map(shadow, page, fault.access)?;
             }
         }
         Ok(())
+    }
+
+    /// Records the first `access` to `page` in this phase, and lets the threads make it.
+    fn record_and_map(&mut self, shadow: &Shadow, page: u64, access: Access) -> Result<()> {
+        self.log(match access {
+            Access::Read => Record::Read(page),
+            Access::Write => Record::Write(page),
+        })?;
+        self.mapped.insert(page, access);
+        match self.hidden.remove(&page) {
+            Some(bytes) => shadow.fill(page..page + PAGE_BYTES, &bytes[..], access),
+            // The page is already mapped for reading, so only the write protection is lifted.
+            None => shadow.set_access(page..page + PAGE_BYTES, access),
+        }
     }
 
     /// Accepts the pages that the cache installs at `start`, with the `access` that it permits.
@@ -220,27 +219,28 @@ impl AccessRecorder {
             *permitted = access;
         }
 
-        // `Read < Write`, so this finds the writable pages that become read-only.
-        for (page, mapped) in self
-            .mapped
-            .range_mut(range)
-            .filter(|(_, mapped)| **mapped > access)
-        {
-            *mapped = access;
-            shadow.set_access(*page..page + PAGE_BYTES, access)?;
+        for (page, mapped) in self.mapped.range_mut(range) {
+            let loses_write_access = *mapped == Access::Write && access == Access::Read;
+            if loses_write_access {
+                *mapped = access;
+                shadow.set_access(*page..page + PAGE_BYTES, access)?;
+            }
         }
 
         // Threads may already be waiting for the new permission.
         self.resolve_faults(shadow)
     }
 
-    /// Copies the parts of `bytes`, which start at `address`, that are not in the shadow process.
-    pub(super) fn read(&self, address: u64, bytes: &mut [u8]) {
-        let end = address + bytes.len() as u64;
-        for (page, contents) in self.hidden.range(address & !(PAGE_BYTES - 1)..end) {
-            let part = address.max(*page)..end.min(page + PAGE_BYTES);
-            let offsets = |base: u64| (part.start - base) as usize..(part.end - base) as usize;
-            bytes[offsets(address)].copy_from_slice(&contents[offsets(*page)]);
+    /// Completes `buffer`, which has been read from the shadow process at `address`, with the
+    /// contents of the pages that are `hidden` from that process.
+    pub(super) fn overlay_hidden_pages(&self, address: u64, buffer: &mut [u8]) {
+        let first_page = address & !(PAGE_BYTES - 1);
+        let end = address + buffer.len() as u64;
+        for (&page, contents) in self.hidden.range(first_page..end) {
+            let overlap = address.max(page)..end.min(page + PAGE_BYTES);
+            let relative_to =
+                |base: u64| (overlap.start - base) as usize..(overlap.end - base) as usize;
+            buffer[relative_to(address)].copy_from_slice(&contents[relative_to(page)]);
         }
     }
 
@@ -283,4 +283,9 @@ impl AccessRecorder {
         let phase = futex_barriers + openmp_barriers;
         Ok((phase > self.phase).then_some(phase))
     }
+}
+
+/// Returns whether `pages` has `page` with at least this `access`. Writing includes reading.
+fn allows(pages: &BTreeMap<u64, Access>, page: u64, access: Access) -> bool {
+    pages.get(&page).is_some_and(|granted| *granted >= access)
 }

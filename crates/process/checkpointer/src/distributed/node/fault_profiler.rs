@@ -38,7 +38,7 @@ struct PendingFault {
 impl PendingFault {
     /// Looks for the instruction again, because the thread may not have blocked yet when its fault
     /// was reported.
-    fn find_instruction(&mut self, shadow: &Shadow) {
+    fn look_up_instruction_if_unknown(&mut self, shadow: &Shadow) {
         if self.instruction.is_none() {
             self.instruction = shadow.instruction(self.fault.thread);
         }
@@ -85,11 +85,11 @@ impl Profiler {
                 continue;
             }
 
-            // The profile's entries are per instruction, which may not be known yet.
-            pending.find_instruction(shadow);
+            // The profile's entries are per instruction.
+            pending.look_up_instruction_if_unknown(shadow);
 
             // There is no entry if the profile is full.
-            let Some(entry) = profile_entry(&mut self.entries, pending) else {
+            let Some(entry) = upsert_entry(&mut self.entries, pending) else {
                 continue;
             };
             let word_start = (address - page) as usize / WORD_BYTES * WORD_BYTES;
@@ -104,13 +104,13 @@ impl Profiler {
 
     /// Adds the pending faults whose pages have arrived to the profile, with the time that their
     /// threads have waited, and stops tracking them.
-    pub(super) fn update(&mut self, shadow: &Shadow, cache: &Cache, now: Micros) {
+    pub(super) fn record_resolved_faults(&mut self, shadow: &Shadow, cache: &Cache, now: Micros) {
         self.pending.retain_mut(|pending| {
             let is_waiting = cache.is_waiting(pending.fault.thread);
             if is_waiting {
                 // The faulting instruction can be read only while its thread is blocked.
-                pending.find_instruction(shadow);
-            } else if let Some(entry) = profile_entry(&mut self.entries, pending) {
+                pending.look_up_instruction_if_unknown(shadow);
+            } else if let Some(entry) = upsert_entry(&mut self.entries, pending) {
                 entry.faults += 1;
                 entry.waiting += now.saturating_sub(pending.start);
             }
@@ -127,7 +127,7 @@ impl Profiler {
 /// Returns the profile's counters for the page and the instruction of the `pending` fault, and
 /// stores its exact address in them. Creates the entry if necessary, but returns `None` if the
 /// profile already has `ENTRIES_MAX` entries.
-fn profile_entry<'a>(
+fn upsert_entry<'a>(
     entries: &'a mut BTreeMap<(u64, u64), PageProfile>,
     pending: &PendingFault,
 ) -> Option<&'a mut PageProfile> {

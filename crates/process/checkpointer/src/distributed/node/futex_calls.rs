@@ -75,6 +75,17 @@ pub(in crate::distributed) fn result_of(outcome: Outcome) -> i64 {
     }
 }
 
+/// Returns what a futex call on the team's word with this `index` does.
+fn step_for_team_word(index: usize) -> Step {
+    match index {
+        // A call on the team's size requests that the threads be placed on the nodes again.
+        openmp::SIZE => Step::ChangeTeam,
+        // A barrier wait that has begun before the thread moved here. After this spurious wake-up,
+        // the library waits again, and `try_to_wait_at_barrier` handles that.
+        _ => Step::Return(0),
+    }
+}
+
 /// Converts the two fields of a `timespec` to nanoseconds. Returns `None` if they are invalid.
 fn to_nanoseconds(fields: [i64; 2]) -> Option<i128> {
     let [seconds, nanoseconds] = fields.map(i128::from);
@@ -84,19 +95,19 @@ fn to_nanoseconds(fields: [i64; 2]) -> Option<i128> {
 
 impl Node {
     /// Emulates a `futex(2)` call with these `arguments`, using wait queues that span all nodes,
-    /// and returns how the call proceeds. `thread` is the id that the program knows, and `tid` is
-    /// the local thread that executes it.
+    /// and returns how the call proceeds. The program knows the calling thread as `id`, and `tid`
+    /// is the local thread that executes it.
     ///
     /// Besides waits and wake-ups, this handles the preloaded library's special calls: the
     /// operation `FUTEX_BARRIER`, and calls on the words through which the team synchronizes.
-    pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
+    pub(super) fn futex(&mut self, tid: Pid, id: Pid, arguments: [u64; 6]) -> Result<Step> {
         let [address, operation, value, _, _, bitset_argument] = arguments;
         let command = command_of(operation);
 
         // This is no Linux operation. The preloaded library uses it to wait at a barrier.
         if command == FUTEX_BARRIER {
             let thread_count = value as u32 as usize;
-            self.futexes.arrive(thread, address, thread_count, now());
+            self.futexes.arrive(id, address, thread_count, now());
             return Ok(Step::Wait);
         }
 
@@ -107,14 +118,8 @@ impl Node {
             _ => return Ok(Step::Unsupported),
         };
 
-        // `index_of` tells which of the team's words is at `address`, if any.
-        match openmp::index_of(address) {
-            // A call on the team's size requests that the threads be placed on the nodes again.
-            Some(openmp::SIZE) => return Ok(Step::ChangeTeam),
-            // A barrier wait that has begun before the thread moved here. After this spurious
-            // wake-up, the library waits again, and `try_to_wait_at_barrier` handles that.
-            Some(_) => return Ok(Step::Return(0)),
-            None => {}
+        if let Some(word) = openmp::index_of(address) {
+            return Ok(step_for_team_word(word));
         }
 
         // This is an ordinary futex, so make the kernel's checks.
@@ -122,13 +127,13 @@ impl Node {
             return Ok(Step::fail(EINVAL));
         }
         if matches!(command, FUTEX_WAIT | FUTEX_WAIT_BITSET) {
-            return self.futex_wait(tid, thread, arguments, bitset);
+            return self.futex_wait(tid, id, arguments, bitset);
         }
-        self.futex_wake(thread, Futex { address, bitset }, value as i32)
+        self.futex_wake(id, Futex { address, bitset }, value as i32)
     }
 
-    /// Emulates a `FUTEX_WAKE` of the program's `thread`, for up to `count` waiters on any node.
-    fn futex_wake(&mut self, thread: Pid, futex: Futex, count: i32) -> Result<Step> {
+    /// Emulates a `FUTEX_WAKE` of the program's thread `id`, for up to `count` waiters on any node.
+    fn futex_wake(&mut self, id: Pid, futex: Futex, count: i32) -> Result<Step> {
         // As in Linux, a wake-up with a count below one still wakes one waiter.
         let count = count.max(1) as usize;
 
@@ -140,35 +145,29 @@ impl Node {
         }
 
         // The waking thread waits too, until the number of woken threads is known.
-        self.futexes.wake(thread, futex, count);
+        self.futexes.wake(id, futex, count);
         Ok(Step::Wait)
     }
 
     /// Emulates `FUTEX_WAIT` and `FUTEX_WAIT_BITSET`, with the kernel's checks: queues the caller
-    /// if the futex word has the expected value. `thread` is the id that the program knows, and
+    /// if the futex word has the expected value. The program knows the calling thread as `id`, and
     /// `tid` is the local thread that executes it.
     ///
     /// If a page of the arguments is not cached, returns `Step::Fetch`, and the call is evaluated
     /// again once that page has arrived.
-    fn futex_wait(
-        &mut self,
-        tid: Pid,
-        thread: Pid,
-        arguments: [u64; 6],
-        bitset: u32,
-    ) -> Result<Step> {
-        let [address, operation, expected, timespec, ..] = arguments;
-        let has_timeout = timespec != 0;
+    fn futex_wait(&mut self, tid: Pid, id: Pid, arguments: [u64; 6], bitset: u32) -> Result<Step> {
+        let [address, operation, expected, timeout_address, ..] = arguments;
+        let has_timeout = timeout_address != 0;
 
         // The `timespec` may span two pages, so check both of its ends.
-        let timespec_last_byte = timespec.wrapping_add(size_of::<timespec>() as u64 - 1);
-        let accessed: &[u64] = if has_timeout {
-            &[timespec, timespec_last_byte, address]
+        let timeout_last_byte = timeout_address.wrapping_add(size_of::<timespec>() as u64 - 1);
+        let must_be_readable: &[u64] = if has_timeout {
+            &[timeout_address, timeout_last_byte, address]
         } else {
             &[address]
         };
-        for &byte in accessed {
-            if let Some(step) = self.fail_or_fetch_unless_readable(tid, byte) {
+        for &byte_address in must_be_readable {
+            if let Some(step) = self.fail_or_fetch_unless_readable(tid, byte_address) {
                 return Ok(step);
             }
         }
@@ -176,7 +175,7 @@ impl Node {
         // Validate the timeout, and then compare the futex word, in the kernel's order.
         let mut timeout_nanoseconds = None;
         if has_timeout {
-            let Some(nanoseconds) = to_nanoseconds(self.shadow.peek(timespec)?) else {
+            let Some(nanoseconds) = to_nanoseconds(self.shadow.peek(timeout_address)?) else {
                 return Ok(Step::fail(EINVAL));
             };
             timeout_nanoseconds = Some(nanoseconds);
@@ -186,17 +185,13 @@ impl Node {
         }
         let remaining =
             timeout_nanoseconds.map(|it| remaining_time(it, operation as i32, self.clock_shift));
-
-        // The thread already has a deadline if it repeats a wait after a checkpoint. Keep that one,
-        // or a relative timeout would start again each time.
-        let deadline = &mut self.threads.get(tid)?.deadline;
-        *deadline = remaining.map(|left| deadline.unwrap_or(now().saturating_add(left)));
+        let deadline = self.threads.get(tid)?.begin_or_continue_wait(remaining);
 
         // Pin the word's page on this node, so that no other node can change the word and miss this
         // waiter with its wake-up. `run_futex_commands` unpins it once the waiter is queued.
         let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
         self.futexes
-            .wait(thread, Futex { address, bitset }, *deadline, pin);
+            .wait(id, Futex { address, bitset }, deadline, pin);
         Ok(Step::Wait)
     }
 
@@ -212,7 +207,7 @@ impl Node {
             address,
             access: Access::Read,
         };
-        (!self.cache.permits(address, Access::Read)).then_some(Step::Fetch(fault))
+        (!self.cache.is_mapped(address, Access::Read)).then_some(Step::Fetch(fault))
     }
 
     /// Performs the actions that the emulated futex queues have requested: sends their messages,
@@ -228,7 +223,7 @@ impl Node {
                     self.send_to_peer(node, Body::Futex(message));
                 }
                 FutexCommand::Unpin(pin) => self.cache.unpin(pin),
-                FutexCommand::Resume(thread, outcome) => self.end_futex_call(thread, outcome)?,
+                FutexCommand::Resume(id, outcome) => self.end_futex_call(id, outcome)?,
             }
         }
         Ok(())

@@ -61,37 +61,51 @@ impl Capacity {
             return Ok(self.next_measurement_at);
         }
 
-        // Measure, and schedule the next measurement.
         self.available = available_memory();
-        let deficit = RESERVE_BYTES.saturating_sub(self.available);
-        let period = if deficit > 0 {
-            SHORT_PERIOD
-        } else {
-            measurement_period(self.available)
-        };
-        self.next_measurement_at = now + period;
+        self.schedule_next_measurement(installed, now);
+        self.track_exhaustion(now)?;
 
-        // The less memory is left, the fewer pages may arrive until the next measurement.
-        let allowed_growth = STEP_BYTES.max(self.available / 16);
-        self.next_measurement_bytes = installed + allowed_growth;
-
-        // While `exhausted_at` is set, the node handles no page faults, so that it stops growing.
-        let is_below_half_of_reserve = deficit > RESERVE_BYTES / 2;
-        if is_below_half_of_reserve {
-            let exhausted_at = *self.exhausted_at.get_or_insert(now);
-            if now > exhausted_at + EXHAUSTION_TIMEOUT {
-                return Err(too_small());
-            }
-        } else {
-            self.exhausted_at = None;
-        }
-
+        let deficit = self.deficit();
         if deficit > 0 {
             // Evict somewhat more than necessary, so that the next page does not cause another
             // eviction.
             self.evict(cache, id, deficit + STEP_BYTES, now);
         }
         Ok(self.next_measurement_at)
+    }
+
+    /// Returns by how many bytes the available memory falls short of the reserve.
+    fn deficit(&self) -> u64 {
+        RESERVE_BYTES.saturating_sub(self.available)
+    }
+
+    /// Sets when to measure again. The less memory is left, the sooner that is, and the fewer bytes
+    /// may arrive until then, beyond those `installed` so far.
+    fn schedule_next_measurement(&mut self, installed: u64, now: Micros) {
+        let period = if self.deficit() > 0 {
+            SHORT_PERIOD
+        } else {
+            measurement_period(self.available)
+        };
+        self.next_measurement_at = now + period;
+
+        let allowed_growth = STEP_BYTES.max(self.available / 16);
+        self.next_measurement_bytes = installed + allowed_growth;
+    }
+
+    /// Marks the memory as exhausted while less than half of the reserve is left. The node then
+    /// handles no page faults, so that it stops growing. Fails after `EXHAUSTION_TIMEOUT` of that.
+    fn track_exhaustion(&mut self, now: Micros) -> Result<()> {
+        let has_half_of_reserve = self.deficit() <= RESERVE_BYTES / 2;
+        if has_half_of_reserve {
+            self.exhausted_at = None;
+            return Ok(());
+        }
+        let exhausted_at = *self.exhausted_at.get_or_insert(now);
+        if now > exhausted_at + EXHAUSTION_TIMEOUT {
+            return Err(too_small());
+        }
+        Ok(())
     }
 
     /// Starts to evict `bytes` of pages from the `cache` of node `id`, because its host is short of
@@ -106,7 +120,7 @@ impl Capacity {
 
         // A page of which no other node has a copy moves to `target`, or stays if that is `None`.
         // `shed` only starts the eviction, and returns the number of bytes that will leave.
-        let target = self.reserve_elsewhere(id, bytes);
+        let target = self.claim_room_on_other_node(id, bytes);
         let leaving = cache.shed(bytes as usize, target) as u64;
 
         // The threads fetch new pages meanwhile, so the cache may never shrink by the full amount.
@@ -118,7 +132,7 @@ impl Capacity {
     /// Chooses the node to which node `id` evicts `bytes` of pages: the other node with the most
     /// available memory, from which `bytes` are then deducted. Returns `None` if no other node has
     /// more than `STEP_BYTES` beyond its reserve.
-    fn reserve_elsewhere(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
+    fn claim_room_on_other_node(&mut self, id: NodeId, bytes: u64) -> Option<NodeId> {
         let others = (0..)
             .zip(&mut self.available_by_node)
             .filter(|(node, _)| *node != id);

@@ -205,61 +205,69 @@ impl Node {
     pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
         let now = self.update_time_statistics();
 
-        let has_process = self.rounds.has_process();
-
-        // Each step below may need another call. `deadline` is the earliest of those times.
-        let mut deadline = None;
-
-        if has_process {
-            let received_bytes = self.shadow.installed;
-            let next_measurement =
-                self.capacity
-                    .measure_and_evict(&mut self.cache, self.id, received_bytes, now)?;
-            deadline = Some(next_measurement);
-        }
-        deadline = earliest(deadline, self.advance_protocols(send_budget, now)?);
-
-        // Profile the faults that have just been resolved, and sample the threads if that is due.
+        let measurement_due = self.limit_memory(now)?;
+        let protocols_due = self.advance_protocols(send_budget, now)?;
         if let Some(profiler) = &mut self.profiler {
-            profiler.update(&self.shadow, &self.cache, now);
+            profiler.record_resolved_faults(&self.shadow, &self.cache, now);
         }
+        let sample_due = self.sample_threads(now)?;
+        let stop_retry_due = self.advance_stop(now)?;
+        let report_due = self.rounds.has_process().then(|| self.report_if_due(now));
+        self.send_cache_messages();
+
+        // Checking whether recent faults came from spin loops is slow, and must not delay queued
+        // messages.
+        if self.messages.is_empty() {
+            self.sampler
+                .examine_possible_spin_faults(&self.shadow, &mut self.cache);
+            self.send_cache_messages();
+        } else if !self.sampler.possible_spin_faults.is_empty() {
+            // Ask for another call immediately after the messages have been sent.
+            return Ok(Some(now));
+        }
+
+        let deadlines = [
+            measurement_due,
+            protocols_due,
+            sample_due,
+            stop_retry_due,
+            report_due,
+        ];
+        Ok(deadlines.into_iter().flatten().min())
+    }
+
+    /// Evicts pages if this host is short of memory. Returns when to measure again, or `None` if
+    /// the node has no process.
+    fn limit_memory(&mut self, now: Micros) -> Result<Option<Micros>> {
+        if !self.rounds.has_process() {
+            return Ok(None);
+        }
+        let installed = self.shadow.installed;
+        self.capacity
+            .measure_and_evict(&mut self.cache, self.id, installed, now)
+            .map(Some)
+    }
+
+    /// Samples the threads if that is due, and returns when the next sample is.
+    fn sample_threads(&mut self, now: Micros) -> Result<Option<Micros>> {
         let rate = match self.profiler {
             Some(_) => SampleRate::Profile,
             None => SampleRate::Reports {
                 period: self.reporter.period,
             },
         };
-        let next_sample = self
-            .sampler
-            .sample_if_due(&self.threads, &self.cache, rate, now)?;
-        deadline = earliest(deadline, next_sample);
+        self.sampler
+            .sample_if_due(&self.threads, &self.cache, rate, now)
+    }
 
-        // The home has asked for the threads. Stopping them all may take several attempts.
-        if self.is_stopping {
-            let has_stopped = self.try_to_stop()?;
-            if !has_stopped {
-                deadline = earliest(deadline, Some(now + STOP_RETRY));
-            }
+    /// Tries to stop the threads if the home has asked for them. Returns when to try again, if
+    /// that is necessary.
+    fn advance_stop(&mut self, now: Micros) -> Result<Option<Micros>> {
+        if !self.is_stopping {
+            return Ok(None);
         }
-
-        if has_process {
-            deadline = earliest(deadline, Some(self.report_if_due(now)));
-        }
-        self.send_cache_messages();
-
-        // Check whether recent faults came from spin loops. That is slow and must not delay queued
-        // messages, so it may be postponed to a call immediately after they are sent.
-        if self.messages.is_empty() {
-            self.sampler
-                .examine_possible_spin_faults(&self.shadow, &mut self.cache);
-            self.send_cache_messages();
-        }
-        // An examination empties the list.
-        let is_examination_postponed = !self.sampler.possible_spin_faults.is_empty();
-        if is_examination_postponed {
-            return Ok(Some(now));
-        }
-        Ok(deadline)
+        let has_stopped = self.try_to_stop()?;
+        Ok((!has_stopped).then_some(now + STOP_RETRY))
     }
 
     /// Advances the three protocols among the nodes: the futex queues, page coherence (`cache`) and
@@ -307,21 +315,20 @@ impl Node {
 
     /// Handles a page fault of one of this node's threads. The profiler and the access recorder see
     /// it first, if they are enabled, and the cache then maps or requests the page.
-    ///
-    /// The cache also learns whether the fault is in a spin loop. It must not delay the
-    /// invalidation of such a page, because the thread is waiting for the page to change.
     fn on_fault(&mut self, fault: Fault, now: Micros) -> Result<()> {
         self.usage.faults += 1;
         if let Some(profiler) = &mut self.profiler {
             profiler.on_fault(&self.shadow, fault, now);
         }
-
-        // `with_recorder` returns `None` if page accesses are not being recorded.
-        self.shadow
-            .with_recorder(|recorder, shadow| recorder.on_fault(shadow, fault))
-            .transpose()?;
+        self.shadow.record_fault(fault)?;
         self.cache.on_fault(&mut self.shadow, fault, now)?;
+        self.note_spin_fault(fault);
+        Ok(())
+    }
 
+    /// Informs the cache, now or later, if `fault` is in a spin loop. The cache must not delay the
+    /// invalidation of such a page, because the thread is waiting for the page to change.
+    fn note_spin_fault(&mut self, fault: Fault) {
         if let Some(thread) = self.threads.by_tid.get_mut(&fault.thread)
             && thread.is_spinning
         {
@@ -334,6 +341,5 @@ impl Node {
             // slow, so `examine_possible_spin_faults` does it after the request has been sent.
             self.sampler.possible_spin_faults.push(fault);
         }
-        Ok(())
     }
 }

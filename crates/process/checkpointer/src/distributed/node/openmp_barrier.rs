@@ -32,18 +32,19 @@ pub(super) struct Member {
     barrier: Barrier,
     /// The numbers of the node's threads in the team.
     threads: Vec<usize>,
-    /// The latest phases that the cache knows the node to have arrived at, and to be released.
+    /// The latest phase at which the node has arrived.
     arrived: Phase,
-    released: Phase,
+    /// The latest release that the cache has been informed of. It can lag behind the `barrier`.
+    handled_release: Phase,
 }
 
 impl Member {
     /// Checks in the team's `words` whether all of this node's threads have arrived at a new phase.
     /// If so, enters the barrier among the nodes, and returns that phase with its call site.
-    fn observe_arrival(&mut self, words: &SharedWords) -> Option<(Phase, u64)> {
+    fn try_to_arrive(&mut self, words: &SharedWords) -> Option<(Phase, u64)> {
         // Each thread stores its phase in its slot. The slowest one decides.
-        let phase_of = |id: usize| words[openmp::slot(id, openmp::PHASE)].load(SeqCst);
-        let (phase, slowest) = self.threads.iter().map(|&id| (phase_of(id), id)).min()?;
+        let phase_of = |number: usize| words[openmp::slot(number, openmp::PHASE)].load(SeqCst);
+        let (phase, slowest) = self.threads.iter().map(|&it| (phase_of(it), it)).min()?;
         if phase <= self.arrived {
             return None;
         }
@@ -83,25 +84,13 @@ impl Node {
     /// If the team spans this node and others, also sets up this node's part of the barrier among
     /// them.
     pub(super) fn set_team(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
-        let words = &self.shadow.team;
-        for (word, value) in words.iter().zip(team.words()) {
-            word.store(value, SeqCst);
-        }
+        self.store_team_words(team, placement);
 
-        // Mark the threads that are on other nodes, and collect the team's distinct nodes.
-        let mut nodes = Vec::new();
-        for (id, node) in placement.iter().enumerate() {
-            let is_remote = *node != self.id;
-            words[openmp::slot(id, openmp::IS_REMOTE)].store(is_remote.into(), SeqCst);
-            if !nodes.contains(node) {
-                nodes.push(*node);
-            }
-        }
-
+        let nodes = distinct_nodes(placement);
         let own_index = nodes.iter().position(|node| *node == self.id);
         let spans_several_nodes = nodes.len() > 1;
         if spans_several_nodes && let Some(index) = own_index {
-            let is_here = |id: &usize| placement[*id] == self.id;
+            let is_here = |number: &usize| placement[*number] == self.id;
             let threads = Vec::from_iter((0..placement.len()).filter(is_here));
             let completed_barriers = team.released();
             return self.join_barrier(&nodes, index, threads, completed_barriers);
@@ -111,6 +100,18 @@ impl Node {
         // nodes. With `None`, the cache serves requests without waiting for an arrival.
         self.cache.set_arrived(None);
         Ok(())
+    }
+
+    /// Copies `team` into the shared words, and marks the threads that are on other nodes.
+    fn store_team_words(&self, team: &Team, placement: &[NodeId]) {
+        let words = &self.shadow.team;
+        for (word, value) in words.iter().zip(team.words()) {
+            word.store(value, SeqCst);
+        }
+        for (number, node) in placement.iter().enumerate() {
+            let is_remote = *node != self.id;
+            words[openmp::slot(number, openmp::IS_REMOTE)].store(is_remote.into(), SeqCst);
+        }
     }
 
     /// Sets up this node, which is `nodes[index]`, as a member of the OpenMP barrier among those
@@ -136,7 +137,7 @@ impl Node {
             barrier: Barrier::new(nodes, index, phase),
             threads,
             arrived: phase,
-            released: phase,
+            handled_release: phase,
         });
 
         // The cache may serve the other nodes' requests up to this phase.
@@ -168,20 +169,13 @@ impl Node {
     /// This is a fast path: such waits are frequent, and need neither the thread's registers nor a
     /// result.
     pub(super) fn try_to_wait_at_barrier(&mut self, tid: Pid, call: &Syscall) -> bool {
-        let [address, operation, value, ..] = call.arguments;
-        let is_wait = call.is_64_bit()
-            && call.number == libc::SYS_futex
-            && address == openmp::address_of(openmp::RELEASED)
-            && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
-        if !is_wait {
+        let Some(seen_barriers) = parse_barrier_wait(call) else {
             return false;
-        }
+        };
         let Some(thread) = self.threads.by_tid.get_mut(&tid) else {
             return false;
         };
-
-        // `value` is the number of completed barriers that the thread has seen.
-        thread.state = State::Synchronizing(value as u32);
+        thread.state = State::Synchronizing(seen_barriers);
         thread.is_spinning = false;
         thread.stopped_at = self.current_time;
         true
@@ -203,14 +197,14 @@ impl Node {
             return Ok(());
         };
 
-        if let Some((phase, site)) = member.observe_arrival(&self.shadow.team) {
+        if let Some((phase, site)) = member.try_to_arrive(&self.shadow.team) {
             self.cache.on_arrival(phase, site);
         }
 
-        // `member.released` is the latest release that the cache has been told about.
-        if member.barrier.released() > member.released {
-            member.released = member.barrier.released();
-            self.cache.on_release(&mut self.shadow, member.released)?;
+        if member.barrier.released() > member.handled_release {
+            member.handled_release = member.barrier.released();
+            self.cache
+                .on_release(&mut self.shadow, member.handled_release)?;
         }
         Ok(())
     }
@@ -227,7 +221,10 @@ impl Node {
     /// Raises the threads' shared count of completed barriers to that among the nodes, and returns
     /// it. If the team is on one node, the threads advance the count themselves.
     fn publish_completed_barriers(&self) -> Phase {
-        let among_nodes = self.member.as_ref().map_or(0, |member| member.released);
+        let among_nodes = self
+            .member
+            .as_ref()
+            .map_or(0, |member| member.handled_release);
         let previous = self.shadow.team[openmp::RELEASED].fetch_max(among_nodes, SeqCst);
         among_nodes.max(previous)
     }
@@ -261,4 +258,26 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// Returns the nodes in `placement`, in the order of their first appearance.
+fn distinct_nodes(placement: &[NodeId]) -> Vec<NodeId> {
+    let mut nodes = Vec::new();
+    for node in placement {
+        if !nodes.contains(node) {
+            nodes.push(*node);
+        }
+    }
+    nodes
+}
+
+/// If `call` is the preloaded library's futex wait at a barrier, returns the value that it expects:
+/// the low bits of the number of completed barriers that the thread has seen.
+fn parse_barrier_wait(call: &Syscall) -> Option<u32> {
+    let [address, operation, expected, ..] = call.arguments;
+    let is_futex_wait = call.is_64_bit()
+        && call.number == libc::SYS_futex
+        && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
+    let is_on_barrier_count = address == openmp::address_of(openmp::RELEASED);
+    (is_futex_wait && is_on_barrier_count).then_some(expected as u32)
 }

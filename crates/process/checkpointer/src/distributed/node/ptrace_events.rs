@@ -12,7 +12,7 @@
 use plurix_coherence::Micros;
 
 use super::futex_calls::{self, Step};
-use super::spin_detection::is_spin_loop;
+use super::spin_detection::{SamplePurpose, detect_spin_loop};
 use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::{Context, Registers, thread_abi};
@@ -28,15 +28,27 @@ fn killed() -> Error {
     Error::NodeLost("its threads were killed".to_owned())
 }
 
+/// Returns the stop that the node must handle for the `reported` one of thread `tid`, after
+/// removing the effects of the tracer's fast path and of signals from other processes.
+fn normalize_stop(events: &Events, tid: Pid, reported: Stop) -> Stop {
+    let stop = match reported {
+        // The tracer may have patched the call site to jump to an injected handler. If so, move the
+        // thread back to that site.
+        Stop::Syscall => events.leave_handler(tid, reported),
+        _ => reported,
+    };
+    forward_or_drop_sent_signal(tid, stop)
+}
+
 /// Returns `Stop::Interrupted` if thread `tid` has stopped for a signal that another process has
 /// sent, and otherwise `stop`. That drops the signal, because the program receives signals at home.
-fn ignore_sent_signal(tid: Pid, stop: Stop) -> Stop {
+fn forward_or_drop_sent_signal(tid: Pid, stop: Stop) -> Stop {
     let Some(info) = sent_signal(tid, stop) else {
         return stop;
     };
     // A SIGHUP, SIGINT or SIGTERM from outside the job is forwarded to this process's parent.
     if sys::termination_signals::is_external(tid, &info) {
-        sys::termination_signals::pass_on(info.signal);
+        sys::termination_signals::send_to_parent(info.signal);
     }
     Stop::Interrupted
 }
@@ -94,11 +106,11 @@ impl Node {
         &mut self,
         events: &Events,
         tid: Pid,
-        mut stop: Stop,
+        reported: Stop,
     ) -> Result<()> {
         self.update_time_statistics();
         let mut is_32_bit_call = false;
-        if stop == Stop::Syscall {
+        if reported == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;
 
             // A wait at an OpenMP barrier is frequent, and needs none of the steps below.
@@ -106,26 +118,12 @@ impl Node {
                 return Ok(());
             }
             is_32_bit_call = !call.is_64_bit();
-
-            // The tracer may have patched the call site to jump to an injected handler. If so, move
-            // the thread back to that site. The result is the stop to handle.
-            stop = events.leave_handler(tid, stop);
         }
 
-        stop = ignore_sent_signal(tid, stop);
+        let stop = normalize_stop(events, tid, reported);
         self.record_stop(tid, stop)?;
         match stop {
-            Stop::Syscall => {
-                // Mark the call for a restart, so that it is repeated if the thread leaves this
-                // node before it has a result.
-                self.threads.get(tid)?.registers.set_result(-ERESTARTNOINTR);
-                if is_32_bit_call {
-                    // The call cannot be delegated, so ask the home to take all threads back.
-                    self.send(ToHome::Gather("runs 32-bit code".to_owned()));
-                    return Ok(());
-                }
-                self.on_call(tid)
-            }
+            Stop::Syscall => self.on_syscall_stop(tid, is_32_bit_call),
             Stop::Signal(signal) => self.report_fault_signal(tid, signal),
             Stop::Interrupted => self.on_interrupted(tid),
             // These threads never exit or spawn on their own, so any other event means that their
@@ -138,33 +136,52 @@ impl Node {
     /// serves as a sample of whether the thread is in a spin loop.
     fn record_stop(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
-
-        // The new value of the thread's `is_spinning` flag, or `None` to keep the old one.
-        let new_is_spinning = if stop == Stop::Interrupted {
+        let is_sample = stop == Stop::Interrupted;
+        if is_sample {
             // This compares with the previous registers, so it must precede storing the new ones.
-            let is_spinning = is_spin_loop(&mut self.threads, &self.shadow, tid, registers);
-
-            // `count_sample` counts only a periodic sample, and returns whether this is one.
-            let spins_at = is_spinning.then_some(registers.instruction_pointer());
-            let is_periodic =
-                self.sampler
-                    .count_sample(&mut self.usage, &self.shadow, tid, spins_at);
-
-            // A periodic sample is only for the statistics. It leaves the flag alone, because a set
-            // flag makes the cache give up pages sooner.
-            if is_periodic { None } else { Some(is_spinning) }
-        } else {
-            Some(false)
-        };
+            self.on_sample(tid, registers);
+        }
 
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
         thread.registers = registers;
         thread.stopped_at = self.current_time;
-        if let Some(is_spinning) = new_is_spinning {
-            thread.is_spinning = is_spinning;
+        if !is_sample {
+            thread.is_spinning = false;
         }
         Ok(())
+    }
+
+    /// Determines from a sample of its `registers` whether thread `tid` is in a spin loop, and
+    /// records that either in the statistics or in the thread.
+    fn on_sample(&mut self, tid: Pid, registers: Registers) {
+        let is_spinning = detect_spin_loop(&mut self.threads, &self.shadow, tid, registers);
+        match self.sampler.take_purpose(tid) {
+            // Setting `thread.is_spinning` here would make the cache give up pages sooner.
+            SamplePurpose::Statistics => {
+                let spins_at = is_spinning.then_some(registers.instruction_pointer());
+                self.sampler
+                    .count_periodic_sample(&mut self.usage, &self.shadow, spins_at);
+            }
+            SamplePurpose::Search => {
+                if let Some(thread) = self.threads.by_tid.get_mut(&tid) {
+                    thread.is_spinning = is_spinning;
+                }
+            }
+        }
+    }
+
+    /// Handles thread `tid`, which has stopped at the start of a system call.
+    fn on_syscall_stop(&mut self, tid: Pid, is_32_bit_call: bool) -> Result<()> {
+        // Mark the call for a restart, so that it is repeated if the thread leaves this node before
+        // it has a result.
+        self.threads.get(tid)?.registers.set_result(-ERESTARTNOINTR);
+        if is_32_bit_call {
+            // The call cannot be delegated, so ask the home to take all threads back.
+            self.send(ToHome::Gather("runs 32-bit code".to_owned()));
+            return Ok(());
+        }
+        self.on_call(tid)
     }
 
     /// Reports a signal that an instruction of thread `tid` has raised to the home, which delivers
@@ -210,39 +227,44 @@ impl Node {
             _ => Step::Delegate(self.prepare_delegation(tid, registers)?),
         };
 
-        // Unless the call ends now, the thread stays stopped in `state`, and the home may get a
-        // `message`. In `Calling`, it waits for a result from the futex queues or from the home.
-        let (state, message) = match step {
-            Step::Return(result) => return self.finish_call(tid, result),
-            Step::Wait => (State::Calling, None),
-            Step::Delegate(call) => (State::Calling, Some(ToHome::Call(id, call))),
+        match step {
+            Step::Return(result) => self.finish_call(tid, result),
+            Step::Wait => self.suspend_thread(tid, State::Calling, None),
+            Step::Delegate(call) => {
+                self.suspend_thread(tid, State::Calling, Some(ToHome::Call(id, call)))
+            }
             Step::Fetch(fault) => {
                 // The call needs a page. It is evaluated again as soon as that page is here: now,
                 // or else when it arrives from another node.
                 self.cache.on_fault(&mut self.shadow, fault, now())?;
-                if !self.cache.is_waiting(tid) {
-                    return self.on_call(tid);
+                if self.cache.is_waiting(tid) {
+                    self.suspend_thread(tid, State::Fetching, None)
+                } else {
+                    self.on_call(tid)
                 }
-                (State::Fetching, None)
             }
             Step::ChangeTeam => {
                 // The set of OpenMP threads has changed. The call succeeds, but the thread waits
                 // until the home has assigned the threads to the nodes again.
                 self.threads.get(tid)?.registers.finish_syscall(0);
-                (State::Stopped, Some(ToHome::TeamChanged))
+                self.suspend_thread(tid, State::Stopped, Some(ToHome::TeamChanged))
             }
             Step::Unsupported => {
                 // Only the kernel can execute this futex call, so all threads must move home.
                 let reason = futex_calls::describe(registers.argument(1));
-                (State::Stopped, Some(ToHome::Gather(reason)))
+                self.suspend_thread(tid, State::Stopped, Some(ToHome::Gather(reason)))
             }
-        };
+        }
+    }
 
+    /// Leaves thread `tid` stopped in its system call, in `state`, and queues the `request`, if
+    /// any, that the home must handle before the thread can continue.
+    fn suspend_thread(&mut self, tid: Pid, state: State, request: Option<ToHome>) -> Result<()> {
         self.threads.get(tid)?.state = state;
 
-        // The message must not overtake the page messages that were queued before it.
+        // The request must not overtake the page messages that were queued before it.
         self.send_cache_messages();
-        self.messages.extend(message);
+        self.messages.extend(request);
 
         // A futex call may have produced messages for other nodes, or have woken threads.
         self.run_futex_commands()

@@ -8,7 +8,7 @@
 //! When another node writes a page, the cache may *delay the invalidation*, and let the threads
 //! read the outdated copy until they next synchronize. `evict_outdated` removes such copies.
 
-use plurix_coherence::{Cache, Futexes, Message, NodeId};
+use plurix_coherence::{Cache, Futexes, Message, NodeId, Supply};
 
 use super::Node;
 use super::access_recorder::AccessRecorder;
@@ -225,14 +225,8 @@ impl Node {
         self.sampler.restart_search();
         self.threads.forget_samples();
 
-        // A `Supply` carries page contents, which the statistics and the profile count.
         if let Message::Supply(supply) = &message {
-            // If OpenMP's serial code fetches many pages from `sender`, the home may move it there.
-            self.count_serial_supply(sender, supply.pages);
-            self.usage.received_bytes += supply.contents.attachment().len() as u64;
-            if let Some(profiler) = &mut self.profiler {
-                profiler.on_supply(&mut self.shadow, supply);
-            }
+            self.count_supply(sender, supply);
         }
         self.cache
             .receive(&mut self.shadow, sender, message, now())?;
@@ -242,5 +236,15 @@ impl Node {
             self.on_call(tid)?;
         }
         Ok(())
+    }
+
+    /// Adds the page contents that arrive from `sender` to the statistics and the profile.
+    fn count_supply(&mut self, sender: NodeId, supply: &Supply) {
+        // If OpenMP's serial code fetches many pages from `sender`, the home may move it there.
+        self.count_serial_supply(sender, supply.pages);
+        self.usage.received_bytes += supply.contents.attachment().len() as u64;
+        if let Some(profiler) = &mut self.profiler {
+            profiler.on_supply(&mut self.shadow, supply);
+        }
     }
 }

@@ -9,6 +9,7 @@ use super::{Node, RESERVE_BYTES, Record};
 use crate::distributed::message::{Report, ToHome};
 use crate::distributed::{REPORT_PERIOD_MIN, now};
 use crate::error::Result;
+use crate::sys::Pid;
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
@@ -84,18 +85,8 @@ impl Node {
     /// recorded, also appends the computing time to that recording.
     pub(super) fn report(&mut self) {
         let times = self.threads.take_cpu_times();
-
-        // Spinning is not useful work, so its sampled share is deducted from the CPU time.
-        let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
-        let microseconds = nanoseconds / 1000;
-        let computing = self.sampler.without_spin_loops(microseconds);
-        self.usage.computing += computing;
+        self.add_computing_time(&times);
         self.usage.pushed_pages += self.cache.take_pushed_pages();
-        if let Some(recorder) = &self.shadow.recorder {
-            // An error such as a full disk can be ignored here, because it recurs when the next
-            // page access is recorded, and is reported then.
-            let _ = recorder.log(Record::Compute(computing));
-        }
 
         let report = Report {
             usage: self.usage,
@@ -111,6 +102,20 @@ impl Node {
         self.reporter.available = self.capacity.available;
     }
 
+    /// Adds the threads' CPU `times`, in nanoseconds, to the statistics and to any recording.
+    /// Spinning is not useful work, so its sampled share is deducted.
+    fn add_computing_time(&mut self, times: &[(Pid, u64)]) {
+        let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
+        let microseconds = nanoseconds / 1000;
+        let computing = self.sampler.without_spin_loops(microseconds);
+        self.usage.computing += computing;
+        if let Some(recorder) = &self.shadow.recorder {
+            // An error such as a full disk can be ignored here, because it recurs when the next
+            // page access is recorded, and is reported then.
+            let _ = recorder.log(Record::Compute(computing));
+        }
+    }
+
     /// If page accesses are being recorded, and the program has passed a barrier on any node,
     /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
     /// accesses are attributed to the right phase.
@@ -124,11 +129,6 @@ impl Node {
 
         // `report` also appends the threads' CPU time to the recording, for the phase that ends.
         self.report();
-        let result = self
-            .shadow
-            .with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase));
-
-        // `with_recorder` returns `None` only without a recorder, which was excluded above.
-        result.unwrap_or(Ok(()))
+        self.shadow.begin_recorded_phase(phase)
     }
 }

@@ -22,10 +22,7 @@ impl Scheduling {
     pub(super) fn set_affinity_and_priority(&mut self, threads: &Threads, cpus: &Cpus) {
         const CALLING_THREAD: Pid = 0;
         cpus.bind(CALLING_THREAD);
-
-        // `prefer_low_latency` runs only once. It changes this thread's scheduling, and returns
-        // the nice value for the program's threads.
-        let program_nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
+        let program_nice = self.raise_own_priority_once();
 
         // The shadow process has only its main thread (`shadow::PID`) and the spare threads of
         // earlier rounds. New threads inherit these settings from the main thread.
@@ -37,5 +34,11 @@ impl Scheduling {
 
         // The number of CPUs that no other node uses, which decides whether waiting may spin.
         self.exclusive_cpus = cpus.exclusive;
+    }
+
+    /// Raises the calling thread's priority, unless an earlier call has done so. Returns the nice
+    /// value for the program's threads.
+    fn raise_own_priority_once(&mut self) -> i32 {
+        *self.thread_nice.get_or_insert_with(sys::prefer_low_latency)
     }
 }

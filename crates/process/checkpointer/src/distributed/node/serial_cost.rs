@@ -47,19 +47,21 @@ impl Serial {
             return None;
         }
         *cost = 0;
-
-        // The threads are stalled if, since they were last started, they have waited for pages and
-        // system calls longer than they have run. The home then knows that an earlier move of the
-        // primary thread has not helped.
-        let start = &self.usage_at_start;
-        let waiting = usage.faulting + usage.calling - start.faulting - start.calling;
-        let running = usage.running - start.running;
-        let is_stalled = waiting > running;
         Some(SerialCost {
             phase,
             node,
-            is_stalled,
+            is_stalled: self.is_stalled(usage),
         })
+    }
+
+    /// Returns whether, since they were last started, the threads have waited for pages and system
+    /// calls longer than they have run. The home then knows that an earlier move of the primary
+    /// thread has not helped.
+    fn is_stalled(&self, usage: &Usage) -> bool {
+        let start = &self.usage_at_start;
+        let waiting = usage.faulting + usage.calling - start.faulting - start.calling;
+        let running = usage.running - start.running;
+        waiting > running
     }
 }
 
@@ -67,11 +69,12 @@ impl Node {
     /// Returns whether the primary thread is on this node, and between two regions.
     pub(super) fn runs_serial_code(&self) -> bool {
         let word = |index: usize| self.shadow.team[index].load(SeqCst);
-        word(openmp::SERIAL) != 0
-            && self
-                .threads
-                .find(word(openmp::slot(0, openmp::TID)) as Pid)
-                .is_some()
+        let is_in_parallel_region = word(openmp::SERIAL) == 0;
+        if is_in_parallel_region {
+            return false;
+        }
+        let primary_thread = word(openmp::slot(0, openmp::TID)) as Pid;
+        self.threads.find(primary_thread).is_some()
     }
 
     /// Accounts for `pages` that are about to be received from `sender`.
@@ -89,10 +92,12 @@ impl Node {
     /// `node`, if that thread is running serial code here. Large totals are reported to the
     /// home, which may then move the thread.
     fn count_serial_transfer(&mut self, node: NodeId, bytes: u64) {
-        // A recording of page accesses attributes them to nodes, so the thread must not move then.
-        let is_recording = self.shadow.recorder.is_some();
         let is_already_there = node == self.id;
-        if is_already_there || !self.runs_serial_code() || is_recording {
+        if is_already_there || !self.runs_serial_code() {
+            return;
+        }
+        // A recording of page accesses attributes them to nodes, so the thread must not move then.
+        if self.shadow.recorder.is_some() {
             return;
         }
 

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 
 use libc::*;
 use linux_raw_sys::general as uapi;
-use plurix_coherence::{Access, Contents, Frames, Pages};
+use plurix_coherence::{Access, Contents, Fault, Frames, Pages};
 use plurix_sys::userfault::{Fill, Userfault};
 use plurix_undo::SharedWords;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
@@ -83,6 +83,41 @@ fn suggest_ulimit(error: impl std::fmt::Display) -> Error {
     ))
 }
 
+/// Raises this process's limits on file size and address space as far as possible, because the
+/// in-memory file and its mapping are as large as the address space.
+fn raise_size_limits() -> Result<()> {
+    for resource in [Resource::As, Resource::Fsize] {
+        let mut limit = getrlimit(resource);
+        limit.current = limit.maximum;
+        setrlimit(resource, limit).context(ACTION)?;
+    }
+    Ok(())
+}
+
+/// Grows the sparse file `memory` to the size of the address space.
+fn grow_to_address_space(memory: &File) -> Result<()> {
+    // Exceeding this process's limit would raise SIGXFSZ, so check the limit first.
+    let this_process = 0;
+    let size_limit = sys::prlimit(this_process, RLIMIT_FSIZE, None).context(ACTION)?;
+    let resized = if size_limit.soft < ADDRESS_END {
+        Err(io::Error::from_raw_os_error(EFBIG))
+    } else {
+        memory.set_len(ADDRESS_END)
+    };
+    resized.context(ACTION).map_err(suggest_ulimit)
+}
+
+/// Makes the new process `main` unmap its memory, and name itself for `ps`. Returns its vDSO, which
+/// is kept, but has moved.
+fn clear_and_rename(events: &mut Events, main: Tracee) -> Result<Vdso> {
+    let mut vdso = Vdso::find(main, &procfs::maps(main.pid)?)?;
+    let mut batch = clear_address_space(PID, &mut vdso)?;
+    let name_address = batch.put(b"plurix-threads\0");
+    batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name_address]);
+    events.run(main, &mut batch)?;
+    Ok(vdso)
+}
+
 impl Shadow {
     /// Starts the *shadow process*, in which this node runs the program's threads. It has none of
     /// them yet. Its memory is one sparse in-memory file, so that this process can install, read
@@ -100,12 +135,7 @@ impl Shadow {
         // repeated.
         let _ = rustix::process::setsid();
 
-        // The file and its mapping are as large as the address space, so raise the limits on both.
-        for resource in [Resource::As, Resource::Fsize] {
-            let mut limit = getrlimit(resource);
-            limit.current = limit.maximum;
-            setrlimit(resource, limit).context(ACTION)?;
-        }
+        raise_size_limits()?;
 
         // Start a traced process that stays stopped, and has the file as `MEMORY_DESCRIPTOR`.
         let descriptors = vec![(
@@ -113,7 +143,7 @@ impl Shadow {
             memory.try_clone().context(ACTION)?.into(),
         )];
         let main = start_idle(events, PID, descriptors, clock_shifts)?;
-        Self::prepare(events, main, memory).inspect_err(|_| Self::kill_and_reap(events))
+        Self::from_idle_process(events, main, memory).inspect_err(|_| Self::kill_and_reap(events))
     }
 
     /// Kills the shadow process, whose id is always `PID`, and waits for its end. That end would
@@ -130,14 +160,8 @@ impl Shadow {
     /// Turns the new, idle process `main` into the *shadow process*, in which this node runs the
     /// program's threads. Replaces its address space with a mapping of the sparse file `memory`, in
     /// which each page's offset equals its address, and sets up a userfaultfd for it.
-    fn prepare(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
-        // Make the process unmap its memory, and name itself for `ps`. The vDSO is kept, but moves,
-        // which updates `kernel_vdso`. `put` copies the name to where the process can read it.
-        let mut kernel_vdso = Vdso::find(main, &procfs::maps(main.pid)?)?;
-        let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
-        let name = batch.put(b"plurix-threads\0");
-        batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name]);
-        events.run(main, &mut batch)?;
+    fn from_idle_process(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
+        let kernel_vdso = clear_and_rename(events, main)?;
 
         // `None` means that this host provides no userfaultfd with these features.
         let userfault = create_userfault(events, PID, FEATURES)?.ok_or_else(|| {
@@ -146,16 +170,7 @@ impl Shadow {
             Error::Incompatible(text.to_owned())
         })?;
 
-        // Grow the file to the size of the address space. Exceeding this process's limit would
-        // raise SIGXFSZ, so check the limit first.
-        let this_process = 0;
-        let size_limit = sys::prlimit(this_process, RLIMIT_FSIZE, None).context(ACTION)?;
-        let resized = if size_limit.soft < ADDRESS_END {
-            Err(io::Error::from_raw_os_error(EFBIG))
-        } else {
-            memory.set_len(ADDRESS_END)
-        };
-        resized.context(ACTION).map_err(suggest_ulimit)?;
+        grow_to_address_space(&memory)?;
 
         let mut shadow = Self {
             // The OpenMP team's state is also mapped here, to read it without system calls.
@@ -185,10 +200,7 @@ impl Shadow {
     }
 
     /// Calls `act` if the program is being recorded.
-    pub(super) fn with_recorder<R>(
-        &mut self,
-        act: impl FnOnce(&mut AccessRecorder, &Self) -> R,
-    ) -> Option<R> {
+    fn with_recorder<R>(&mut self, act: impl FnOnce(&mut AccessRecorder, &Self) -> R) -> Option<R> {
         let mut recorder = self.recorder.take()?;
         let result = act(&mut recorder, self);
         self.recorder = Some(recorder);
@@ -223,7 +235,7 @@ impl Shadow {
             .read_exact_at(bytes, address)
             .context("read a cached page")?;
         if let Some(recorder) = &self.recorder {
-            recorder.read(address, bytes);
+            recorder.overlay_hidden_pages(address, bytes);
         }
         Ok(())
     }
@@ -261,19 +273,19 @@ impl Shadow {
 
     /// Prepares the process that runs this node's threads for a new program. Removes the earlier
     /// mappings, and installs the program's `vdso`, with this `code`, at its original address.
-    ///
-    /// That copy's functions are redirected to this host's vDSO, because only that one matches this
-    /// host's kernel.
     pub(super) fn reset(&mut self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
         self.make_all_inaccessible(events)?;
         self.program_vdso = vdso.range.clone();
-
-        // The program has no vDSO.
-        if code.is_empty() {
-            return Ok(());
+        let has_vdso = !code.is_empty();
+        if has_vdso {
+            self.install_program_vdso(events, vdso, code)?;
         }
+        Ok(())
+    }
 
-        // Map private memory at the address of the program's vDSO.
+    /// Maps the `code` of the program's `vdso` at its original address. Redirects its functions to
+    /// this host's vDSO, because only that one matches this host's kernel.
+    fn install_program_vdso(&self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
         let main = Tracee::main(PID);
         let mut batch = Batch::default();
         let start = vdso.range.start;
@@ -350,6 +362,18 @@ impl Shadow {
             }
         }
         Ok(())
+    }
+
+    /// Passes `fault` to the recorder, if page accesses are being recorded.
+    pub(super) fn record_fault(&mut self, fault: Fault) -> Result<()> {
+        self.with_recorder(|recorder, shadow| recorder.on_fault(shadow, fault))
+            .unwrap_or(Ok(()))
+    }
+
+    /// Starts to record `phase` on this node, if page accesses are being recorded.
+    pub(super) fn begin_recorded_phase(&mut self, phase: u64) -> Result<()> {
+        self.with_recorder(|recorder, shadow| recorder.begin_phase(shadow, phase))
+            .unwrap_or(Ok(()))
     }
 
     /// Starts a new phase on all nodes, if page accesses are being recorded.

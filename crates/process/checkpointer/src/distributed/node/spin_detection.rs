@@ -29,17 +29,19 @@ const SAMPLES_PER_REPORT: Micros = 5;
 const PROFILE_PERIOD: Micros = 2000;
 /// The weight of a new sample in the moving average.
 const SAMPLE_WEIGHT: f64 = 0.25;
+/// A thread that uses this much CPU time without changing a register is in a spin loop.
+const UNCHANGED_NANOSECONDS: u64 = 30_000;
 
 /// Schedules the samples, and estimates the share of the CPU time that is spent in spin loops.
 #[derive(Debug, Default)]
 pub(super) struct Sampler {
     /// Set while the cache delays something for threads that seem to compute.
     search: Option<Search>,
-    /// When the next sample for the usage is due.
-    statistics_due: Micros,
-    /// The threads that have been interrupted for that sample.
-    sampled_for_statistics: BTreeSet<Pid>,
-    /// The moving average of those samples, where a spin loop counts as one.
+    /// When the next periodic sample is due.
+    periodic_due: Micros,
+    /// The threads that have been interrupted for a periodic sample, until they stop.
+    pending_periodic: BTreeSet<Pid>,
+    /// The moving average of the periodic samples, where a spin loop counts as one.
     spinning_share: f64,
     /// The faults that may be in spin loops. They are examined once their requests are sent.
     pub(super) possible_spin_faults: Vec<Fault>,
@@ -52,6 +54,15 @@ pub(super) enum SampleRate {
     Profile,
     /// All threads together yield [`SAMPLES_PER_REPORT`] samples in each reporting `period`.
     Reports { period: Micros },
+}
+
+/// What the result of a sample is used for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SamplePurpose {
+    /// The sample is a periodic one.
+    Statistics,
+    /// The sample belongs to a search, or is a by-product of any other interrupt.
+    Search,
 }
 
 /// A series of frequent samples, which find out quickly whether the threads only spin.
@@ -67,21 +78,23 @@ impl Sampler {
         (cpu_time as f64 * (1.0 - self.spinning_share)) as Micros
     }
 
-    /// If thread `tid` was interrupted for one of the periodic samples, adds that sample to the
-    /// node's statistics (`usage`), and returns `true`. Returns `false` for any other
-    /// interruption.
-    ///
-    /// `spins_at` is the address of the thread's instruction if it is in a spin loop.
-    pub(super) fn count_sample(
+    /// Returns the purpose for which thread `tid` has been interrupted, and forgets it.
+    pub(super) fn take_purpose(&mut self, tid: Pid) -> SamplePurpose {
+        if self.pending_periodic.remove(&tid) {
+            SamplePurpose::Statistics
+        } else {
+            SamplePurpose::Search
+        }
+    }
+
+    /// Adds a periodic sample to the node's statistics (`usage`). `spins_at` is the address of the
+    /// thread's instruction if it is in a spin loop.
+    pub(super) fn count_periodic_sample(
         &mut self,
         usage: &mut Usage,
         shadow: &Shadow,
-        tid: Pid,
         spins_at: Option<u64>,
-    ) -> bool {
-        if !self.sampled_for_statistics.remove(&tid) {
-            return false;
-        }
+    ) {
         usage.samples += 1;
         if let Some(instruction) = spins_at {
             usage.spinning_samples += 1;
@@ -94,7 +107,6 @@ impl Sampler {
         // Update the exponential moving average of the share of samples in spin loops.
         let sample = f64::from(spins_at.is_some());
         self.spinning_share += SAMPLE_WEIGHT * (sample - self.spinning_share);
-        true
     }
 
     pub(super) fn restart_search(&mut self) {
@@ -106,7 +118,7 @@ impl Sampler {
     /// series of samples is a *search*.
     ///
     /// Returns when the next sample is due, or `None` if no such samples are needed.
-    fn sample_while_delaying(
+    fn advance_search(
         &mut self,
         threads: &Threads,
         cache: &Cache,
@@ -133,9 +145,6 @@ impl Sampler {
 
     /// Interrupts the running threads if a sample of their registers is due, and returns when the
     /// next one is. The resulting `ptrace` stops reveal whether they are in spin loops.
-    ///
-    /// There are two schedules: frequent samples while the cache delays other nodes, and periodic
-    /// samples for the node's statistics.
     pub(super) fn sample_if_due(
         &mut self,
         threads: &Threads,
@@ -143,25 +152,35 @@ impl Sampler {
         rate: SampleRate,
         now: Micros,
     ) -> Result<Option<Micros>> {
-        let frequent_due = self.sample_while_delaying(threads, cache, now)?;
+        let search_due = self.advance_search(threads, cache, now)?;
+        let periodic_due = self.advance_periodic_samples(threads, cache, rate, now)?;
+        Ok(earliest(search_due, periodic_due))
+    }
+
+    /// Interrupts the running threads at regular intervals, so that the statistics are unbiased.
+    /// Returns when the next such sample is due, or `None` if no thread is running.
+    fn advance_periodic_samples(
+        &mut self,
+        threads: &Threads,
+        cache: &Cache,
+        rate: SampleRate,
+        now: Micros,
+    ) -> Result<Option<Micros>> {
         let is_running = |thread: &Thread| thread.state == State::Running;
         if !threads.by_tid.values().any(is_running) {
-            return Ok(frequent_due);
+            return Ok(None);
         }
-
-        // The samples for the statistics are taken at regular intervals, so that they are unbiased.
-        // `count_sample` recognizes their stops by the set of threads that is stored here.
-        if now >= self.statistics_due {
-            self.sampled_for_statistics = interrupt_runnable(threads, cache)?;
-            let sampled_threads = self.sampled_for_statistics.len().max(1) as Micros;
-            let period = match rate {
+        if now >= self.periodic_due {
+            self.pending_periodic = interrupt_runnable(threads, cache)?;
+            let sampled_threads = self.pending_periodic.len().max(1) as Micros;
+            let interval = match rate {
                 SampleRate::Profile => PROFILE_PERIOD,
                 // Each thread yields one sample, so the interval grows with their number.
                 SampleRate::Reports { period } => sampled_threads * period / SAMPLES_PER_REPORT,
             };
-            self.statistics_due = now + period;
+            self.periodic_due = now + interval;
         }
-        Ok(earliest(frequent_due, Some(self.statistics_due)))
+        Ok(Some(self.periodic_due))
     }
 
     /// Reports to the cache which of the recent faults were in spin loops.
@@ -176,18 +195,18 @@ impl Sampler {
     }
 }
 
-/// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
-/// loop has typical instructions, or uses the CPU without changing a register. To detect the
-/// latter, this also records in `threads` since when the registers of `tid` have been unchanged.
-pub(super) fn is_spin_loop(
+/// Adds a sample of the `registers` of thread `tid` to its state in `threads`, and guesses whether
+/// the thread is in a spin loop. Such a loop uses the CPU without changing a register, or has
+/// typical instructions.
+pub(super) fn detect_spin_loop(
     threads: &mut Threads,
     shadow: &Shadow,
     tid: Pid,
     registers: Registers,
 ) -> bool {
     let thread = threads.by_tid.get_mut(&tid);
-    thread.is_some_and(|it| it.is_unchanged(tid, &registers))
-        || is_spin_code(shadow, registers.instruction_pointer())
+    let unchanged_for = thread.map_or(0, |it| it.track_unchanged_time(tid, &registers));
+    unchanged_for > UNCHANGED_NANOSECONDS || is_spin_code(shadow, registers.instruction_pointer())
 }
 
 /// Interrupts and returns the threads that are neither stopped nor waiting for a page.

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use super::thread::State;
+use plurix_coherence::Waiter;
+
+use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::Context;
 use crate::distributed::message::{StoppedThread, ToHome};
 use crate::distributed::now;
 use crate::error::{Context as _, Result};
-use crate::sys::ptrace;
+use crate::sys::{Pid, ptrace};
 
 impl Node {
     /// Tries to stop all of this node's threads, by interrupting the running ones. Once all are
@@ -37,29 +39,10 @@ impl Node {
         let (waiters, ended_waits) = self.futexes.stop();
         let waiter_by_id = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
 
-        // `thread.id` is the id that the program knows. `local_tid` is the kernel thread that has
-        // executed it on this host.
         let mut threads = Vec::new();
-        for (local_tid, mut thread) in std::mem::take(&mut self.threads.by_tid) {
-            assert_ne!(
-                thread.state,
-                State::Running,
-                "thread {} would run twice",
-                thread.id
-            );
-            if let State::Synchronizing(_) = thread.state {
-                // `thread.registers` is stale, because the fast path for OpenMP barriers does not
-                // update it. End the wait with a spurious wake-up, so that the thread waits again.
-                thread.registers = ptrace::registers(local_tid).context(ACTION)?;
-                thread.registers.finish_syscall(0);
-            }
-            threads.push(StoppedThread {
-                id: thread.id,
-                context: Context::read(local_tid, thread.registers)?,
-                awaits_result: thread.state == State::Calling,
-                waiter: waiter_by_id.get(&thread.id).copied(),
-                timeout: thread.deadline.map(|it| it.saturating_sub(now())),
-            });
+        for (local_tid, thread) in std::mem::take(&mut self.threads.by_tid) {
+            let waiter = waiter_by_id.get(&thread.id).copied();
+            threads.push(capture_thread(local_tid, thread, waiter)?);
             self.threads.spare.insert(local_tid);
         }
 
@@ -74,4 +57,32 @@ impl Node {
         });
         Ok(())
     }
+}
+
+/// Reads the state with which the stopped `thread` continues elsewhere. `local_tid` is the kernel
+/// thread that has executed it on this host, and `waiter` is its futex wait, if any.
+fn capture_thread(
+    local_tid: Pid,
+    mut thread: Thread,
+    waiter: Option<Waiter>,
+) -> Result<StoppedThread> {
+    assert_ne!(
+        thread.state,
+        State::Running,
+        "thread {} would run twice",
+        thread.id
+    );
+    if let State::Synchronizing(_) = thread.state {
+        // `thread.registers` is stale, because the fast path for OpenMP barriers does not update
+        // it. End the wait with a spurious wake-up, so that the thread waits again.
+        thread.registers = ptrace::registers(local_tid).context(ACTION)?;
+        thread.registers.finish_syscall(0);
+    }
+    Ok(StoppedThread {
+        id: thread.id,
+        context: Context::read(local_tid, thread.registers)?,
+        awaits_result: thread.state == State::Calling,
+        waiter,
+        timeout: thread.deadline.map(|it| it.saturating_sub(now())),
+    })
 }

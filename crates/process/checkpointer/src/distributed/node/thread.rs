@@ -37,9 +37,6 @@ use crate::procfs;
 use crate::sys::{Pid, ptrace};
 use crate::tracer::{Backoff, Events};
 
-/// A thread that uses this much CPU time without changing a register is in a spin loop.
-const UNCHANGED_NANOSECONDS: u64 = 30_000;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Running,
@@ -99,6 +96,14 @@ impl Thread {
         }
     }
 
+    /// Sets and returns the deadline of a futex wait with this `timeout`. A thread that repeats its
+    /// wait after a checkpoint keeps its deadline, or a relative timeout would restart each time.
+    pub(super) fn begin_or_continue_wait(&mut self, timeout: Option<Micros>) -> Option<Micros> {
+        let earlier_deadline = self.deadline;
+        self.deadline = timeout.map(|left| earlier_deadline.unwrap_or(now().saturating_add(left)));
+        self.deadline
+    }
+
     /// Returns the maximum number of waiters to wake, if the stopped thread is in `FUTEX_WAKE`.
     fn wake_count(&self) -> Option<i32> {
         let [_, operation, count, ..] = self.registers.arguments();
@@ -116,15 +121,35 @@ impl Thread {
         }
     }
 
-    /// Compares a new sample of the `registers` with the previous one. Returns whether the shadow
-    /// thread `tid` has used the CPU for a while without changing any.
-    pub(super) fn is_unchanged(&mut self, tid: Pid, registers: &Registers) -> bool {
+    /// Compares a new sample of the `registers` with the previous one, and returns how many
+    /// nanoseconds of CPU time the shadow thread `tid` has used without changing any.
+    pub(super) fn track_unchanged_time(&mut self, tid: Pid, registers: &Registers) -> u64 {
         if !registers.has_same_values(&self.registers) {
             self.unchanged_since = None;
-            return false;
+            return 0;
         }
         let time = cpu_time(tid);
-        time > *self.unchanged_since.get_or_insert(time) + UNCHANGED_NANOSECONDS
+        let since = *self.unchanged_since.get_or_insert(time);
+        time.saturating_sub(since)
+    }
+
+    /// Returns the counter in `usage` for the time of this thread, unless it waits for a page.
+    fn time_counter<'a>(&self, usage: &'a mut Usage) -> &'a mut Micros {
+        match self.state {
+            State::Running => &mut usage.running,
+            State::Synchronizing(_) => &mut usage.synchronizing,
+            // The thread is stopped, usually in a system call.
+            State::Calling | State::Fetching | State::Stopped => {
+                let is_probably_unlock = self.wake_count() == Some(1);
+                if is_probably_unlock {
+                    &mut usage.locking
+                } else if self.registers.syscall_number() == libc::SYS_futex {
+                    &mut usage.synchronizing
+                } else {
+                    &mut usage.calling
+                }
+            }
+        }
     }
 }
 
@@ -172,20 +197,11 @@ impl Threads {
     /// goes to the counter for what that thread is doing, such as waiting for a page of `cache`.
     pub(super) fn add_time(&self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
         for (tid, thread) in &self.by_tid {
-            let counter = match thread.state {
-                // A wait for a page takes precedence over the state.
-                _ if cache.is_waiting(*tid) => &mut usage.faulting,
-                State::Running => &mut usage.running,
-                State::Synchronizing(_) => &mut usage.synchronizing,
-                // The other threads are stopped, usually in a system call. A `FUTEX_WAKE` for one
-                // waiter is probably an unlock.
-                _ if thread.wake_count() == Some(1) => &mut usage.locking,
-                _ if thread.registers.syscall_number() == libc::SYS_futex => {
-                    &mut usage.synchronizing
-                }
-                _ => &mut usage.calling,
-            };
-            *counter += elapsed;
+            if cache.is_waiting(*tid) {
+                usage.faulting += elapsed;
+            } else {
+                *thread.time_counter(usage) += elapsed;
+            }
 
             // Waits for pages that the node fetches for the first time are also counted separately.
             if cache.has_cold_miss(*tid) {

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use super::{Backing, SHARED_MEMORY_NAMES, is_system_file};
 use crate::error::{Result, device_remedy, unsupported};
-use crate::files::{NamedFile, is_unlinked};
+use crate::files::{Location, NamedFile, is_unlinked};
 use crate::image::open_files::unnamed::is_write_sealed;
 use crate::image::system_v;
 use crate::memory::ObjectId;
@@ -38,12 +38,12 @@ const REFUSED_NAMES: [&str; 5] = [
 ];
 
 /// Decides where a restore gets the contents of the mapping `vma` from, or refuses the checkpoint.
-/// `code` lists the files that have an executable mapping, and `unnamed` the job's open deleted
-/// files and memfds.
+/// `executable_files` are those that have an executable mapping, and `unnamed` lists the job's open
+/// deleted files and memfds.
 pub(super) fn find_backing(
     process: &mut Target<'_>,
     vma: &Vma,
-    code: &BTreeSet<ObjectId>,
+    executable_files: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     // The inode number of a System V segment is its id. The next check refuses the segments of
@@ -55,8 +55,8 @@ pub(super) fn find_backing(
         return refuse(vma);
     }
 
-    if needs_file_contents(vma, code) {
-        file_backing(process, vma, code, unnamed)
+    if needs_file_contents(vma, executable_files) {
+        file_backing(process, vma, executable_files, unnamed)
     } else if vma.is_named("[stack]") {
         Ok(Backing::Stack)
     } else if vma.is_named("[vdso]") {
@@ -68,8 +68,8 @@ pub(super) fn find_backing(
 }
 
 /// Returns whether `vma` maps a file whose contents matter, so that anonymous memory cannot replace
-/// it. `code` lists the files that have an executable mapping.
-fn needs_file_contents(vma: &Vma, code: &BTreeSet<ObjectId>) -> bool {
+/// it.
+fn needs_file_contents(vma: &Vma, executable_files: &BTreeSet<ObjectId>) -> bool {
     if vma.inode == 0 {
         return false;
     }
@@ -77,7 +77,8 @@ fn needs_file_contents(vma: &Vma, code: &BTreeSet<ObjectId>) -> bool {
         return true;
     }
     // Libraries reserve the gaps between their segments with inaccessible mappings of their file.
-    let is_gap = code.contains(&ObjectId::without_name(vma)) && vma.protection == libc::PROT_NONE;
+    let is_gap = executable_files.contains(&ObjectId::without_name(vma))
+        && vma.protection == libc::PROT_NONE;
     !is_gap && !vma.is_named("/dev/zero")
 }
 
@@ -100,12 +101,11 @@ fn segment_backing(pid: Pid, vma: &Vma) -> Backing {
 ///
 /// Code and read-only system files are stored in the checkpoint, because another host may lack
 /// them. Other files are mapped again by name. If the file cannot be opened, the mapped pages are
-/// copied. A device is refused. `code` lists the files that have an executable mapping, and
-/// `unnamed` the job's open deleted files and memfds.
+/// copied.
 fn file_backing(
     process: &mut Target<'_>,
     vma: &Vma,
-    code: &BTreeSet<ObjectId>,
+    executable_files: &BTreeSet<ObjectId>,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
     // A file that the program can write through this mapping, if only after an `mprotect`, must be
@@ -118,20 +118,14 @@ fn file_backing(
         return Ok(Backing::Code(id));
     }
 
-    // If the mapped name has been deleted, the file may still have another hard link. `root` is the
-    // job's directory: `locate` makes a path inside it relative, and `resolve` does the reverse.
-    let root = process.files.root();
-    let hard_link = process
-        .files
-        .other_name(vma.inode)
-        .filter(|link| is_unlinked(&vma.name) && maps_file(vma, &root.resolve(link)));
+    let hard_link = surviving_hard_link(process, vma);
     let is_name_usable = vma.name.is_absolute() && !is_unlinked(&vma.name);
     if !is_name_usable && hard_link.is_none() {
         // No path leads to the file, so use a descriptor of the job, or else copy the pages.
         return Ok(unnamed_backing(vma, unnamed));
     }
 
-    let is_code = code.contains(&ObjectId::without_name(vma));
+    let is_code = executable_files.contains(&ObjectId::without_name(vma));
     if !is_writable && (is_code || is_system_file(vma)) {
         // This keeps the file open in `process.code`, from where the checkpoint reads it. It fails
         // if the name no longer leads to the mapped inode, or if too many files are open.
@@ -141,7 +135,27 @@ fn file_backing(
         return Ok(Backing::Copy);
     }
 
-    // Any other file is mapped again by its name.
+    named_backing(process, vma, hard_link, is_writable)
+}
+
+/// Returns another hard link to the file of `vma`, if the mapped name has been deleted.
+fn surviving_hard_link(process: &Target<'_>, vma: &Vma) -> Option<Location> {
+    let root = process.files.root();
+    let link = process.files.other_name(vma.inode)?;
+    (is_unlinked(&vma.name) && maps_file(vma, &root.resolve(&link))).then_some(link)
+}
+
+/// Describes a file that the restore maps again, through `hard_link` or else by the name of `vma`.
+/// Refuses a device, and falls back to copying the pages if the name leads nowhere.
+fn named_backing(
+    process: &Target<'_>,
+    vma: &Vma,
+    hard_link: Option<Location>,
+    is_writable: bool,
+) -> Result<Backing> {
+    // `root` is the job's directory: `locate` makes a path inside it relative, and `resolve` does
+    // the reverse.
+    let root = process.files.root();
     let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
@@ -192,16 +206,18 @@ fn maps_file(vma: &Vma, path: &Path) -> bool {
         return false;
     }
 
-    // For Btrfs and overlays, however, `/proc` shows another device than `stat` does. So take the
-    // device from the mapped name's nearest surviving directory. Failing that, `path` may be a link
-    // in `/proc/PID/fd` that shows the same deleted name.
-    let directory = vma
-        .name
-        .ancestors()
-        .skip(1)
-        .find_map(|it| it.metadata().ok());
-    directory.is_some_and(|directory| directory.dev() == file.dev())
-        || fs::read_link(path).is_ok_and(|target| target == vma.name)
+    // For Btrfs and overlays, however, `/proc` shows another device than `stat` does.
+    if device_of_surviving_ancestor(&vma.name) == Some(file.dev()) {
+        return true;
+    }
+    // `path` may be a link in `/proc/PID/fd` that shows the same deleted name.
+    fs::read_link(path).is_ok_and(|target| target == vma.name)
+}
+
+/// Returns the device of the nearest directory above `deleted` that still exists.
+fn device_of_surviving_ancestor(deleted: &Path) -> Option<u64> {
+    let mut directories = deleted.ancestors().skip(1);
+    directories.find_map(|it| Some(it.metadata().ok()?.dev()))
 }
 
 #[cfg(test)]

@@ -214,20 +214,13 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
 
     // All mappings of one object (a file or shared memory) must be restored alike. So first find
     // the objects that contain code, and those that can change through a shared mapping.
-    let is_executable = |vma: &&Vma| vma.protection & libc::PROT_EXEC != 0;
-    let code_objects = BTreeSet::from_iter(
-        maps.iter()
-            .filter(is_executable)
-            .map(ObjectId::without_name),
-    );
-    let can_change = |vma: &&Vma| is_shared_and_changeable(process, vma);
-    let changeable_objects =
-        BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::without_name));
+    let executable_files = objects_where(&maps, |vma| vma.protection & libc::PROT_EXEC != 0);
+    let changeable_objects = objects_where(&maps, |vma| is_shared_and_changeable(process, vma));
 
     let mut mappings = Vec::with_capacity(maps.len());
     for vma in &maps {
         let object = ObjectId::without_name(vma);
-        let backing = match find_backing(process, vma, &code_objects, unnamed)? {
+        let backing = match find_backing(process, vma, &executable_files, unnamed)? {
             // An object that cannot be opened again normally becomes a private copy. If it can
             // change, it must remain shared, so that processes see each other's writes.
             Backing::Copy if changeable_objects.contains(&object) => Backing::Shared(object),
@@ -244,6 +237,12 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
         });
     }
     Ok(mappings)
+}
+
+/// Returns the objects (files and shared memory) of those `maps` that satisfy `condition`.
+fn objects_where(maps: &[Vma], condition: impl Fn(&Vma) -> bool) -> BTreeSet<ObjectId> {
+    let selected = maps.iter().filter(|vma| condition(vma));
+    selected.map(ObjectId::without_name).collect()
 }
 
 /// Returns whether `vma` is a shared mapping whose contents can change: it is writable, its file
@@ -266,14 +265,7 @@ fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
         return unsupported(text);
     }
 
-    // A restore needs the vDSO that the program calls to be at its recorded address.
-    let vdso = &process.state.executable.vdso.range;
-    // An earlier restore may have put a patched copy there, which lacks the name `[vdso]`. The copy
-    // either jumps to the kernel's vDSO, which is at `kernel_code`, or shifts the clocks.
-    let may_be_copy = *vdso != process.state.kernel_code || shifts_clocks();
-    let is_vdso =
-        |vma: &Vma| vma.range.contains(&vdso.start) && (may_be_copy || vma.is_named("[vdso]"));
-    if !vdso.is_empty() && !maps.iter().any(is_vdso) {
+    if !is_vdso_in_place(process, &maps) {
         return unsupported("has moved or unmapped its vDSO");
     }
 
@@ -285,6 +277,18 @@ fn program_maps(process: &Target<'_>) -> Result<Vec<Vma>> {
         ));
     }
     Ok(maps)
+}
+
+/// Returns whether the vDSO that the program calls, if any, is still at its recorded address, as a
+/// restore requires.
+fn is_vdso_in_place(process: &Target<'_>, maps: &[Vma]) -> bool {
+    let vdso = &process.state.executable.vdso.range;
+    // An earlier restore may have put a patched copy there, which lacks the name `[vdso]`. The copy
+    // either jumps to the kernel's vDSO, which is at `vdso_code`, or shifts the clocks.
+    let may_be_copy = *vdso != process.state.vdso_code || shifts_clocks();
+    let is_vdso =
+        |vma: &Vma| vma.range.contains(&vdso.start) && (may_be_copy || vma.is_named("[vdso]"));
+    vdso.is_empty() || maps.iter().any(is_vdso)
 }
 
 /// Asserts that the `mappings` of one process consist of whole pages, are in ascending order, do

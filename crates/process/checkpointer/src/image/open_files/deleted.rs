@@ -13,7 +13,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use plurix_undo::BACKUP_PREFIX;
-use rustix::fs::{CWD, FileType, OFlags};
+use rustix::fs::{CWD, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
@@ -52,24 +52,34 @@ impl Kind for Deleted {
     }
 
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        Ok(self.open(context.root).context(RESTORE)?.into())
+        Ok(self.recreate(context.root).context(RESTORE)?.into())
     }
 }
 
 impl Deleted {
-    /// Describes an inode that `/proc` shows as `path`.
-    pub(crate) fn new(root: &Root, path: &Path, mode: u32) -> Self {
-        let path = procfs::strip_deleted(path).unwrap_or(path);
+    /// Describes an inode that `/proc` shows as `shown_path`.
+    pub(crate) fn new(root: &Root, shown_path: &Path, mode: u32) -> Self {
+        let last_name = procfs::strip_deleted(shown_path).unwrap_or(shown_path);
+        let is_hidden_name = is_unlinked(last_name);
         Self {
-            backup: is_unlinked(path).then(|| root.locate(path)),
+            backup: is_hidden_name.then(|| root.locate(last_name)),
             mode,
+            target: OsString::new(),
+        }
+    }
+
+    /// Describes an empty regular file, as a substitute for a file that no longer exists.
+    pub(super) fn empty_file() -> Self {
+        Self {
+            backup: None,
+            mode: libc::S_IFREG | 0o600,
             target: OsString::new(),
         }
     }
 
     /// Re-creates this deleted file, directory, link or FIFO, by creating an entry and deleting it
     /// again. Returns an `O_PATH` descriptor of the new inode.
-    pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
+    pub(crate) fn recreate(&self, root: &Root) -> io::Result<File> {
         // Prefer the inode's last name, if that was a backup name, because nothing else uses it.
         if let Some(backup) = &self.backup
             && let Ok(file) = self.create_and_delete(&root.resolve(backup))
@@ -89,10 +99,11 @@ impl Deleted {
     /// `O_PATH` descriptor of the deleted inode, which has the saved permissions.
     fn create_and_delete(&self, path: &Path) -> io::Result<File> {
         let kind = FileType::from_raw_mode(self.mode);
+        let no_permissions = Mode::empty();
         match kind {
-            FileType::Directory => rustix::fs::mkdir(path, 0.into())?,
+            FileType::Directory => rustix::fs::mkdir(path, no_permissions)?,
             FileType::Symlink => rustix::fs::symlink(&self.target, path)?,
-            _ => rustix::fs::mknodat(CWD, path, kind, 0.into(), 0)?,
+            _ => rustix::fs::mknodat(CWD, path, kind, no_permissions, 0)?,
         }
 
         // Delete the entry even if it could not be opened, so that nothing is left behind.

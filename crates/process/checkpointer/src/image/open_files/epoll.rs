@@ -36,24 +36,14 @@ impl Kind for Epoll {
             instance_numbers: OnceCell::new(),
         };
         let mut interests = Vec::new();
-        // Several files can have been added with the same number. The kernel distinguishes them by
-        // their position among the entries with that number.
-        let mut counts = BTreeMap::<u64, u32>::new();
-        for (added_as, event) in file.info.lines().filter_map(parse) {
-            let count = counts.entry(added_as).or_default();
-            let entry = Entry {
-                added_as: added_as as i32,
-                position: *count,
-            };
-            *count += 1;
-            // Find a process that has descriptors of both the watched file and the instance.
+        for (entry, event) in parse_interest_list(&file.info) {
             let Some((watched, instance_number)) = search.find(entry) else {
                 return unsupported("watches a closed file with epoll");
             };
             interests.push(Interest {
                 pid: watched.pid,
                 epoll: instance_number as u64,
-                added_as,
+                added_as: entry.added_as as u64,
                 current: watched.number as u64,
                 event,
             });
@@ -68,7 +58,7 @@ impl Kind for Epoll {
 
 impl Epoll {
     /// Adds the calls that restore the interests of process `pid`, whose `table` is complete.
-    pub(super) fn watch(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
+    pub(super) fn restore_interests(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         let spare = table.spare();
         for interest in self.0.iter().filter(|it| restored_id(it.pid) == pid) {
             interest.restore(batch, spare, table);
@@ -194,9 +184,26 @@ struct Interest {
     event: abi::EpollEvent,
 }
 
+/// Iterates over the entries in the `fdinfo` of an epoll instance, each with its `epoll_event`.
+fn parse_interest_list(fdinfo: &str) -> impl Iterator<Item = (Entry, abi::EpollEvent)> {
+    // Several files can have been added with the same number. The kernel distinguishes them by
+    // their position among the entries with that number.
+    let mut next_positions = BTreeMap::<u64, u32>::new();
+    let lines = fdinfo.lines().filter_map(parse_line);
+    lines.map(move |(added_as, event)| {
+        let next_position = next_positions.entry(added_as).or_insert(0);
+        let entry = Entry {
+            added_as: added_as as i32,
+            position: *next_position,
+        };
+        *next_position += 1;
+        (entry, event)
+    })
+}
+
 /// Parses a line of an epoll instance's `fdinfo`, such as `tfd: 5 events: 19 data: 5 pos:0`, into
 /// the watched descriptor and its `epoll_event`. Returns `None` for other lines.
-fn parse(line: &str) -> Option<(u64, abi::EpollEvent)> {
+fn parse_line(line: &str) -> Option<(u64, abi::EpollEvent)> {
     // Values alternate with labels. The descriptor is decimal, and the others are hexadecimal.
     let mut values = line.strip_prefix("tfd:")?.split_whitespace().step_by(2);
     let mut next = |radix| u64::from_str_radix(values.next()?, radix).ok();
@@ -222,27 +229,33 @@ impl Interest {
             current,
             ..
         } = *self;
-        let add_entry = |batch: &mut Batch| {
-            // If the epoll instance itself has the old number, the second branch below parks it.
-            let instance = if epoll == added_as { spare } else { epoll };
-            let event = batch.put(&self.event);
-            let arguments = [instance, EPOLL_CTL_ADD as u64, added_as, event];
-            batch.call(ACTION, SYS_epoll_ctl, &arguments);
-        };
-
         if added_as == current {
-            add_entry(batch);
-        } else if table.is_open(added_as) {
-            // Another file has the old number, so park that file at `spare` in the meantime.
+            self.add_to_instance(batch, epoll);
+            return;
+        }
+
+        // If another file has the old number, park that file at `spare` in the meantime.
+        let is_number_taken = table.is_open(added_as);
+        if is_number_taken {
             renumber(batch, added_as, spare);
-            batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
-            add_entry(batch);
+        }
+        // The parked file may be the epoll instance itself.
+        let instance = if epoll == added_as { spare } else { epoll };
+
+        batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
+        self.add_to_instance(batch, instance);
+
+        if is_number_taken {
             renumber(batch, spare, added_as);
         } else {
-            // The old number is free.
-            batch.call(ACTION, SYS_dup3, &[current, added_as, 0]);
-            add_entry(batch);
             batch.call(ACTION, SYS_close, &[added_as]);
         }
+    }
+
+    /// Adds the call to `batch` that makes the epoll `instance` watch the descriptor `added_as`.
+    fn add_to_instance(&self, batch: &mut Batch, instance: u64) {
+        let event = batch.put(&self.event);
+        let arguments = [instance, EPOLL_CTL_ADD as u64, self.added_as, event];
+        batch.call(ACTION, SYS_epoll_ctl, &arguments);
     }
 }

@@ -27,12 +27,13 @@ impl Kind for Eventfd {
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
         let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
+            Some(shown) => shown == 1,
             // Older kernels do not show the mode. Probing changes the count briefly, so it is done
             // only if the tracer has seen the program request semaphore mode.
             None if process.state.observed.has_semaphores => {
                 probe_semaphore_mode(&file.duplicate().context(CAPTURE)?, count).context(CAPTURE)?
             }
-            mode => mode == Some(1),
+            None => false,
         };
         Ok(Self {
             count,
@@ -59,23 +60,34 @@ impl Eventfd {
 
 /// Returns whether `event` is in semaphore mode, which `/proc` shows only since Linux 6.5. The
 /// probe reads from the eventfd, and then restores its original `count`.
-fn probe_semaphore_mode(mut event: &File, count: u64) -> io::Result<bool> {
+fn probe_semaphore_mode(event: &File, count: u64) -> io::Result<bool> {
     // A read takes 1 in semaphore mode, and otherwise the whole count. That differs only for a
     // count of at least 2, so raise it first.
     let raised = count.max(2);
-    let mut bytes = [0; 8];
-    event.write_all(&(raised - count).to_ne_bytes())?;
-    event.read_exact(&mut bytes)?;
-    let count_after_read = raised.saturating_sub(u64::from_ne_bytes(bytes));
+    add(event, raised - count)?;
+    let left = raised.saturating_sub(take(event)?);
+    let is_semaphore = left > 0;
 
     // Restore the original count.
-    if count_after_read <= count {
-        event.write_all(&(count - count_after_read).to_ne_bytes())?;
+    if left <= count {
+        add(event, count - left)?;
     } else {
-        // The semaphore was at 0, and is at 1 now, so take one more.
-        event.read_exact(&mut bytes)?;
+        // The semaphore was at 0, and is at 1 now.
+        take(event)?;
     }
-    Ok(count_after_read > 0)
+    Ok(is_semaphore)
+}
+
+/// Adds `amount` to the count of `event`.
+fn add(mut event: &File, amount: u64) -> io::Result<()> {
+    event.write_all(&amount.to_ne_bytes())
+}
+
+/// Reads from `event`, and returns the amount by which that has lowered its count.
+fn take(mut event: &File) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    event.read_exact(&mut bytes)?;
+    Ok(u64::from_ne_bytes(bytes))
 }
 
 #[cfg(test)]

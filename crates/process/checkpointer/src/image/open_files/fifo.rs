@@ -1,7 +1,6 @@
 //! Named pipes, which may have been deleted.
 //!
-//! The *companion* is this process, which traces the program. The free function `reopen` opens a
-//! file again through `/proc/self/fd`, which gives a new open file description.
+//! The *companion* is this process, which traces the program.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -15,10 +14,14 @@ use serde::{Deserialize, Serialize};
 use super::deleted::Deleted;
 use super::fdinfo::readiness;
 use super::pipe::Pipe;
-use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen};
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen_through_proc};
 use crate::error::{Context as _, Result, unsupported};
-use crate::files::{FileId, NamedFile, is_unlinked};
+use crate::files::{FileId, NamedFile, Root, is_unlinked};
 use crate::tracer::Target;
+
+/// The permission bits by which a link in `/proc/PID/fd` shows the access mode of its descriptor.
+const READING: u32 = libc::S_IRUSR;
+const WRITING: u32 = libc::S_IWUSR;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Fifo {
@@ -32,6 +35,43 @@ pub(super) struct Fifo {
 enum Node {
     Named { file: NamedFile, mode: u32 },
     Deleted(Deleted),
+}
+
+impl Node {
+    /// Saves how a restore reaches the inode of the FIFO `file`, or refuses the checkpoint.
+    fn capture(file: &OpenFile, process: &Target<'_>) -> Result<Self> {
+        let root = process.files.root();
+        let mode = file.metadata.mode();
+        if !is_unlinked(&file.path) {
+            let named = NamedFile::new(root.locate(&file.path));
+            return Ok(Self::Named { file: named, mode });
+        }
+        if process.files.has_name(&file.metadata) {
+            // The opened name is deleted, but the FIFO has another hard link, whose path is
+            // unknown. A restore could not find it.
+            return file.refuse();
+        }
+        Ok(Self::Deleted(Deleted::new(root, &file.path, mode)))
+    }
+
+    /// Creates the FIFO if it is missing, and opens it for non-blocking reading and writing.
+    fn open_both_ends(&self, root: &Root) -> Result<File> {
+        match self {
+            Self::Deleted(deleted) => {
+                let inode = deleted.recreate(root).context(RESTORE)?;
+                reopen_through_proc(&inode, OFlags::RDWR | OFlags::NONBLOCK).context(RESTORE)
+            }
+            Self::Named { file, mode } => {
+                let path = root.resolve(&file.location);
+                // The FIFO exists unless it was on the disk of another host. So ignore the error;
+                // if the FIFO is still missing, opening it fails.
+                let _ = rustix::fs::mkfifoat(CWD, path, (*mode).into());
+                let flags = libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW;
+                let both_ends = file.open(root, flags)?;
+                Ok(both_ends)
+            }
+        }
+    }
 }
 
 impl Kind for Fifo {
@@ -59,18 +99,7 @@ impl Kind for Fifo {
             return unsupported(text);
         }
 
-        let root = process.files.root();
-        let mode = file.metadata.mode();
-        let node = if !is_unlinked(&file.path) {
-            let named = NamedFile::new(root.locate(&file.path));
-            Node::Named { file: named, mode }
-        } else if process.files.has_name(&file.metadata) {
-            // The opened name is deleted, but the FIFO has another hard link, whose path is
-            // unknown. A restore could not find it.
-            return file.refuse();
-        } else {
-            Node::Deleted(Deleted::new(root, &file.path, mode))
-        };
+        let node = Node::capture(file, process)?;
         let has_hung_up = readiness(&end).contains(PollFlags::HUP);
         Ok(Self {
             node,
@@ -82,20 +111,7 @@ impl Kind for Fifo {
     /// Creates the FIFO if it is missing, replaces its data with the saved data, and returns a read
     /// end.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
-        let mut both_ends = match &self.node {
-            Node::Deleted(deleted) => deleted
-                .open(context.root)
-                .and_then(|it| reopen(&it, OFlags::RDWR | OFlags::NONBLOCK))
-                .context(RESTORE)?,
-            Node::Named { file, mode } => {
-                let path = context.root.resolve(&file.location);
-                // The FIFO exists unless it was on the disk of another host. So ignore the error;
-                // if the FIFO is still missing, opening it fails.
-                let _ = rustix::fs::mkfifoat(CWD, path, (*mode).into());
-                let flags = libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW;
-                file.open(context.root, flags)?
-            }
-        };
+        let mut both_ends = self.node.open_both_ends(context.root)?;
 
         // Discard any data from before the failure, which survives while a process outside the job
         // has the FIFO open. The read ends with `EAGAIN` once the FIFO is empty.
@@ -103,20 +119,19 @@ impl Kind for Fifo {
         self.pipe.fill(&both_ends)?;
 
         // This end keeps the data in the FIFO when `both_ends` is closed.
-        let read_end = reopen(&both_ends, OFlags::RDONLY | OFlags::NONBLOCK);
+        let read_end = reopen_through_proc(&both_ends, OFlags::RDONLY | OFlags::NONBLOCK);
         Ok(read_end.context(RESTORE)?.into())
     }
 
     /// Opens another end of the FIFO `file` with `flags`, without waiting for the opposite end.
     /// Also reproduces the hang-up that readers saw if the last writer had left.
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
-        // A non-blocking open of the write end fails without a reader, so hold one meanwhile. Each
-        // `reopen` below is the free function, not this method.
-        let _reader = reopen(file, OFlags::RDONLY | OFlags::NONBLOCK)?;
-        let end = reopen(file, flags | OFlags::NONBLOCK)?;
+        // A non-blocking open of the write end fails without a reader, so hold one meanwhile.
+        let _reader = reopen_through_proc(file, OFlags::RDONLY | OFlags::NONBLOCK)?;
+        let end = reopen_through_proc(file, flags | OFlags::NONBLOCK)?;
         // Opening a write end and closing it immediately makes `poll` report a hang-up to readers.
         if self.has_hung_up {
-            reopen(file, OFlags::WRONLY)?;
+            drop(reopen_through_proc(file, OFlags::WRONLY)?);
         }
         // Remove `O_NONBLOCK` unless the program had it. `F_SETFL` rejects an `O_PATH` descriptor,
         // which gets here if the same FIFO was first captured through an ordinary descriptor.
@@ -135,20 +150,22 @@ fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Re
         return Ok(false);
     }
 
-    // Search the job for the opposite end. The permission bits of a link in `/proc/PID/fd` show the
-    // access mode of the descriptor, so choose the bit that such an end has.
-    let peer_access = match file.flags() & libc::O_ACCMODE {
+    match file.flags() & libc::O_ACCMODE {
         // A reader also gets no `HUP` before the first writer has come, so probe for a writer.
-        libc::O_RDONLY if may_have_writer(end)? => libc::S_IWUSR,
-        libc::O_WRONLY => libc::S_IRUSR,
-        // This is a reader without a writer, or an `O_RDWR` descriptor, which is its own peer.
-        _ => return Ok(false),
-    };
-    let is_peer = |other: OpenFile| {
+        libc::O_RDONLY => Ok(may_have_writer(end)? && !is_open_in_job(file, WRITING, process)),
+        libc::O_WRONLY => Ok(!is_open_in_job(file, READING, process)),
+        // An `O_RDWR` descriptor is its own peer.
+        _ => Ok(false),
+    }
+}
+
+/// Returns whether a process of the job has the FIFO `file` open for `access`, which is [`READING`]
+/// or [`WRITING`].
+fn is_open_in_job(file: &OpenFile, access: u32, process: &Target<'_>) -> bool {
+    OpenFile::of_job(process).any(|other| {
         FileId::of(&other.metadata) == FileId::of(&file.metadata)
-            && fs::symlink_metadata(other.link()).is_ok_and(|link| link.mode() & peer_access != 0)
-    };
-    Ok(!OpenFile::of_job(process).any(is_peer))
+            && fs::symlink_metadata(other.link()).is_ok_and(|link| link.mode() & access != 0)
+    })
 }
 
 /// Returns whether a read would get anything but the end of the data. It consumes nothing.

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use rustix::io::{DupFlags, dup3};
 
 use super::socket::Sockets;
-use super::{CAPTURE, Collector, Object, OpenFile, Opener, ProcessFd, RESTORE};
+use super::{CAPTURE, Collector, Description, Object, OpenFile, Opener, ProcessFd, RESTORE};
 use crate::error::{Context as _, Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
@@ -21,6 +21,31 @@ fn own_fd(file: &OwnedFd) -> ProcessFd {
         pid: std::process::id() as Pid,
         number: file.as_raw_fd(),
     }
+}
+
+/// Describes the companion's own descriptor `file` like a descriptor of the program.
+fn describe_own(file: &OwnedFd) -> Result<OpenFile> {
+    let ProcessFd { pid, number } = own_fd(file);
+    let link = procfs::path_of(file);
+    Ok(OpenFile {
+        pid,
+        number,
+        path: fs::read_link(&link).context(CAPTURE)?,
+        metadata: fs::metadata(&link).context(CAPTURE)?,
+        info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
+    })
+}
+
+/// Returns whether `file`, which is saved as `description` and `object`, has state that a restore
+/// can set only through a descriptor of the program.
+fn needs_program_descriptor(file: &OpenFile, description: &Description, object: &Object) -> bool {
+    let is_completed_later = matches!(
+        object,
+        Object::Epoll(_) | Object::Inotify(_) | Object::Proc(_)
+    );
+    let uses_io_signals = description.owner.is_some() || description.flags & libc::O_ASYNC != 0;
+    let has_locks = file.info.contains("\nlock:");
+    is_completed_later || uses_io_signals || has_locks
 }
 
 impl Collector {
@@ -38,16 +63,7 @@ impl Collector {
         peeked: OwnedFd,
         process: &mut Target<'_>,
     ) -> Result<usize> {
-        // Describe our own descriptor like one of the program, so that `add` can capture it.
-        let ProcessFd { pid, number } = own_fd(&peeked);
-        let link = procfs::path_of(&peeked);
-        let file = OpenFile {
-            pid,
-            number,
-            path: fs::read_link(&link).context(CAPTURE)?,
-            metadata: fs::metadata(&link).context(CAPTURE)?,
-            info: procfs::read_text(pid, &format!("fdinfo/{number}"))?,
-        };
+        let file = describe_own(&peeked)?;
 
         // `add` appends a description, unless an earlier descriptor or message shares it.
         let known_count = self.files.descriptions.len();
@@ -57,16 +73,9 @@ impl Collector {
             return Ok(index);
         }
 
-        // No process has the file open, so refuse state that a restore can set only through a
-        // descriptor of the program.
+        // No process has the file open.
         let description = &self.files.descriptions[index];
-        let needs_program_descriptor = matches!(
-            self.files.objects[description.object],
-            Object::Epoll(_) | Object::Inotify(_) | Object::Proc(_)
-        );
-        let uses_io_signals = description.owner.is_some() || description.flags & libc::O_ASYNC != 0;
-        let has_locks = file.info.contains("\nlock:");
-        if needs_program_descriptor || uses_io_signals || has_locks {
+        if needs_program_descriptor(&file, description, &self.files.objects[description.object]) {
             let path = file.path.display();
             return unsupported(format!("is passing {path} through a socket"));
         }
@@ -86,17 +95,20 @@ impl Opener<'_> {
     /// Puts the saved messages back into the queues of the Unix sockets, including the files that
     /// they carry with `SCM_RIGHTS`. The descriptors of all processes must have been restored.
     pub(crate) fn fill_sockets(&mut self, process: &mut Target<'_>) -> Result<()> {
-        // Restore each open file description that a message carries, by its index in the image.
         let mut files = BTreeMap::new();
         for index in BTreeSet::from_iter(self.files.sockets.in_flight()) {
-            // `self.open` keeps no descriptor. If a later iteration needs the same object, as for
-            // the other end of a pipe, it duplicates the descriptor named by the last argument. So
-            // reserve a number with `/dev/null` first, and then move the file to that number.
-            let mut reserved = File::open("/dev/null").context(RESTORE)?.into();
-            let file = self.open(index, process, own_fd(&reserved))?;
-            dup3(file, &mut reserved, DupFlags::CLOEXEC).context(RESTORE)?;
-            files.insert(index, reserved);
+            files.insert(index, self.open_in_companion(index, process)?);
         }
-        self.sockets.fill(&files, process)
+        self.sockets.finish(&files, process)
+    }
+
+    /// Restores the saved open file description `index` as a descriptor of the companion. That must
+    /// stay open while further descriptions are restored, because they may share its object.
+    fn open_in_companion(&mut self, index: usize, process: &Target<'_>) -> Result<OwnedFd> {
+        // `open` must know the file's final descriptor in advance, so reserve a number for it.
+        let mut destination = OwnedFd::from(File::open("/dev/null").context(RESTORE)?);
+        let file = self.open(index, process, own_fd(&destination))?;
+        dup3(file, &mut destination, DupFlags::CLOEXEC).context(RESTORE)?;
+        Ok(destination)
     }
 }

@@ -9,7 +9,7 @@
 use std::fs::{self, File, Metadata};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
@@ -58,7 +58,7 @@ impl Kind for Inotify {
             return unsupported("has unread inotify events");
         }
         let lines = file.info.lines().filter(|it| it.starts_with("inotify "));
-        let watches: Option<Vec<_>> = lines.map(|line| Watch::parse(line, process)).collect();
+        let watches: Option<Vec<_>> = lines.map(|line| Watch::capture(line, process)).collect();
         let Some(mut watches) = watches else {
             return unsupported(
                 "watches a file with inotify that has moved to an unknown directory",
@@ -76,17 +76,14 @@ impl Kind for Inotify {
 impl Inotify {
     /// Adds the saved watches to the new inotify `instance`, with their former ids. This runs at
     /// the end of a restore, because the other steps would cause events.
-    pub(super) fn watch(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
+    pub(super) fn restore_watches(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
         let root = process.files.root();
         for Watch { id, mask, file } in &self.0 {
             // If the file is gone, watch a new, already deleted file instead. Closing that at the
             // end of the iteration makes the kernel report the deletion to the program.
             let target = match file.reopen(process) {
                 Some(target) => target,
-                None => {
-                    let substitute = Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600);
-                    substitute.open(root).context(ACTION)?
-                }
+                None => Deleted::empty_file().recreate(root).context(ACTION)?,
             };
             // The kernel rejects an empty mask, so add `IN_UNMOUNT`, which it reports in any case.
             let mask = WatchFlags::from_bits_retain(mask | libc::IN_UNMOUNT);
@@ -101,23 +98,47 @@ impl Inotify {
 }
 
 impl Watch {
-    /// Parses a line of an inotify instance's `fdinfo`, such as
+    /// Saves the watch that a line of an inotify instance's `fdinfo` describes, such as
     /// `inotify wd:1 ino:2a sdev:800001 mask:2`. Returns `None` if the watched file cannot be
     /// found.
-    fn parse(line: &str, process: &Target<'_>) -> Option<Self> {
+    fn capture(line: &str, process: &Target<'_>) -> Option<Self> {
         // `procfs::field` expects one field per line. All values are hexadecimal.
         let fields = line.replace(' ', "\n");
         let field = |name| procfs::field(&fields, name, 16);
-        // The device is in the kernel's internal format, with a minor number of 20 bits. Convert it
-        // to the format of `stat`.
-        let device = field("sdev")? as u32;
-        let device = libc::makedev(device >> 20, device & 0xf_ffff);
+        let device = decode_device(field("sdev")? as u32);
         Some(Self {
             id: field("wd")?,
             mask: field("mask")? as u32,
             file: Watched::find(device, field("ino")?, process)?,
         })
     }
+}
+
+/// Converts a device number from the kernel's internal format to that of `stat`.
+fn decode_device(device: u32) -> u64 {
+    const MINOR_BITS: u32 = 20;
+    libc::makedev(device >> MINOR_BITS, device & ((1 << MINOR_BITS) - 1))
+}
+
+/// Returns the path with which the watch for `device` and `inode` in `fdinfo` was added, and the
+/// device that `stat` reported for that path.
+fn recorded_path<'a>(device: u64, inode: u64, process: &'a Target<'_>) -> Option<(&'a Path, u64)> {
+    let paths_by_device = process.file_calls.watched.get(&inode)?;
+    // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry
+    // regardless of its device.
+    let (stat_device, path) = if paths_by_device.len() == 1 {
+        paths_by_device.first_key_value()?
+    } else {
+        paths_by_device.get_key_value(&device)?
+    };
+    Some((path.as_path(), *stat_device))
+}
+
+/// Iterates over the entries in the directory of `path`. There are none if it cannot be read.
+fn siblings(path: &Path) -> impl Iterator<Item = PathBuf> {
+    let directory = path.parent().and_then(|it| fs::read_dir(it).ok());
+    let entries = directory.into_iter().flatten();
+    entries.filter_map(|entry| Some(entry.ok()?.path()))
 }
 
 impl Watched {
@@ -127,15 +148,7 @@ impl Watched {
     /// The search tries the path with which the watch was added, the job's descriptors, other names
     /// in the same directory, and the deleted files that the undo log retains as backups.
     fn find(device: u64, inode: u64, process: &Target<'_>) -> Option<Self> {
-        // The tracer has recorded the path of each watch, by inode and device. On Btrfs and
-        // overlayfs, `stat` reports another device than `fdinfo`, so accept a sole entry anyway.
-        let paths = process.file_calls.watched.get(&inode)?;
-        let (&stat_device, path) = if paths.len() == 1 {
-            paths.first_key_value()?
-        } else {
-            paths.get_key_value(&device)?
-        };
-
+        let (path, stat_device) = recorded_path(device, inode, process)?;
         let is_watched = |it: &Metadata| it.dev() == stat_device && it.ino() == inode;
         let describe_if_watched = |candidate: &Path| {
             let is_match = fs::symlink_metadata(candidate).is_ok_and(|it| is_watched(&it));
@@ -149,11 +162,7 @@ impl Watched {
             return Some(Self::Open(file.pid, file.number));
         }
         // The file may have been renamed within its directory.
-        if let Some(Ok(siblings)) = path.parent().map(fs::read_dir)
-            && let Some(found) = siblings
-                .flatten()
-                .find_map(|entry| describe_if_watched(&entry.path()))
-        {
+        if let Some(found) = siblings(path).find_map(|sibling| describe_if_watched(&sibling)) {
             return Some(found);
         }
         // If the directory has been deleted too, the search above misses the file's backup, so ask

@@ -75,12 +75,12 @@ trait Kind: Sized {
 
     /// Creates another open file description of an [inode](Self::state_is_in_inode).
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
-        reopen(file, flags)
+        reopen_through_proc(file, flags)
     }
 }
 
-/// Creates another open file description of `file`, through `/proc`.
-fn reopen(file: &File, flags: OFlags) -> io::Result<File> {
+/// Creates another open file description of `file`.
+fn reopen_through_proc(file: &File, flags: OFlags) -> io::Result<File> {
     sys::open(procfs::path_of(file), flags)
 }
 
@@ -208,6 +208,15 @@ impl OpenFiles {
         Ok(())
     }
 
+    /// Returns the index of the first description of `object` that has `access_mode`, and no status
+    /// flags other than `O_NONBLOCK` and `O_APPEND`, which `fcntl` can add later.
+    fn first_opened_as(&self, object: usize, access_mode: c_int) -> Option<usize> {
+        self.descriptions.iter().position(|description| {
+            let open_flags = description.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND);
+            description.object == object && open_flags == access_mode
+        })
+    }
+
     /// Iterates over the files that a restore opens by their names.
     pub(super) fn named(&self) -> impl Iterator<Item = &Location> {
         self.objects.iter().filter_map(|it| match it {
@@ -264,8 +273,9 @@ pub(super) struct Collector {
     sockets: Vec<(u32, ProcessFd)>,
     /// The files that are only in the queues of sockets.
     in_flight: Vec<OwnedFd>,
-    /// The indexes of the descriptions, by file and offset.
-    descriptions: BTreeMap<(FileId, u64), Vec<(usize, ProcessFd)>>,
+    /// The index and a descriptor of each captured description, by file and offset. Comparing two
+    /// descriptions takes a system call, so only those with the same key are compared.
+    known_descriptions: BTreeMap<(FileId, u64), Vec<(usize, ProcessFd)>>,
     /// The indexes of the objects that are [inodes](Kind::state_is_in_inode).
     inodes: BTreeMap<FileId, usize>,
 }
@@ -275,20 +285,16 @@ impl Collector {
     /// Captures the description and its object, unless an earlier descriptor of any process shares
     /// it. Also notes whether the program uses direct I/O.
     pub(super) fn add(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
-        // Comparing two descriptions takes a system call, so compare only with the known ones that
-        // have the same file and offset. Each is listed with a descriptor that refers to it.
         let offset = procfs::field(&file.info, "pos", 10).unwrap_or(0);
         let key = (FileId::of(&file.metadata), offset);
-        let candidates = self.descriptions.entry(key).or_default();
-        for &(index, known) in &*candidates {
-            if known.shares_description(file.process_fd()) {
-                return Ok(index);
-            }
+        if let Some(index) = self.find_description(key, file.process_fd()) {
+            return Ok(index);
         }
 
         // The description is new, and is appended to the image's list below.
         let index = self.files.descriptions.len();
-        candidates.push((index, file.process_fd()));
+        let same_key = self.known_descriptions.entry(key).or_default();
+        same_key.push((index, file.process_fd()));
 
         let flags = file.flags();
         let object = self.add_object(file, process)?;
@@ -306,6 +312,14 @@ impl Collector {
             object,
         });
         Ok(index)
+    }
+
+    /// Returns the index of the description of `descriptor`, if that has been captured. `key` is
+    /// its file and its offset.
+    fn find_description(&self, key: (FileId, u64), descriptor: ProcessFd) -> Option<usize> {
+        let mut candidates = self.known_descriptions.get(&key)?.iter();
+        let (index, _) = candidates.find(|(_, known)| known.shares_description(descriptor))?;
+        Some(*index)
     }
 
     /// Returns the index in the image of the object (such as a file, pipe or socket) of a new open
@@ -400,44 +414,19 @@ impl<'a> Opener<'a> {
         let object = &self.files.objects[description.object];
         let flags = OFlags::from_bits_retain((description.flags & STATUS_FLAGS) as u32);
 
-        let object_file = self.object_for(description, process, destination)?;
+        // The object is created on its first use, and later taken from its latest descriptor.
+        let previous_descriptor = self
+            .object_descriptors
+            .insert(description.object, destination);
+        let object_file = match previous_descriptor {
+            Some(previous) => previous.duplicate().context(RESTORE)?,
+            None => self.create_object(description, process)?,
+        };
         // `object_file` refers to the right object, but may be the wrong end of a pipe, for
         // example.
-        let mut file = self.choose_description(index, object_file, flags, process)?;
-
-        // A standard stream comes from outside the job, and a file may have become a pipe.
-        // `prepare` therefore sets the offset only for a regular file, and then the flags.
-        if let Object::Stream(stream) = object {
-            stream.prepare(&file, flags).context(RESTORE)?;
-            return Ok(file);
-        }
-        // A seek in a `/proc` file generates its contents, so it is left to the end of the restore.
-        if description.offset != 0 && !matches!(object, Object::Proc(_)) {
-            file.seek(SeekFrom::Start(description.offset))
-                .context(RESTORE)?;
-        }
-        // Only some kinds of objects are created with these two flags, so set them here.
-        if flags.intersects(OFlags::NONBLOCK | OFlags::APPEND) {
-            fcntl_setfl(&file, flags).context(RESTORE)?;
-        }
+        let file = self.choose_description(index, object_file, flags, process)?;
+        restore_offset_and_flags(&file, object, description.offset, flags).context(RESTORE)?;
         Ok(file)
-    }
-
-    /// Returns a descriptor of the object of `description`, which is created on its first use.
-    /// Records `destination` as the descriptor to duplicate when that object is needed again.
-    fn object_for(
-        &mut self,
-        description: &Description,
-        process: &Target<'_>,
-        destination: ProcessFd,
-    ) -> Result<File> {
-        match self
-            .object_descriptors
-            .insert(description.object, destination)
-        {
-            Some(previous) => previous.duplicate().context(RESTORE),
-            None => self.create_object(description, process),
-        }
     }
 
     /// Returns the open file description that takes the place of the saved one `index`, whose
@@ -491,14 +480,8 @@ impl<'a> Opener<'a> {
             sockets: &self.sockets,
         })?;
 
-        // Set each original aside in `self.originals`, under the index of a saved description.
         for (access_mode, original) in new_originals.take() {
-            // Ignore `O_NONBLOCK` and `O_APPEND`, because `fcntl` can add them later.
-            let fits = |other: &Description| {
-                let open_flags = other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND);
-                other.object == description.object && open_flags == access_mode
-            };
-            if let Some(index) = self.files.descriptions.iter().position(fits) {
+            if let Some(index) = self.files.first_opened_as(description.object, access_mode) {
                 self.originals.insert(index, original);
             }
         }
@@ -517,7 +500,7 @@ impl<'a> Opener<'a> {
     pub(super) fn restore_epoll_and_async(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         for object in &self.files.objects {
             if let Object::Epoll(epoll) = object {
-                epoll.watch(pid, table, batch);
+                epoll.restore_interests(pid, table, batch);
             }
         }
         for (index, first_descriptor) in &self.first_descriptors {
@@ -530,6 +513,28 @@ impl<'a> Opener<'a> {
             }
         }
     }
+}
+
+/// Gives `file`, a restored description of `object`, its saved `offset` and status `flags`.
+fn restore_offset_and_flags(
+    mut file: &File,
+    object: &Object,
+    offset: u64,
+    flags: OFlags,
+) -> io::Result<()> {
+    // A standard stream comes from outside the job, and may be another kind of file than before.
+    if let Object::Stream(stream) = object {
+        return stream.restore_offset_and_flags(file, flags);
+    }
+    // A seek in a `/proc` file generates its contents, so it is left to the end of the restore.
+    if offset != 0 && !matches!(object, Object::Proc(_)) {
+        file.seek(SeekFrom::Start(offset))?;
+    }
+    // Only some kinds of objects are created with these two flags, so set them here.
+    if flags.intersects(OFlags::NONBLOCK | OFlags::APPEND) {
+        fcntl_setfl(file, flags)?;
+    }
+    Ok(())
 }
 
 /// The state that is restored last, because the other steps of a restore would otherwise cause
@@ -552,7 +557,7 @@ impl Notifications {
                 sys::descriptors::set_owner(file()?, (owner, signal)).context(RESTORE)?;
             }
             match &files.objects[description.object] {
-                Object::Inotify(inotify) => inotify.watch(&file()?, process)?,
+                Object::Inotify(inotify) => inotify.restore_watches(&file()?, process)?,
                 // The seek fails if the file's process has been reaped. That is ignored, because
                 // the program could not read the file either.
                 Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),

@@ -22,13 +22,19 @@ const STATELESS_DEVICES: [&str; 5] = [
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Named(pub(super) NamedFile);
 
+/// Returns whether `file` still has the name under which it was opened, or is a regular file with
+/// another hard link whose path is known.
+fn has_known_name(file: &OpenFile, process: &Target<'_>) -> bool {
+    !is_unlinked(&file.path)
+        || (file.metadata.is_file() && process.files.other_name(file.metadata.ino()).is_some())
+}
+
 impl Kind for Named {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
-        // If the opened name has been deleted, another hard link (`other_name`) will do.
-        let has_name = !is_unlinked(&file.path)
-            || (file.metadata.is_file() && process.files.other_name(file.metadata.ino()).is_some());
-        Ok((has_name && (file.is_ordinary() || file.is_path_only()))
-            || STATELESS_DEVICES.iter().any(|it| file.path == **it))
+        let is_reachable_file =
+            has_known_name(file, process) && (file.is_ordinary() || file.is_path_only());
+        let is_stateless_device = STATELESS_DEVICES.iter().any(|it| file.path == **it);
+        Ok(is_reachable_file || is_stateless_device)
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {

@@ -10,7 +10,7 @@ use rustix::fs::OFlags;
 use rustix::process::{PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 
-use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, proc, reopen};
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, proc, reopen_through_proc};
 use crate::error::{Context as _, Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
@@ -34,6 +34,21 @@ pub(super) enum Pidfd {
     },
 }
 
+/// Returns the wait status of the reaped process of `pidfd`, or 0 if the kernel does not report it.
+fn exit_status(pidfd: &File) -> i32 {
+    // A `struct pidfd_info` starts with a mask of the requested fields, and ends with the status.
+    let mut request = [0; 16];
+    request[0] = PIDFD_INFO_EXIT;
+    let [.., status] = PIDFD_GET_INFO.call(pidfd, request).unwrap_or_default();
+    status
+}
+
+/// Returns whether `pidfd` is on pidfs, where each process has its own inode, by which programs can
+/// compare pidfds.
+fn is_on_pidfs(pidfd: &File) -> bool {
+    rustix::fs::fstatfs(pidfd).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC)
+}
+
 impl Kind for Pidfd {
     fn state_is_in_inode(&self) -> bool {
         matches!(*self, Self::Reaped { has_inode, .. } if has_inode)
@@ -46,26 +61,18 @@ impl Kind for Pidfd {
     /// Saves which process the pidfd `file` refers to, or that process's exit status if it has been
     /// reaped. Refuses a pidfd for a process outside the job, which a restore cannot re-create.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        // `file.info` is the descriptor's `fdinfo` text, and 10 is the radix.
-        match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
-            Some(id) if proc::is_foreign(id) => {
-                unsupported("has a pidfd for a process outside the job open")
-            }
-            Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
-            // The field is -1, which does not parse, if the process has been reaped.
-            None => {
-                let pidfd = file.duplicate().context(CAPTURE)?;
-                // A `struct pidfd_info` starts with a mask of the requested fields, and ends with
-                // the status. Older kernels lack the request, so the status defaults to 0.
-                let mut info = [0; 16];
-                info[0] = PIDFD_INFO_EXIT;
-                let [.., status] = PIDFD_GET_INFO.call(&pidfd, info).unwrap_or_default();
-                // On pidfs, each process has its own inode, by which programs can compare pidfds.
-                let has_inode =
-                    rustix::fs::fstatfs(pidfd).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC);
-                Ok(Self::Reaped { status, has_inode })
-            }
+        // The field is -1, which does not parse, if the process has been reaped.
+        let Some(id) = procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) else {
+            let pidfd = file.duplicate().context(CAPTURE)?;
+            return Ok(Self::Reaped {
+                status: exit_status(&pidfd),
+                has_inode: is_on_pidfs(&pidfd),
+            });
+        };
+        if proc::is_foreign(id) {
+            return unsupported("has a pidfd for a process outside the job open");
         }
+        Ok(Self::Existing(id, file.flags() & PIDFD_THREAD))
     }
 
     /// Opens a pidfd for the restored process. For a reaped one, a temporary child that exits with
@@ -85,6 +92,6 @@ impl Kind for Pidfd {
 
     fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
         // Not all kernels can open a pidfd through `/proc`.
-        reopen(file, flags).or_else(|_| file.try_clone())
+        reopen_through_proc(file, flags).or_else(|_| file.try_clone())
     }
 }

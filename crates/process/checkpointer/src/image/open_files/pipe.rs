@@ -10,7 +10,7 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 use serde::{Deserialize, Serialize};
 
-use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen};
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen_through_proc};
 use crate::error::{Context as _, Result, unsupported};
 use crate::tracer::Target;
 
@@ -44,8 +44,8 @@ impl Kind for Pipe {
         let (reader, writer) = io::pipe().context(RESTORE)?;
         let writer = File::from(OwnedFd::from(writer));
         self.fill(&writer)?;
-        let original = OwnedFd::from(reader.try_clone().context(RESTORE)?).into();
-        let originals = vec![(libc::O_RDONLY, original), (libc::O_WRONLY, writer)];
+        let reader_copy = File::from(OwnedFd::from(reader.try_clone().context(RESTORE)?));
+        let originals = vec![(libc::O_RDONLY, reader_copy), (libc::O_WRONLY, writer)];
         context.originals.set(originals);
         Ok(reader.into())
     }
@@ -64,14 +64,8 @@ impl Pipe {
 
 /// Returns the capacity and the contents of a pipe, without consuming them.
 fn peek(mut pipe: File) -> io::Result<Pipe> {
-    // Two kinds of descriptors cannot read, and are reopened through `/proc` as a read end: one
-    // that the program has opened with `O_PATH`, which cannot even query the pipe, and a write end.
-    // A new reader could wake a process, so a write end is reopened only if there is data.
-    let flags = fcntl_getfl(&pipe)?;
-    if flags.contains(OFlags::PATH)
-        || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)
-    {
-        pipe = reopen(&pipe, OFlags::RDONLY | OFlags::NONBLOCK)?;
+    if needs_new_read_end(&pipe)? {
+        pipe = reopen_through_proc(&pipe, OFlags::RDONLY | OFlags::NONBLOCK)?;
     }
 
     let capacity = fcntl_getpipe_size(&pipe)?;
@@ -85,4 +79,15 @@ fn peek(mut pipe: File) -> io::Result<Pipe> {
         reader.read_to_end(&mut contents)?;
     }
     Ok(Pipe { capacity, contents })
+}
+
+/// Returns whether the descriptor `pipe` is insufficient for [`peek`].
+fn needs_new_read_end(pipe: &File) -> io::Result<bool> {
+    let flags = fcntl_getfl(pipe)?;
+    // An `O_PATH` descriptor cannot even query the pipe.
+    if flags.contains(OFlags::PATH) {
+        return Ok(true);
+    }
+    // A new reader could wake a process, so a write end is reopened only if there is data to copy.
+    Ok(flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(pipe)? > 0)
 }

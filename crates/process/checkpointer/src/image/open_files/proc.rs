@@ -45,25 +45,36 @@ pub(super) fn is_foreign(id: Pid) -> bool {
     let Some((process, _parent)) = procfs::process_and_parent(id) else {
         return false;
     };
-    let is_other_companion_thread = process == companion;
-    // If the job has its own PID namespace (`is_isolated`), no outside process is visible.
-    // Otherwise, look for the process among those of the job, which `processes` lists.
-    is_other_companion_thread || (!is_isolated() && !procfs::processes().contains(&process))
+    // This is another thread of the companion.
+    if process == companion {
+        return true;
+    }
+    // If the job has its own PID namespace, no outside process is visible.
+    let is_in_job = is_isolated() || procfs::processes().contains(&process);
+    !is_in_job
 }
 
-/// If `file` is a namespace of the process, returns its link.
-fn namespace(file: &OpenFile, pid: Pid) -> Option<PathBuf> {
-    let link = format!("/proc/{pid}/ns/{}", file.path.to_str()?.split_once(":[")?.0);
+/// Returns whether a numeric component of `path`, which is in `/proc`, [is foreign](is_foreign).
+fn has_foreign_id(path: &Path) -> bool {
+    let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
+    ids.any(is_foreign)
+}
+
+/// If `file` is a namespace of process `pid`, returns its link in `/proc/PID/ns`.
+fn namespace_link(file: &OpenFile, pid: Pid) -> Option<PathBuf> {
+    // `/proc` shows a namespace as a label such as `net:[4026531840]`.
+    let (kind, _inode) = file.path.to_str()?.split_once(":[")?;
+    let link = format!("/proc/{pid}/ns/{kind}");
     (fs::read_link(&link).ok()? == file.path).then(|| link.into())
 }
 
 impl Kind for Proc {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
-        Ok(is_of_process(&file.path) || namespace(file, process.pid).is_some())
+        Ok(is_of_process(&file.path) || namespace_link(file, process.pid).is_some())
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
-        let path = namespace(file, process.pid).unwrap_or_else(|| file.path.clone());
+        let path = namespace_link(file, process.pid).unwrap_or_else(|| file.path.clone());
         match Self::describe(path, &file.metadata, file.flags() & STATUS_FLAGS) {
             Some(entry) => Ok(entry),
             None => file.refuse(),
@@ -80,20 +91,25 @@ impl Proc {
     /// Returns `None` if that is impossible, for example because the path names a process outside
     /// the job.
     pub(crate) fn describe(path: PathBuf, metadata: &fs::Metadata, flags: i32) -> Option<Self> {
-        // The numeric components of the path are process and thread ids.
-        let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
-        // A symbolic link, opened with `O_PATH | O_NOFOLLOW`, is not supported. Nor is an entry of
-        // `fdinfo`: it exists only with its descriptor, which may be restored after this file.
-        if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
-            None
-        } else if path.exists() {
-            let can_open = open(&path, flags).is_ok();
-            can_open.then_some(Self::Existing(path))
-        } else {
+        // A symbolic link, opened with `O_PATH | O_NOFOLLOW`, is not supported.
+        if metadata.is_symlink() {
+            return None;
+        }
+        // An entry of `fdinfo` exists only with its descriptor, which may be restored after it.
+        if path.parent()?.ends_with("fdinfo") {
+            return None;
+        }
+        if has_foreign_id(&path) {
+            return None;
+        }
+
+        if !path.exists() {
             // The path has vanished with its process.
             let is_directory = metadata.is_dir();
-            Some(Self::Reaped { is_directory })
+            return Some(Self::Reaped { is_directory });
         }
+        let can_open = open(&path, flags).is_ok();
+        can_open.then_some(Self::Existing(path))
     }
 
     /// Opens the saved path in `/proc`, with its ids translated to those of the restored processes.

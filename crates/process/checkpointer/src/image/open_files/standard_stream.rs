@@ -15,7 +15,7 @@ use super::{Creation, Kind, OpenFile, RESTORE};
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
 use crate::procfs;
-use crate::sys::descriptors::share_signal;
+use crate::sys::descriptors::share_description;
 use crate::tracer::Target;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,20 +26,25 @@ pub(super) struct Stream {
     offset: Option<u64>,
 }
 
-/// Returns the index of the stream that `file` is.
-fn find(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
+/// Returns the index of the standard stream that `file` is.
+fn stream_index(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
+    const STDOUT: usize = 1;
+    const STDERR: usize = 2;
+
     let id = FileId::of(&file.metadata);
-    let served = process.streams.iter().position(|it| *it == Some(id));
-    served.or_else(|| (1..=2).find(|index| is_output_file(file, process, *index)))
+    if let Some(served_by_host) = process.streams.iter().position(|it| *it == Some(id)) {
+        return Some(served_by_host);
+    }
+    [STDOUT, STDERR].into_iter().find(|&index| {
+        // This is `None` unless the stream is redirected to a regular file.
+        let output = process.files.root().output_file(index - STDOUT);
+        output.is_some_and(|output| is_redirected_output(file, output))
+    })
 }
 
-/// Returns whether `file` is the job's standard output (`index` 1) or standard error (`index` 2),
-/// redirected to a regular file. The same file, opened separately by the program, does not count.
-fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
-    // `output_file` counts from 0, and returns `None` unless the stream goes to a regular file.
-    let Some(output) = process.files.root().output_file(index - 1) else {
-        return false;
-    };
+/// Returns whether `file` is the regular file `output`, to which the job's standard output or
+/// standard error is redirected. The same file, opened separately by the program, does not count.
+fn is_redirected_output(file: &OpenFile, output: &File) -> bool {
     let is_same_inode =
         plurix_undo::Stat::identify(output).is_ok_and(|it| it.id == FileId::of(&file.metadata));
     if !is_same_inode {
@@ -49,15 +54,17 @@ fn is_output_file(file: &OpenFile, process: &Target<'_>, index: usize) -> bool {
     // `info` is empty during a preliminary check of a running process, whose descriptor cannot
     // always be duplicated. The same inode suffices there, because the capture checks again.
     let is_preliminary_check = file.info.is_empty();
-    // `share_signal` tests for a common open file description: it briefly changes the `F_SETSIG`
-    // value through one descriptor, and checks whether the other one sees the change.
-    let shares_description = || share_signal([output.as_fd(), file.duplicate()?.as_fd()]);
+    let shares_description = || share_description([output.as_fd(), file.duplicate()?.as_fd()]);
     is_preliminary_check || shares_description().unwrap_or(false)
 }
 
 impl Stream {
     /// Restores the offset and the `flags`. A regular file may have been replaced by a pipe.
-    pub(super) fn prepare(&self, mut file: &File, flags: OFlags) -> io::Result<()> {
+    pub(super) fn restore_offset_and_flags(
+        &self,
+        mut file: &File,
+        flags: OFlags,
+    ) -> io::Result<()> {
         if file.metadata()?.is_file() {
             file.seek(self.offset.map_or(SeekFrom::End(0), SeekFrom::Start))?;
         }
@@ -70,14 +77,14 @@ impl Stream {
 
 impl Kind for Stream {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
-        Ok(find(file, process).is_some())
+        Ok(stream_index(file, process).is_some())
     }
 
     /// Saves which of the job's standard streams `file` is. Its offset is saved only if it lies
     /// inside the file, and `O_APPEND` is off. Otherwise, a restore continues at the end, which
     /// other processes may move.
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
-        let Some(index) = find(file, process) else {
+        let Some(index) = stream_index(file, process) else {
             return file.refuse();
         };
         let offset = procfs::field(&file.info, "pos", 10);

@@ -42,12 +42,7 @@ impl Kind for Timerfd {
     /// Saves the clock, the remaining time, the interval and the unread expirations (`ticks`) of
     /// the timerfd `file`. The timer keeps running meanwhile.
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        // `file.info` is the descriptor's `fdinfo` text. `field` takes a name and a radix.
-        let id = procfs::field(&file.info, "clockid", 10);
-        let Some(clock) = CLOCKS
-            .iter()
-            .position(|(clock, _)| Some(*clock as u64) == id)
-        else {
+        let Some(clock) = clock_index(&file.info) else {
             return unsupported("has a timerfd for an alarm clock open");
         };
 
@@ -56,10 +51,11 @@ impl Kind for Timerfd {
         let timer = file.duplicate().context(CAPTURE)?;
         let setting = timerfd_gettime(&timer).context(CAPTURE)?;
         let interval = duration(setting.it_interval);
-        let name = format!("fdinfo/{}", timer.as_raw_fd());
-        let info = procfs::read_text(std::process::id() as _, &name)?;
-        let (remaining, ticks) = remaining_and_ticks(duration(setting.it_value), interval, &info);
-        let flags = procfs::field(&info, "settime flags", 8).unwrap_or(0) as u32;
+        let fdinfo_name = format!("fdinfo/{}", timer.as_raw_fd());
+        let updated_info = procfs::read_text(std::process::id() as _, &fdinfo_name)?;
+        let (remaining, ticks) =
+            remaining_and_ticks(duration(setting.it_value), interval, &updated_info);
+        let flags = procfs::field(&updated_info, "settime flags", 8).unwrap_or(0) as u32;
         Ok(Self {
             clock,
             flags,
@@ -78,7 +74,7 @@ impl Kind for Timerfd {
         let has_deadline = flags.contains(TimerfdTimerFlags::ABSTIME) && !self.remaining.is_zero();
         // `value` is a time on `clock` for an absolute timer, and a duration for a relative one.
         // Zero leaves either disarmed.
-        let (missed, value) = if has_deadline {
+        let (missed_ticks, value) = if has_deadline {
             self.next_deadline(clock)
         } else {
             (0, self.remaining)
@@ -92,7 +88,7 @@ impl Kind for Timerfd {
         timerfd_settime(&timer, flags, &setting).context(RESTORE)?;
 
         // Restore the count of unread expirations last, because `timerfd_settime` resets it.
-        let ticks = self.ticks + missed;
+        let ticks = self.ticks + missed_ticks;
         if ticks > 0 {
             TFD_IOC_SET_TICKS.call(&timer, ticks).context(RESTORE)?;
         }
@@ -120,6 +116,12 @@ impl Timerfd {
             }
         }
     }
+}
+
+/// Returns the index in [`CLOCKS`] of the clock that a timerfd's `fdinfo` shows.
+fn clock_index(fdinfo: &str) -> Option<usize> {
+    let id = procfs::field(fdinfo, "clockid", 10)?;
+    CLOCKS.iter().position(|(clock, _)| *clock as u64 == id)
 }
 
 /// Returns the remaining time and the number of unread expirations to save for a running timer.

@@ -52,11 +52,16 @@ pub(crate) struct Object {
 /// Lists the System V objects in `table`, which is the open file in `/proc/sysvipc` for their
 /// `class`. The heading fails to parse as numbers, and is thereby skipped.
 fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
+    const QNUM_COLUMN: usize = 4;
+    const OTIME_COLUMN: usize = 8;
+    let usage_column = match class {
+        Class::Queue => QNUM_COLUMN,
+        // A segment has another number in this column, but its `usage` is never read.
+        Class::Semaphores | Class::Segment => OTIME_COLUMN,
+    };
     let parse = |row: &str| {
         let fields = Vec::from_iter(row.split_whitespace());
-        // The usage of a queue is its number of messages (column `qnum`), and that of a semaphore
-        // set is the time of its last operation (`otime`). It is not used for a segment.
-        let usage = fields.get(if class == Class::Queue { 4 } else { 8 })?;
+        let usage = fields.get(usage_column)?;
         Some(Object {
             class,
             key: fields[0].parse().ok()?,
@@ -109,28 +114,24 @@ impl SystemV {
         let mut saved = Vec::new();
         let mut detached_bytes = 0;
         for object in objects {
-            let mut is_attached = false;
-            if object.class == Class::Segment {
-                is_attached = object.is_attached(&mappings)?;
-                if !is_attached {
-                    detached_bytes += object.size;
-                }
-            }
-
+            let is_segment = object.class == Class::Segment;
+            let is_attached = is_segment && object.check_attached(&mappings)?;
             // The owner needs read permission for the capture, and write permission for a restore.
             if object.mode & 0o600 != 0o600 {
                 return unsupported("has a System V object without read and write permission");
             }
-            // Check the limit before the segment is copied.
-            if detached_bytes > DETACHED_BYTES_MAX {
-                return unsupported("has more than 64 MiB of detached System V shared memory");
+            if is_attached {
+                saved.push((object, Contents::Attached));
+                continue;
             }
 
-            let contents = if is_attached {
-                Contents::Attached
-            } else {
-                object.read().context("read a System V object")?
-            };
+            if is_segment {
+                detached_bytes += object.size;
+                if detached_bytes > DETACHED_BYTES_MAX {
+                    return unsupported("has more than 64 MiB of detached System V shared memory");
+                }
+            }
+            let contents = object.read().context("read a System V object")?;
             saved.push((object, contents));
         }
 
@@ -175,53 +176,89 @@ impl SystemV {
 
 /// Creates the System V `objects`, which are sorted by id, so that each gets its former id. The
 /// sysctl settings `kernel.*_next_id` require root before Linux 5.19, so this creates and removes
-/// objects until the kernel assigns the wanted id. `try_create` makes one such attempt, returns the
-/// assigned id, and keeps the object only if that id is right.
+/// objects until the kernel assigns the wanted id.
+fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io::Result<()> {
+    let mut cycle = IdCycle::new(class);
+    for object in objects {
+        cycle.create_with_former_id(object)?;
+    }
+    cycle.remove_fillers()
+}
+
+/// Follows and steers the kernel's assignment of ids to one class of objects in a new namespace.
 ///
 /// An id is `sequence * SLOTS + slot`, where the slot is an index into the kernel's table. The
 /// kernel assigns the free slots cyclically, and increments the sequence number when it wraps
 /// around. The cycle grows with the number of existing objects, so a high slot is reached only
-/// while temporary objects, the fillers, occupy those below it.
-fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io::Result<()> {
-    // The id that the kernel has assigned last. The first one will be 0.
-    let mut last_id = -1;
-    let mut occupied_slots = BTreeSet::new();
-    let mut fillers = Vec::new();
-    for object in objects {
-        while last_id < object.id {
-            let has_reached_sequence = last_id / SLOTS == object.id / SLOTS;
-            let is_free = |id: c_int| !occupied_slots.contains(&(id % SLOTS));
-            last_id = if !has_reached_sequence {
-                // The kernel must wrap around, which it does sooner without fillers.
-                fillers.drain(..).try_for_each(|id| class.remove(id))?;
-                try_create(class, object)?
-            } else if (last_id + 1..object.id).any(is_free) {
-                // The kernel would assign a lower slot first, so occupy it with a filler.
-                let filler = class.create(IPC_PRIVATE, 1, 0)?;
-                fillers.push(filler);
-                filler
-            } else {
-                // The wanted slot is the next free one.
-                try_create(class, object)?
-            };
-        }
-        // The kernel has skipped the wanted id.
-        if last_id > object.id {
-            return Err(io::ErrorKind::AddrNotAvailable.into());
-        }
-        occupied_slots.insert(last_id % SLOTS);
-    }
-    fillers.into_iter().try_for_each(|id| class.remove(id))
+/// while temporary objects, the *fillers*, occupy those below it.
+struct IdCycle {
+    class: Class,
+    /// The id that the kernel has assigned last, or -1 before the first, which is 0.
+    last_id: c_int,
+    /// The slots of the objects that have been restored.
+    occupied_slots: BTreeSet<c_int>,
+    fillers: Vec<c_int>,
 }
 
-/// Creates `object`, and removes it again unless it gets its former id. Returns the assigned id.
-/// Even a failed attempt advances the kernel's cycle of ids.
-fn try_create(class: Class, object: &Object) -> io::Result<c_int> {
-    let id = class.create(object.key, object.size, object.mode & 0o777)?;
-    if id != object.id {
-        class.remove(id)?;
+impl IdCycle {
+    fn new(class: Class) -> Self {
+        Self {
+            class,
+            last_id: -1,
+            occupied_slots: BTreeSet::new(),
+            fillers: Vec::new(),
+        }
     }
-    Ok(id)
+
+    /// Advances the cycle to the id of `object`, and creates the object there.
+    fn create_with_former_id(&mut self, object: &Object) -> io::Result<()> {
+        while self.last_id < object.id {
+            let must_wrap_around = self.last_id / SLOTS != object.id / SLOTS;
+            if must_wrap_around {
+                // The kernel wraps around sooner without fillers.
+                self.remove_fillers()?;
+                self.try_create(object)?;
+            } else if self.has_free_slot_before(object.id) {
+                self.add_filler()?;
+            } else {
+                self.try_create(object)?;
+            }
+        }
+        // The kernel has skipped the wanted id.
+        if self.last_id > object.id {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
+        self.occupied_slots.insert(object.id % SLOTS);
+        Ok(())
+    }
+
+    /// Returns whether the kernel would assign another id before `wanted_id`.
+    fn has_free_slot_before(&self, wanted_id: c_int) -> bool {
+        (self.last_id + 1..wanted_id).any(|id| !self.occupied_slots.contains(&(id % SLOTS)))
+    }
+
+    /// Creates `object`, and removes it again unless it gets its former id. Even such a failed
+    /// attempt advances the cycle.
+    fn try_create(&mut self, object: &Object) -> io::Result<()> {
+        let permissions = object.mode & 0o777;
+        self.last_id = self.class.create(object.key, object.size, permissions)?;
+        if self.last_id != object.id {
+            self.class.remove(self.last_id)?;
+        }
+        Ok(())
+    }
+
+    fn add_filler(&mut self) -> io::Result<()> {
+        let (size, permissions) = (1, 0);
+        self.last_id = self.class.create(IPC_PRIVATE, size, permissions)?;
+        self.fillers.push(self.last_id);
+        Ok(())
+    }
+
+    fn remove_fillers(&mut self) -> io::Result<()> {
+        let class = self.class;
+        self.fillers.drain(..).try_for_each(|id| class.remove(id))
+    }
 }
 
 impl Object {
@@ -234,7 +271,7 @@ impl Object {
     /// Returns whether this shared memory segment is among the `mappings` of the job's processes.
     /// Refuses the checkpoint if only a part of it is mapped, because a restore uses `shmat(2)`,
     /// which can only map all of it.
-    fn is_attached(&self, mappings: &[&Mapping]) -> Result<bool> {
+    fn check_attached(&self, mappings: &[&Mapping]) -> Result<bool> {
         let of_segment = mappings
             .iter()
             .copied()
@@ -255,15 +292,17 @@ impl Object {
 
     /// Copies the contents of the object, which is not an attached segment, without changing it.
     fn read(&self) -> io::Result<Contents> {
-        // For a queue, `size` is the total number of bytes, which bounds each message, and `usage`
-        // is the number of messages.
-        let peek = |index| ipc::peek(self.id, index, self.size as usize);
         Ok(match self.class {
             Class::Semaphores => Contents::Values(self.values()?),
-            Class::Queue => Contents::Messages {
-                capacity: ipc::capacity(self.id)?,
-                messages: (0..self.usage).map(peek).collect::<io::Result<_>>()?,
-            },
+            Class::Queue => {
+                // No message is longer than all of them together.
+                let (message_count, total_bytes) = (self.usage, self.size as usize);
+                let peek = |index| ipc::peek(self.id, index, total_bytes);
+                Contents::Messages {
+                    capacity: ipc::capacity(self.id)?,
+                    messages: (0..message_count).map(peek).collect::<io::Result<_>>()?,
+                }
+            }
             Class::Segment => Contents::Detached(Attachment::new(self.id)?.bytes().to_vec()),
         })
     }
@@ -273,9 +312,10 @@ impl Object {
     fn write(&self, contents: &Contents) -> io::Result<()> {
         match contents {
             Contents::Values(values) => {
-                // `usage` is the saved time of the last `semop`. By convention, programs take a
-                // time other than zero to mean that the set is initialized, so set one again.
-                if self.usage != 0 {
+                // By convention, programs take a time other than zero to mean that the set is
+                // initialized, so set one again.
+                let last_semop_time = self.usage;
+                if last_semop_time != 0 {
                     ipc::touch(self.id)?;
                 }
                 for (index, value) in (0..).zip(values) {

@@ -54,16 +54,39 @@ impl Created {
         };
         cleanup.set(self.ids.iter().copied())
     }
+
+    /// Forgets the objects of `class` that are not among the `remaining` ones.
+    fn forget_removed(&mut self, class: Class, remaining: &[Object]) -> io::Result<()> {
+        self.ids.retain(|(other_class, _)| *other_class != class);
+        self.ids.extend(remaining.iter().map(|it| (class, it.id)));
+        self.update_cleanup()
+    }
+
+    /// Records whether `key` has no object yet, in which case a successful call creates one.
+    fn record_key_state(&mut self, class: Class, key: c_int) {
+        if Name::Key(key).is_absent(class) {
+            self.unused_keys.insert((class, key));
+        } else {
+            self.unused_keys.remove(&(class, key));
+        }
+    }
 }
 
 /// Selects the IPC namespace of this thread and its future children, for a job with `environment`.
 pub(crate) fn choose_namespace(environment: &[OsString]) {
-    if environment.iter().any(|it| it == SHARE_VARIABLE) || !namespaces::are_permitted() {
+    let wants_host_objects = environment.iter().any(|it| it == SHARE_VARIABLE);
+    // Without namespaces, this host could not restore any object.
+    if wants_host_objects || !namespaces::are_permitted() {
         return;
     }
+    // A job's first execution stays in the host's namespace.
     if !namespaces::is_isolated() {
         *lock(&OWNED) = Owned::Created(Created::default());
-    } else if let Ok(host_tables) = Class::ALL.into_iter().map(open_table).collect()
+        return;
+    }
+    // Open the tables before leaving the host's namespace, so that they continue to show it. After
+    // a failure, the job owns nothing.
+    if let Ok(host_tables) = Class::ALL.into_iter().map(open_table).collect()
         && namespaces::unshare(CLONE_NEWIPC).is_ok()
     {
         *lock(&OWNED) = Owned::WholeNamespace { host_tables };
@@ -89,11 +112,7 @@ pub(crate) fn list(class: Class) -> Result<Vec<Object>> {
         Owned::Created(created) if !created.ids.is_empty() => {
             let mut objects = list_visible(class)?;
             objects.retain(|object| created.ids.contains(&(class, object.id)));
-            created.ids.retain(|(other_class, _)| *other_class != class);
-            created
-                .ids
-                .extend(objects.iter().map(|object| (class, object.id)));
-            created.update_cleanup().context(ACTION)?;
+            created.forget_removed(class, &objects).context(ACTION)?;
             Ok(objects)
         }
         _ => Ok(Vec::new()),
@@ -135,6 +154,11 @@ impl Name {
             Self::Id(id) => object.id == id,
         })
     }
+
+    /// Returns whether this thread's namespace is known to have no such object of `class`.
+    fn is_absent(self, class: Class) -> bool {
+        list_visible(class).is_ok_and(|objects| !self.is_among(&objects))
+    }
 }
 
 /// Notes whether a `call` that is about to start would create its object. Warns if it asks for an
@@ -143,27 +167,27 @@ pub(crate) fn before_call(host: &mut dyn Host, call: &Syscall) {
     let Some((class, name)) = Name::in_call(call) else {
         return;
     };
-    let is_absent = || list_visible(class).is_ok_and(|objects| !name.is_among(&objects));
     match (&mut *lock(&OWNED), name) {
+        // This key always creates a new object.
         (_, Name::Key(IPC_PRIVATE)) => {}
-        (Owned::Created(created), Name::Key(key)) => {
-            if is_absent() {
-                created.unused_keys.insert((class, key));
-            } else {
-                created.unused_keys.remove(&(class, key));
-            }
-        }
-        (Owned::WholeNamespace { host_tables }, Name::Key(number) | Name::Id(number)) => {
-            let on_host = read_table(class, &host_tables[class as usize]).unwrap_or_default();
-            if name.is_among(&on_host) && is_absent() {
-                host.warn(format!(
-                    "the program cannot see the System V object {number:#x} of a process outside \
-                     the job; set {SHARE_VARIABLE} to share such objects, which prevents \
-                     checkpoints while they exist"
-                ));
-            }
+        (Owned::Created(created), Name::Key(key)) => created.record_key_state(class, key),
+        (Owned::WholeNamespace { host_tables }, _) => {
+            warn_if_hidden(host, class, name, &host_tables[class as usize]);
         }
         _ => {}
+    }
+}
+
+/// Warns if the object `name` is in `host_table`, but not in the job's own namespace.
+fn warn_if_hidden(host: &mut dyn Host, class: Class, name: Name, host_table: &File) {
+    let on_host = read_table(class, host_table).unwrap_or_default();
+    if name.is_among(&on_host) && name.is_absent(class) {
+        let (Name::Key(number) | Name::Id(number)) = name;
+        host.warn(format!(
+            "the program cannot see the System V object {number:#x} of a process outside the job; \
+             set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they \
+             exist"
+        ));
     }
 }
 
@@ -173,12 +197,14 @@ pub(crate) fn claim_result(call: &Syscall, id: c_int) -> bool {
     let Some((class, Name::Key(key))) = Name::in_call(call) else {
         return false;
     };
-    if let Owned::Created(created) = &mut *lock(&OWNED)
-        && (key == IPC_PRIVATE || created.unused_keys.remove(&(class, key)))
-    {
-        created.ids.insert((class, id));
-        // The next checkpoint repeats this, and reports a failure.
-        let _ = created.update_cleanup();
+    if let Owned::Created(created) = &mut *lock(&OWNED) {
+        // `before_call` has recorded whether the key was unused. From now on it is in use.
+        let is_new = key == IPC_PRIVATE || created.unused_keys.remove(&(class, key));
+        if is_new {
+            created.ids.insert((class, id));
+            // The next checkpoint repeats this, and reports a failure.
+            let _ = created.update_cleanup();
+        }
     }
     is_owned(class, id)
 }

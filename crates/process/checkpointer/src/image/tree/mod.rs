@@ -12,6 +12,7 @@ mod plan;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 
 use libc::*;
 use procfs_core::process::Stat;
@@ -93,6 +94,34 @@ impl SavedProcess {
 }
 
 impl State {
+    /// Returns the state of `stat`, a descendant of the `companion`, or `None` if a checkpoint
+    /// omits that process. `job_namespaces` are the only namespaces that a restore can provide.
+    fn capture(
+        tree: &mut ProcessTree,
+        stat: &Stat,
+        companion: &Stat,
+        job_namespaces: &NamespaceIds,
+    ) -> Result<Option<Self>> {
+        // All live processes of the job are traced.
+        let is_traced = tree.processes.by_id.contains_key(&stat.pid);
+        if is_traced {
+            if namespaces(stat.pid) != *job_namespaces {
+                return unsupported(format!("has started {} in another namespace", stat.comm));
+            }
+            return Self::of_traced(tree, stat).map(Some);
+        }
+
+        // A child that the companion has started for itself is in the companion's session, which
+        // `/proc` shows as 0 if its leader is outside the PID namespace.
+        let is_of_companion = [0, companion.session].contains(&stat.session);
+        // No process of the job can wait for an orphan, so its zombie need not be saved.
+        let is_dead_orphan = recorded_parent(stat, companion) == INIT && stat.state == 'Z';
+        if is_of_companion || is_dead_orphan {
+            return Ok(None);
+        }
+        Self::of_untraced(stat).map(Some)
+    }
+
     /// Returns whether a live process of the paused job is to be restored as running, or as stopped
     /// by job control. For a stopped one, also finds whether its parent has yet to wait for the
     /// stop.
@@ -124,7 +153,7 @@ impl Hierarchy {
     /// Describes the process tree of a paused job, including its zombies, and plans the calls with
     /// which a restore reconstructs its parents, process groups and sessions.
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
-        // The job has started in this thread's namespaces. A restore cannot create any others.
+        // The job has started in this thread's namespaces.
         let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         let companion = procfs::stat(std::process::id() as Pid)?;
         let mut relations = BTreeMap::new();
@@ -132,26 +161,10 @@ impl Hierarchy {
         // These are the companion's descendants.
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
-            // The companion, which runs the job and adopts its orphans, is recorded as `INIT`.
-            let parent = if stat.ppid == companion.pid {
-                INIT
-            } else {
-                stat.ppid
-            };
-            let is_traced = tree.processes.by_id.contains_key(&pid);
-            let state = if is_traced {
-                // All live processes of the job are traced.
-                if namespaces(pid) != job_namespaces {
-                    return unsupported(format!("has started {} in another namespace", stat.comm));
-                }
-                State::of_traced(tree, &stat)?
-            } else if is_irrelevant(&stat, parent, &companion) {
-                // This is the companion's own child, or a zombie that the job cannot wait for.
+            let Some(state) = State::capture(tree, &stat, &companion, &job_namespaces)? else {
                 continue;
-            } else {
-                // This must be a zombie that its parent has yet to wait for.
-                State::of_untraced(&stat)?
             };
+            let parent = recorded_parent(&stat, &companion);
 
             // The `Member` is input for the plan, and the `SavedProcess` goes into the checkpoint.
             let member = Member {
@@ -246,13 +259,7 @@ impl Hierarchy {
             }
         }
 
-        // Drop the root's record if the checkpoint lacks it: the root was then only a helper.
-        tree.processes
-            .by_id
-            .retain(|pid, _| by_new_pid.contains_key(pid));
-        // Drop the records of all threads, some of which have exited now. `tasks.get` creates those
-        // of live threads again on demand.
-        tree.tasks.by_id.clear();
+        forget_exited(tree, &by_new_pid);
 
         // Stop processes only after all exits. An exit can orphan a process group, and the kernel
         // would then continue its stopped members.
@@ -285,15 +292,7 @@ impl Hierarchy {
                 on_restored(saved_child, new_child);
                 Ok(())
             }
-            Action::Exit(saved_parent) => {
-                // A helper exits, with status 0 and no name. A parent in the job is made to reap
-                // it, so that no zombie remains.
-                make_zombie(events, pid, 0, "")?;
-                if saved_parent != INIT {
-                    wait_as_parent(events, restored_id(saved_parent), pid, WEXITED)?;
-                }
-                Ok(())
-            }
+            Action::Exit(saved_parent) => exit_helper(events, pid, saved_parent),
             Action::StartSession => run_call(events, pid, SYS_setsid, &[]),
             Action::JoinGroup(saved_group) => {
                 let arguments = [0, restored_id(saved_group) as u64];
@@ -307,6 +306,27 @@ impl Hierarchy {
     }
 }
 
+/// Drops the companion's records of the processes and threads that have exited while the tree was
+/// rebuilt. `saved` has the processes of the checkpoint, by their new ids.
+fn forget_exited(tree: &mut ProcessTree, saved: &BTreeMap<Pid, &SavedProcess>) {
+    // This drops the root if the checkpoint lacks it: the root was then only a helper.
+    tree.processes
+        .by_id
+        .retain(|pid, _| saved.contains_key(pid));
+    // `tasks.get` creates the records of live threads again on demand.
+    tree.tasks.by_id.clear();
+}
+
+/// Makes the helper `pid` exit. A parent in the job is made to reap it, so that no zombie remains.
+fn exit_helper(events: &mut Events, pid: Pid, saved_parent: Pid) -> Result<()> {
+    let (status, name) = (0, "");
+    make_zombie(events, pid, status, name)?;
+    if saved_parent != INIT {
+        wait_as_parent(events, restored_id(saved_parent), pid, WEXITED)?;
+    }
+    Ok(())
+}
+
 /// Makes the stopped process `pid` run the system call `number`, which must succeed.
 fn run_call(events: &mut Events, pid: Pid, number: c_long, arguments: &[u64]) -> Result<()> {
     let mut batch = Batch::default();
@@ -314,18 +334,20 @@ fn run_call(events: &mut Events, pid: Pid, number: c_long, arguments: &[u64]) ->
     events.run(Tracee::main(pid), &mut batch)
 }
 
-/// Returns whether a checkpoint omits the untraced process `stat`, a child of `parent`.
-fn is_irrelevant(stat: &Stat, parent: Pid, companion: &Stat) -> bool {
-    // A child that the companion has started for itself is in the companion's session, which
-    // `/proc` shows as 0 if its leader is outside the PID namespace.
-    let is_of_companion = [0, companion.session].contains(&stat.session);
-    // No process of the job can wait for an orphan, so its zombie need not be saved.
-    let is_dead_orphan = parent == INIT && stat.state == 'Z';
-    is_of_companion || is_dead_orphan
+/// Returns the parent of `stat` as a checkpoint records it, which is [`INIT`] for the `companion`.
+fn recorded_parent(stat: &Stat, companion: &Stat) -> Pid {
+    if stat.ppid == companion.pid {
+        INIT
+    } else {
+        stat.ppid
+    }
 }
 
+/// The targets of a process's links in `/proc/PID/ns`, in the order of [`NAMESPACES`].
+type NamespaceIds = [Option<PathBuf>; NAMESPACES.len()];
+
 /// Returns the identities of the namespaces of a process or thread.
-fn namespaces(pid: Pid) -> impl PartialEq {
+fn namespaces(pid: Pid) -> NamespaceIds {
     NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
 }
 
@@ -381,34 +403,34 @@ fn make_zombie(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Resu
     events.wait_for_exit(pid)
 }
 
-/// Puts the new process `pid` into a job control stop. If possible, `signal` causes the stop, so
-/// that the parent's `wait` reports the same signal as before; the default is SIGSTOP. The process
-/// can still make system calls for the restore.
-fn stop_by_job_control(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
+/// Puts the new process `pid` into a job control stop. If possible, `saved_signal` causes the stop,
+/// so that the parent's `wait` reports the same signal as before; the default is SIGSTOP. The
+/// process can still make system calls for the restore.
+fn stop_by_job_control(events: &mut Events, pid: Pid, saved_signal: Option<c_int>) -> Result<()> {
+    const NO_SIGNAL: c_int = 0;
     // An orphaned process group ignores all stop signals but SIGSTOP.
-    let may_be_orphaned = may_be_in_orphaned_group(pid)?;
-    let signal = match signal {
-        Some(signal) if !may_be_orphaned => signal,
-        _ => SIGSTOP,
+    let stop_signal = if may_be_in_orphaned_group(pid)? {
+        SIGSTOP
+    } else {
+        saved_signal.unwrap_or(SIGSTOP)
     };
 
     // Block all other signals, so that the process does not receive a pending one while it runs.
-    ptrace::set_signal_mask(pid, !signal_bit(signal)).context(ACTION)?;
-    // This only causes a `ptrace` stop, at which `signal` is substituted below.
+    ptrace::set_signal_mask(pid, !signal_bit(stop_signal)).context(ACTION)?;
+    // Let `ptrace` intercept a SIGSTOP, and then deliver `stop_signal` in its place.
     sys::kill(pid, SIGSTOP).context(ACTION)?;
-    // Resumes the process with the signal `delivered`. Any event but the `expected` one is taken to
-    // mean that the process was killed.
-    let mut resume_until = |delivered: c_int, expected: Stop| -> Result<()> {
-        ptrace::resume(pid, delivered).context(ACTION)?;
-        if events.wait_for(pid)? != expected {
-            return Err(Error::Gone);
-        }
-        Ok(())
-    };
-    // Let `ptrace` intercept the SIGSTOP, and then deliver `signal` in its place.
-    let no_signal = 0;
-    resume_until(no_signal, Stop::Signal(SIGSTOP))?;
-    resume_until(signal, Stop::Suspended)
+    resume_until(events, pid, NO_SIGNAL, Stop::Signal(SIGSTOP))?;
+    resume_until(events, pid, stop_signal, Stop::Suspended)
+}
+
+/// Resumes process `pid` with `signal`, and waits for the `expected` stop. Any other event is taken
+/// to mean that the process was killed.
+fn resume_until(events: &mut Events, pid: Pid, signal: c_int, expected: Stop) -> Result<()> {
+    ptrace::resume(pid, signal).context(ACTION)?;
+    if events.wait_for(pid)? != expected {
+        return Err(Error::Gone);
+    }
+    Ok(())
 }
 
 /// Returns whether the process group of `pid` may be orphaned. It certainly is not if the nearest

@@ -81,12 +81,7 @@ pub(super) fn plan(root: Pid, members: &BTreeMap<Pid, Member>) -> Option<Vec<(Pi
             planner.choose_creator(pid, member.parent)?;
         }
     }
-    // If the leader of a group has exited, the group's first member forks a helper with the
-    // leader's id, which founds the group. For a leader that has a creator, this does nothing.
-    for (&pid, member) in members {
-        let group_leader = member.group;
-        planner.set_creator_if_absent(group_leader, pid);
-    }
+    planner.add_helpers_for_exited_group_leaders();
 
     // Emit the actions: first all forks and sessions, then the groups, and last the helpers' exits.
     let order = planner.fork_all()?;
@@ -108,6 +103,15 @@ impl Planner<'_> {
             is_before_setsid: false,
             adopter: None,
         })
+    }
+
+    /// Lets the first member of each group whose leader has exited fork a helper with the leader's
+    /// id, which founds the group. Every member must have its creator already.
+    fn add_helpers_for_exited_group_leaders(&mut self) {
+        for (&pid, member) in self.members {
+            let group_leader = member.group;
+            self.set_creator_if_absent(group_leader, pid);
+        }
     }
 
     /// Returns the session that process `pid` must be in when a restore forks it, or `None` if any
@@ -154,21 +158,22 @@ impl Planner<'_> {
     /// ends up as a child of `parent`. Returns `None` if no id is left for a helper process.
     fn choose_creator(&mut self, pid: Pid, parent: Pid) -> Option<()> {
         // `None` means that any session will do.
-        let session = self.session_at_fork(pid);
-        if let Some(saved_parent) = self.members.get(&parent) {
-            // If the parent's final session suits `pid`, the parent forks it after any `setsid`.
-            if session.is_none_or(|session| session == saved_parent.session) {
-                self.set_creator_if_absent(pid, parent).is_before_setsid = false;
-                return Some(());
-            }
-            // If `pid` needs the session that the parent starts in, the fork precedes `setsid`.
-            if session == self.session_at_fork(parent) {
-                self.set_creator_if_absent(pid, parent).is_before_setsid = true;
-                return Some(());
-            }
+        let needed_session = self.session_at_fork(pid);
+        // `INIT` is not a member, and forks only the root.
+        let Some(saved_parent) = self.members.get(&parent) else {
+            return self.fork_through_helper(pid, parent, needed_session);
+        };
+
+        // A parent that calls `setsid` passes on one session before that call, and another after.
+        if needed_session.is_none_or(|session| session == saved_parent.session) {
+            self.set_creator_if_absent(pid, parent).is_before_setsid = false;
+        } else if needed_session == self.session_at_fork(parent) {
+            self.set_creator_if_absent(pid, parent).is_before_setsid = true;
+        } else {
+            // The parent is never in the needed session.
+            self.fork_through_helper(pid, parent, needed_session)?;
         }
-        // The parent is `INIT`, or is never in the session that `pid` needs.
-        self.fork_through_helper(pid, parent, session)
+        Some(())
     }
 
     /// Plans the creation of `pid` where its `parent` cannot fork it. The leader of `session`
@@ -249,9 +254,9 @@ impl Planner<'_> {
         let mut to_move = self.members.clone();
         to_move.retain(|_, member| member.group != member.session);
 
-        // Each founder first creates its group, which no process has joined yet.
-        let mut unjoined_groups = BTreeSet::from_iter(to_move.values().map(|member| member.group));
-        for &founder in &unjoined_groups {
+        // Each founder first creates its group, in which it is alone until a process joins.
+        let mut lone_founders = BTreeSet::from_iter(to_move.values().map(|member| member.group));
+        for &founder in &lone_founders {
             self.actions.push((founder, Action::JoinGroup(founder)));
             // The founder has just left its session leader's group, so it needs a move even if it
             // belongs there. A helper is not a member, and stays until it exits.
@@ -263,14 +268,16 @@ impl Planner<'_> {
         // Move the processes into their saved groups, one at a time. An empty group ceases to
         // exist, so its founder may leave only after another process has joined.
         while !to_move.is_empty() {
-            let can_move = |(pid, member): &(&Pid, &Member)| {
-                let stays_in_own_group = member.group == **pid;
-                let would_empty_own_group = unjoined_groups.contains(*pid);
-                stays_in_own_group || !would_empty_own_group
+            let would_empty_group = |pid: Pid, target: Pid| {
+                let leaves_own_group = target != pid;
+                leaves_own_group && lone_founders.contains(&pid)
             };
-            let (&pid, &Member { group, .. }) = to_move.iter().find(can_move)?;
+            let (pid, group) = to_move
+                .iter()
+                .map(|(&pid, member)| (pid, member.group))
+                .find(|&(pid, target)| !would_empty_group(pid, target))?;
             to_move.remove(&pid);
-            unjoined_groups.remove(&group);
+            lone_founders.remove(&group);
             self.actions.push((pid, Action::JoinGroup(group)));
         }
         Some(())
@@ -285,9 +292,7 @@ impl Planner<'_> {
         let Origin {
             creator, adopter, ..
         } = self.origins[&pid];
-        let creator_of = |child: &Pid| Some(self.origins.get(child)?.creator);
-        let mut ancestors = std::iter::successors(Some(pid), creator_of);
-        if !ancestors.any(|ancestor| ancestor == adopter.unwrap_or(INIT)) {
+        if !self.is_forked_from(pid, adopter.unwrap_or(INIT)) {
             return None;
         }
         let exit = (pid, Action::Exit(creator));
@@ -300,6 +305,13 @@ impl Planner<'_> {
             None => self.actions.push(exit),
         }
         Some(())
+    }
+
+    /// Returns whether `pid` is `ancestor`, or a restore forks it from there, directly or not.
+    /// Unlike [`Self::is_in_subtree`], this follows the creators instead of the saved parents.
+    fn is_forked_from(&self, pid: Pid, ancestor: Pid) -> bool {
+        let creator = |child: &Pid| Some(self.origins.get(child)?.creator);
+        std::iter::successors(Some(pid), creator).any(|it| it == ancestor)
     }
 }
 

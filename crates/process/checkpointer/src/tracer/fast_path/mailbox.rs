@@ -110,11 +110,55 @@ struct Streak {
     latest_at: Instant,
 }
 
+impl Streak {
+    /// Counts a call of thread `tid`, which starts a new streak unless it continues this one.
+    fn add_call(&mut self, tid: Pid) {
+        let continues = self.tid == tid && self.latest_at.elapsed() < IDLE_AFTER;
+        *self = Self {
+            tid,
+            calls: if continues { self.calls + 1 } else { 1 },
+            latest_at: Instant::now(),
+        };
+    }
+}
+
+/// A measure of how long other threads have recently kept the server from its core. It grows while
+/// they use the core, and decays at half of that rate while they do not.
+#[derive(Debug, Default)]
+struct Preemption {
+    time: Duration,
+}
+
+impl Preemption {
+    /// Returns whether the cores are oversubscribed, so that polling slows the job down.
+    fn is_excessive(&self) -> bool {
+        self.time > PREEMPTED_MAX
+    }
+
+    /// Offers the core to other threads, and updates the measure. Returns the time at which this
+    /// thread has the core again, which is the `last_yield_end` for the next call.
+    fn yield_core(&mut self, last_yield_end: Instant) -> Instant {
+        let yield_start = Instant::now();
+        std::thread::yield_now();
+        let yield_end = Instant::now();
+
+        let yield_time = yield_end - yield_start;
+        let has_another_thread_run = yield_time > TIME_SLICE;
+        if has_another_thread_run {
+            self.time += yield_time;
+        } else {
+            let undisturbed_time = yield_end - last_yield_end;
+            self.time = self.time.saturating_sub(undisturbed_time / 2);
+        }
+        yield_end
+    }
+}
+
 impl Mailbox {
     /// Creates a closed mailbox in `file`, which the job's processes map too.
     ///
     /// Through the mailbox, a thread passes its changes to directories to `recorder` without a
-    /// ptrace stop. The server thread that polls the mailbox is started later, by `on_stop`.
+    /// ptrace stop. `note_stopped_call` later starts the server thread, which polls the mailbox.
     pub(super) fn new(file: &File, recorder: Arc<Recorder>) -> io::Result<Self> {
         let words = SharedWords::map(file, (OFFSET + BYTES) as usize / 8)?;
         let shared = Arc::new(Shared {
@@ -140,21 +184,14 @@ impl Mailbox {
     /// Notes that thread `tid` has stopped for a change to a directory. After a streak of such
     /// calls in quick succession, wakes or starts the server thread. The server opens the mailbox,
     /// through which further calls are recorded without a ptrace stop.
-    pub(in crate::tracer) fn on_stop(&mut self, tid: Pid) {
-        let extends_streak = self.streak.tid == tid && self.streak.latest_at.elapsed() < IDLE_AFTER;
-        let calls = if extends_streak {
-            self.streak.calls + 1
-        } else {
-            1
-        };
-        self.streak = Streak {
-            tid,
-            calls,
-            latest_at: Instant::now(),
-        };
-        if calls < STREAK_MIN || self.shared.is_disabled.load(SeqCst) {
-            return;
+    pub(in crate::tracer) fn note_stopped_call(&mut self, tid: Pid) {
+        self.streak.add_call(tid);
+        if self.streak.calls >= STREAK_MIN && !self.shared.is_disabled.load(SeqCst) {
+            self.wake_or_start_server();
         }
+    }
+
+    fn wake_or_start_server(&mut self) {
         if let Some(server) = &self.server {
             server.unpark();
             return;
@@ -207,20 +244,17 @@ impl Shared {
     }
 
     /// The main loop of the server thread. Opens the mailbox, serves the calls that the program
-    /// posts there until polling no longer pays off, and then sleeps until `on_stop` unparks it.
+    /// posts there until polling no longer pays off, and then sleeps until the tracer unparks it.
     fn run(&self) {
-        // A measure of how long other threads have recently kept this one from its core.
-        let mut preempted = Duration::ZERO;
+        let mut preemption = Preemption::default();
         loop {
             self.word(word::LOCK).store(OPEN, SeqCst);
-            // This closes the mailbox before it returns.
-            self.serve_until_idle(&mut preempted);
+            self.serve_until_closed(&mut preemption);
 
-            // The cores are oversubscribed, so polling slows the job down. Stay closed for a while,
-            // and halve the measure so that the next attempt has a chance.
-            if preempted > PREEMPTED_MAX {
+            // Stay closed for a while, and halve the measure so that the next attempt has a chance.
+            if preemption.is_excessive() {
                 std::thread::sleep(BACKOFF);
-                preempted /= 2;
+                preemption.time /= 2;
             }
             std::thread::park();
         }
@@ -228,9 +262,7 @@ impl Shared {
 
     /// Polls the mailbox and serves the system calls that the program posts there. Closes the
     /// mailbox and returns once it is idle, disabled, or competing with other threads for a core.
-    ///
-    /// `preempted` measures that competition, and is updated at each yield.
-    fn serve_until_idle(&self, preempted: &mut Duration) {
+    fn serve_until_closed(&self, preemption: &mut Preemption) {
         let lock = self.word(word::LOCK);
         let state = self.word(word::STATE);
         let mut last_call_at = Instant::now();
@@ -254,7 +286,7 @@ impl Shared {
             }
 
             let must_close = last_call_at.elapsed() > IDLE_AFTER
-                || *preempted > PREEMPTED_MAX
+                || preemption.is_excessive()
                 || self.is_disabled.load(SeqCst);
             // Closing fails while a thread holds the lock, whose call must be served first.
             if must_close && lock.compare_exchange(OPEN, CLOSED, SeqCst, SeqCst).is_ok() {
@@ -262,29 +294,9 @@ impl Shared {
             }
             // Keep the core only while calls are arriving.
             if !is_posted || must_close {
-                last_yield_end = Self::yield_core(preempted, last_yield_end);
+                last_yield_end = preemption.yield_core(last_yield_end);
             }
         }
-    }
-
-    /// Offers the core to other threads, and returns the time at which this thread has it again.
-    ///
-    /// Updates `preempted`, which grows while other threads use the core, and decays at half of
-    /// that rate while they do not. `last_yield_end` is the result of the previous call.
-    fn yield_core(preempted: &mut Duration, last_yield_end: Instant) -> Instant {
-        let yield_start = Instant::now();
-        std::thread::yield_now();
-        let yield_end = Instant::now();
-
-        let yield_time = yield_end - yield_start;
-        let has_another_thread_run = yield_time > TIME_SLICE;
-        if has_another_thread_run {
-            *preempted += yield_time;
-        } else {
-            let undisturbed_time = yield_end - last_yield_end;
-            *preempted = preempted.saturating_sub(undisturbed_time / 2);
-        }
-        yield_end
     }
 
     /// Publishes the next `state`, and wakes the calling thread if it sleeps.
@@ -443,21 +455,26 @@ impl Shared {
         Ok(Some(self.recorder.perform(&mut thread, &operation)?))
     }
 
-    /// Returns the paths that the calling thread has copied to the mailbox in full. Each of the two
-    /// slots has a path's address in the program (zero if unused), followed by its first bytes. A
-    /// path whose NUL does not fit is omitted.
+    /// Returns the paths that the calling thread has copied to the mailbox in full.
     fn posted_paths(&self) -> Vec<CopiedPath> {
-        let read_path = |start: usize| {
-            let load = |index: usize| self.word(start + index).load(SeqCst);
-            let address = Some(load(0)).filter(|address| *address != 0)?;
-            let padded = (1..word::PATH_WORDS).flat_map(|index| load(index).to_ne_bytes());
-            let bytes = Vec::from_iter(padded.take_while(|byte| *byte != 0));
-            let is_complete = bytes.len() < 8 * (word::PATH_WORDS - 1);
-            let path = OsString::from_vec(bytes).into();
-            is_complete.then_some(CopiedPath { address, path })
-        };
-        let starts = [word::PATHS, word::PATHS + word::PATH_WORDS];
-        starts.into_iter().filter_map(read_path).collect()
+        let slots = [word::PATHS, word::PATHS + word::PATH_WORDS].into_iter();
+        slots.filter_map(|start| self.posted_path(start)).collect()
+    }
+
+    /// Reads the slot that begins at the word `start`: a path's address in the program, followed by
+    /// its first bytes. Returns `None` if the slot is unused, or if the path's NUL does not fit.
+    fn posted_path(&self, start: usize) -> Option<CopiedPath> {
+        let address = self.word(start).load(SeqCst);
+        if address == 0 {
+            return None;
+        }
+        let text_words = start + 1..start + word::PATH_WORDS;
+        let capacity = 8 * text_words.len();
+        let text = text_words.flat_map(|index| self.word(index).load(SeqCst).to_ne_bytes());
+        let bytes = Vec::from_iter(text.take_while(|byte| *byte != 0));
+        let is_complete = bytes.len() < capacity;
+        let path = OsString::from_vec(bytes).into();
+        is_complete.then_some(CopiedPath { address, path })
     }
 
     /// Asks the thread that waits at the mailbox to make its system call now, and waits for the

@@ -45,37 +45,48 @@ pub(super) struct FastPath {
     pub(super) mailbox: Mailbox,
 }
 
+impl FastPath {
+    /// Releases the locks that the dead threads of process `pid` hold.
+    fn release_locks_of_process(&self, pid: Pid) {
+        self.grants.release_all(pid);
+        // The low bits of an owner value are the id of the process.
+        let is_of_process = |owner: u64| owner % (1 << slot::PID_BITS) == pid as u64;
+        self.output.release(is_of_process);
+        let no_result = None;
+        self.mailbox.abandon(is_of_process, no_result);
+    }
+}
+
 /// Ensures that a thread which has reported `stop` is not inside the fast path's handler (the
 /// injected code that makes frequent calls without a stop), and holds none of its locks in the
 /// `shared` memory. Returns the stop that the tracer must handle, which is usually `stop`.
-pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop {
+pub(super) fn leave_handler(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop {
     match stop {
         // The handler never creates threads or processes, so this thread is outside it.
         Stop::Spawned => stop,
-        // Release the locks of all threads of process `tid`. If `tid` is not a main thread, no lock
-        // matches. That suffices, because a thread dies in the handler only if its process ends or
-        // calls `execve`, and both are reported under the process's id.
+        // If `tid` is not a main thread, no lock matches. That suffices, because a thread dies in
+        // the handler only if its process ends or calls `execve`, and both are reported under the
+        // process's id.
         Stop::Exited(_) | Stop::Killed(_) | Stop::Executed => {
             if let Some(shared) = shared {
-                shared.grants.release_all(tid);
-                // The low bits of a lock's value are the id of the owning process.
-                let is_of_process = |lock| lock % (1 << slot::PID_BITS) == tid as u64;
-                shared.output.release(is_of_process);
-                // `None`: the mailbox's server gets no result for the call of a dead thread.
-                shared.mailbox.abandon(is_of_process, None);
+                shared.release_locks_of_process(tid);
             }
             stop
         }
         // The thread is alive and stopped, so move it to its call site. An error means that it is
         // being killed, and its next event then releases the locks.
-        _ => leave_handler(shared, Tracee::main(tid), stop).unwrap_or(stop),
+        _ => leave_handler_while_stopped(shared, Tracee::main(tid), stop).unwrap_or(stop),
     }
 }
 
 /// Moves a stopped thread out of the fast path's handler, the injected code that makes system calls
 /// for the program, so that signal handlers and checkpoints see only the program's code. Returns
 /// the stop that the tracer must handle.
-fn leave_handler(shared: Option<&FastPath>, tracee: Tracee, stop: Stop) -> io::Result<Stop> {
+fn leave_handler_while_stopped(
+    shared: Option<&FastPath>,
+    tracee: Tracee,
+    stop: Stop,
+) -> io::Result<Stop> {
     let registers = ptrace::registers(tracee.tid)?;
     let offset = registers.instruction_pointer().wrapping_sub(HANDLER);
     let is_in_handler = offset < handler::BYTES as u64;
@@ -185,16 +196,15 @@ fn final_result(
             } else {
                 result_register
             };
-            // The tracer can remedy some failures, such as a full disk, if the call is repeated
-            // with a stop. In that case, this also reverts a partial write.
-            let must_repeat = prepare_retry_if_remediable(
-                tracee,
-                entry_registers,
-                frame,
-                result,
-                requested_bytes,
-            );
-            Ok((!must_repeat).then_some(result))
+            let must_repeat = match RemediableFailure::of(frame, result, requested_bytes) {
+                None => false,
+                Some(RemediableFailure::Error) => true,
+                // If the write cannot be reverted, the program gets the short count.
+                Some(RemediableFailure::ShortWrite) => {
+                    revert_short_write(tracee, entry_registers, frame.lock, result).is_some()
+                }
+            };
+            Ok(if must_repeat { None } else { Some(result) })
         }
     }
 }
@@ -233,32 +243,33 @@ impl Position {
     }
 }
 
-/// Returns whether a call that the handler has made under a grant has failed in a way that the
-/// tracer can remedy, so that the thread must repeat it with a stop instead of getting `result`.
-///
-/// On a full disk, the tracer can delete backups. It can also emulate an `fchown` that fails only
-/// because of the job's user namespace. If the failure is a write of less than `requested_bytes`,
-/// this first reverts that write, and returns `false` if it cannot.
-fn prepare_retry_if_remediable(
-    tracee: Tracee,
-    registers: &Registers,
-    frame: &handler::Frame,
-    result: i64,
-    requested_bytes: i64,
-) -> bool {
-    // `frame.lock` is the address of the thread's lock. A grant begins with its lock.
-    let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
-    if !is_granted {
-        return false;
-    }
-    // A call that has returned an error has changed nothing that needs reverting.
-    if result < 0 {
-        return matches!(-result as c_int, ENOSPC | EDQUOT) || frame.number == SYS_fchown;
-    }
+/// A failure of a call under a grant that the tracer can remedy, if the thread repeats the call
+/// with a stop. On a full disk, the tracer can delete backups. It can also emulate an `fchown` that
+/// fails only because of the job's user namespace.
+#[derive(Debug, Clone, Copy)]
+enum RemediableFailure {
+    /// The call has returned an error, and has changed nothing.
+    Error,
+    /// The call has written only a part of its bytes, which must be reverted first.
+    ShortWrite,
+}
 
-    // A short write suggests a full disk, except for `copy_file_range`, where it is normal.
-    let is_short = (1..requested_bytes).contains(&result) && frame.number != SYS_copy_file_range;
-    is_short && revert_short_write(tracee, registers, frame.lock, result).is_some()
+impl RemediableFailure {
+    /// Classifies the `result` of the call in `frame`. Returns `None` if the result is final.
+    fn of(frame: &handler::Frame, result: i64, requested_bytes: i64) -> Option<Self> {
+        // `frame.lock` is the address of the thread's lock. A grant begins with its lock.
+        let is_granted = (GRANTS..GRANTS + GrantTable::BYTES).contains(&frame.lock);
+        if !is_granted {
+            return None;
+        }
+        if result < 0 {
+            let is_disk_full = matches!(-result as c_int, ENOSPC | EDQUOT);
+            return (is_disk_full || frame.number == SYS_fchown).then_some(Self::Error);
+        }
+        // A short write suggests a full disk, except for `copy_file_range`, where it is normal.
+        let is_short = (1..requested_bytes).contains(&result);
+        (is_short && frame.number != SYS_copy_file_range).then_some(Self::ShortWrite)
+    }
 }
 
 /// Reverts the effects of a short write of `count` bytes on the file's size and offset, so that the

@@ -86,7 +86,7 @@ impl OutputBuffer {
 
     /// Lets the program add records during the next [`PERIOD`].
     pub(in crate::tracer) fn open(&mut self) {
-        self.deadline = Some(Instant::now() + PERIOD);
+        self.schedule_drain(PERIOD);
         self.words[LIMIT].store(BYTES, Relaxed);
     }
 
@@ -101,8 +101,7 @@ impl OutputBuffer {
     /// An open buffer needs periodic drains, so it stays open past its deadline only while much
     /// output arrives. It is also closed if the host is congested, so that the writers must wait.
     pub(in crate::tracer) fn drain(&mut self, host: &mut dyn Host, writers: Writers) -> Result<()> {
-        let time_to_deadline = self.delay();
-        let is_past_deadline = time_to_deadline == Some(Duration::ZERO);
+        let is_past_deadline = self.delay() == Some(Duration::ZERO);
         let is_empty = || self.words[END].load(Acquire) == START;
         if !is_past_deadline && is_empty() {
             return Ok(());
@@ -115,32 +114,44 @@ impl OutputBuffer {
         }
         let is_congested = host.is_congested();
 
-        // Try to lock out the writers, and deliver the rest. If a thread holds the lock, the buffer
-        // cannot be rewound, and a later drain does that.
-        let locked = self.words[LOCK].compare_exchange(0, LOCKED_BY_TRACER, Acquire, Relaxed);
-        let has_lock = locked.is_ok();
+        // Deliver the rest. If a thread holds the lock, a later drain must rewind the buffer.
+        let has_lock = self.try_lock();
         // An error is returned only at the end, after the lock has been released.
         let delivered = self.deliver(host, writers);
 
-        // Close the buffer or keep it open. If neither case applies, the current deadline stays.
         let has_expired = is_past_deadline && !had_much_output;
         if is_congested || has_expired {
             self.close();
             if !has_lock {
-                // The thread that holds the lock may still add its record, so drain again later.
-                self.deadline = Some(Instant::now() + PERIOD);
+                // The thread that holds the lock may still add its record.
+                self.schedule_drain(PERIOD);
             }
         } else if had_much_output {
-            self.deadline = Some(Instant::now() + BULK_PERIOD);
+            self.schedule_drain(BULK_PERIOD);
         }
 
-        // With the lock held, all records have been delivered, so rewind and unlock.
         if has_lock {
-            self.delivered_end = START;
-            self.words[END].store(START, Relaxed);
-            self.words[LOCK].store(0, Release);
+            self.rewind_and_unlock();
         }
         delivered
+    }
+
+    fn schedule_drain(&mut self, delay: Duration) {
+        self.deadline = Some(Instant::now() + delay);
+    }
+
+    /// Locks out the program's threads, unless one of them is adding a record.
+    fn try_lock(&self) -> bool {
+        self.words[LOCK]
+            .compare_exchange(0, LOCKED_BY_TRACER, Acquire, Relaxed)
+            .is_ok()
+    }
+
+    /// Discards all records, and releases the lock, which the tracer must hold.
+    fn rewind_and_unlock(&mut self) {
+        self.delivered_end = START;
+        self.words[END].store(START, Relaxed);
+        self.words[LOCK].store(0, Release);
     }
 
     /// Makes each write stop for the tracer again.

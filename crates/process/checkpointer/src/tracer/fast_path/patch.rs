@@ -106,24 +106,28 @@ impl Patch {
     fn plan(tracee: Tracee, call: &Syscall) -> Option<Self> {
         // `call.instruction` is the address after the `syscall` instruction.
         let site = call.instruction - SYSCALL_BYTES;
-        // This byte in the injected code records whether the process has attached the memory. If it
-        // is unreadable, the process lacks that code.
-        let state = tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED);
+        let state = handler_state(tracee);
         // The bytes around the site. They have a `replaceable` instruction only if they are a known
         // system call wrapper of a C library, and are not patched yet.
         let code = Surroundings::read(tracee, site);
-        let patch = Self {
-            site,
-            instruction: code.replaceable(),
-            must_attach: state == DETACHED && handler::needs_shared_memory(call.number),
-        };
+        let instruction = code.replaceable();
+        let must_attach = state == DETACHED && handler::needs_shared_memory(call.number);
 
-        // A site can be patched already and lack only the shared memory. This happens after a
-        // restore, because checkpoints contain the patched code but not that memory.
-        let has_work =
-            patch.instruction.is_some() || (patch.must_attach && code.is_patched(tracee));
-        (has_work && state != DISABLED).then_some(patch)
+        // After a restore, a site can lack only the shared memory, because checkpoints contain the
+        // patched code but not that memory.
+        let only_lacks_memory = instruction.is_none() && must_attach && code.is_patched(tracee);
+        let has_work = instruction.is_some() || only_lacks_memory;
+        (has_work && state != DISABLED).then_some(Self {
+            site,
+            instruction,
+            must_attach,
+        })
     }
+}
+
+/// Reads [`handler::STATE`]. A process that lacks the injected code counts as [`DISABLED`].
+fn handler_state(tracee: Tracee) -> u8 {
+    tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED)
 }
 
 /// Turns the handler off in a process whose own seccomp filter could forbid the handler's calls.
@@ -144,7 +148,7 @@ pub(in crate::tracer) fn set_cached_pid(tracee: Tracee, pid: i32) {
 
 /// Returns whether the process has no stub, or may have a seccomp filter of its own.
 pub(in crate::tracer) fn is_disabled(tracee: Tracee) -> bool {
-    tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED) == DISABLED
+    handler_state(tracee) == DISABLED
 }
 
 /// Returns the address of an unmapped page for trampolines, within the reach of a jump from `site`.
@@ -208,14 +212,14 @@ impl ProcessTree {
         }
 
         // Trying only at powers of two gives failed attempts an exponential backoff.
-        if !stops.is_power_of_two() || !self.may_patch(tracee.pid) {
+        let is_attempt_due = stops.is_power_of_two();
+        if !is_attempt_due || !self.may_patch(tracee.pid) {
             return Ok(false);
         }
         let Some(patch) = Patch::plan(tracee, call) else {
             return Ok(false);
         };
-        let are_other_threads_stopped = self.stop_siblings(tracee)?;
-        if !are_other_threads_stopped {
+        if !self.try_stop_other_threads(tracee)? {
             return Ok(false);
         }
         self.patch_and_repeat(tracee, call, patch)?;
@@ -257,7 +261,7 @@ impl ProcessTree {
     /// being patched. Their events stay queued, and the event loop resumes them later.
     ///
     /// Returns `false` if they do not stop in time, or if a checkpoint has begun to pause the job.
-    fn stop_siblings(&mut self, tracee: Tracee) -> Result<bool> {
+    fn try_stop_other_threads(&mut self, tracee: Tracee) -> Result<bool> {
         let is_pausing_for_checkpoint = self.tasks.iter().any(|task| task.is_paused);
         if is_pausing_for_checkpoint {
             return Ok(false);
@@ -309,11 +313,11 @@ impl ProcessTree {
         // First create the mappings, with system calls that the process makes itself.
         let maps = procfs::maps(tracee.pid)?;
         let mut batch = Batch::default();
-        let mut trampoline = None;
-        if patch.instruction.is_some() {
-            // `None` if the site cannot be patched after all. It then keeps stopping.
-            trampoline = allocate_trampoline(tracee, &maps, patch.site, &mut batch);
-        }
+        // `None` if the site is patched already, or cannot be patched after all and keeps stopping.
+        let redirection = patch.instruction.and_then(|instruction| {
+            let trampoline = allocate_trampoline(tracee, &maps, patch.site, &mut batch)?;
+            Some((instruction, trampoline))
+        });
         if patch.must_attach {
             map_shared_memory(self.ensure_fast_path()?, &mut batch);
         }
@@ -326,9 +330,8 @@ impl ProcessTree {
             let state = HANDLER + handler::STATE;
             memory.write_all_at(&[ATTACHED], state).context(ACTION)?;
         }
-        if let (Some(instruction), Some(address)) = (patch.instruction, trampoline) {
-            // Write the trampoline at `address`, and replace the instruction with a jump to it.
-            call_site::redirect(&memory, patch.site, instruction, address).context(ACTION)?;
+        if let Some((instruction, trampoline)) = redirection {
+            call_site::redirect(&memory, patch.site, instruction, trampoline).context(ACTION)?;
         }
         Ok(())
     }
@@ -364,26 +367,29 @@ fn map_shared_memory(fast_path: &FastPath, batch: &mut Batch) {
 /// read-only code and therefore must not be patched.
 fn allocate_trampoline(tracee: Tracee, maps: &[Vma], site: u64, batch: &mut Batch) -> Option<u64> {
     let is_code = |vma: &&Vma| vma.protection == PROT_READ | PROT_EXEC && !vma.is_shared;
-    let is_patchable = maps
-        .iter()
-        .filter(is_code)
-        .any(|vma| vma.range.contains(&site));
+    let code_mappings = || maps.iter().filter(is_code);
+    let is_patchable = code_mappings().any(|vma| vma.range.contains(&site));
     if !is_patchable {
         return None;
     }
-
-    // A page of trampolines is recognized by being anonymous and starting with a trampoline.
-    let is_trampoline = |address| call_site::site_of(tracee, address).is_some();
-    for vma in maps.iter().filter(is_code) {
-        let page = vma.range.start;
-        if vma.inode == 0 && page.abs_diff(site) < REACH && is_trampoline(page) {
-            let mut slots = (page..page + PAGE_BYTES).step_by(TRAMPOLINE_BYTES);
-            if let Some(unused) = slots.find(|slot| !is_trampoline(*slot)) {
-                return Some(unused);
-            }
-        }
+    if let Some(slot) = code_mappings().find_map(|vma| unused_trampoline_slot(tracee, vma, site)) {
+        return Some(slot);
     }
     let page = free_page(maps, site)?;
     batch.map(ACTION, page..page + PAGE_BYTES, PROT_EXEC);
     Some(page)
+}
+
+/// Returns the address of an unused slot, if the mapping `code` is a page of trampolines within the
+/// reach of a jump from `site`. Such a page is anonymous, and starts with a trampoline.
+fn unused_trampoline_slot(tracee: Tracee, code: &Vma, site: u64) -> Option<u64> {
+    let is_trampoline = |address| call_site::site_of(tracee, address).is_some();
+    let page = code.range.start;
+    let is_anonymous = code.inode == 0;
+    let is_usable = is_anonymous && page.abs_diff(site) < REACH && is_trampoline(page);
+    if !is_usable {
+        return None;
+    }
+    let mut slots = (page..page + PAGE_BYTES).step_by(TRAMPOLINE_BYTES);
+    slots.find(|slot| !is_trampoline(*slot))
 }

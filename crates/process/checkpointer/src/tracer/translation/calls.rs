@@ -61,6 +61,15 @@ impl Translated {
         Ok(())
     }
 
+    /// Returns whether the thread must stop again when the call returns, to have its arguments
+    /// restored or its results converted.
+    fn needs_exit_stop(&self) -> bool {
+        let is_changed = self.real.arguments != self.original.arguments;
+        let returns_id_or_time =
+            ids::outputs_id(&self.original) || self.original.number == SYS_clock_gettime;
+        is_changed || returns_id_or_time
+    }
+
     /// Gives the thread its own arguments back, which the kernel needs to restart the call.
     pub(in crate::tracer) fn restore_arguments(&self) -> Result<()> {
         self.set_arguments(&self.original)
@@ -72,7 +81,7 @@ impl Translated {
         // Convert the time and the ids in memory. A failure is harmless: it means that the program
         // has unmapped that memory meanwhile.
         let _ = clock_offsets::correct_time(self, result)
-            .and_then(|()| ids::correct_outputs(self, result));
+            .and_then(|()| ids::correct_outputs(self.tracee, &self.original, result));
 
         let visible_result = ids::visible_result(&self.original, result);
         if visible_result != result {
@@ -120,12 +129,8 @@ pub(in crate::tracer) fn translate(
     }
     translated.set_arguments(&translated.real)?;
 
-    // Keeping the translation makes the thread stop again when the call returns, where its
-    // arguments are restored and its results are converted back.
-    let is_changed = translated.real.arguments != call.arguments;
-    let returns_id_or_time = ids::outputs_id(&call) || call.number == SYS_clock_gettime;
-    let needs_exit_stop = is_changed || returns_id_or_time;
-    tasks.get(tracee.tid).translated = needs_exit_stop.then_some(translated);
+    // A thread that has a `translated` call stops at its exit.
+    tasks.get(tracee.tid).translated = translated.needs_exit_stop().then_some(translated);
     Ok(Translation::Execute(translated.real))
 }
 
@@ -151,9 +156,11 @@ fn convert_arguments(
 fn argument_buffer(tasks: &Tasks, tracee: Tracee) -> u64 {
     let in_progress = || tasks.iter().filter_map(|it| it.translated.as_ref());
     let is_free = |buffer: &u64| in_progress().all(|call| call.buffer != *buffer);
-    let free = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free);
-    // If all are busy, the thread id selects one to share. The kernel copies an argument when the
+    if let Some(free) = ARGUMENTS.step_by(ARGUMENT_BYTES as usize).find(is_free) {
+        return free;
+    }
+    // All are busy, so the thread id selects one to share. The kernel copies an argument when the
     // call starts, so a blocked call no longer needs its buffer.
     let offset = tracee.tid as u64 * ARGUMENT_BYTES % (ARGUMENTS.end - ARGUMENTS.start);
-    free.unwrap_or(ARGUMENTS.start + offset)
+    ARGUMENTS.start + offset
 }

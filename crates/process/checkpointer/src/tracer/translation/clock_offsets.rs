@@ -57,35 +57,45 @@ struct Deadline {
 }
 
 impl Deadline {
-    /// Finds out on which clock the absolute deadline of `call` is, and where it is stored. Returns
-    /// `None` if the call has no such deadline, or names an unknown timer.
-    fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
-        // `argument` is the index of the argument that points to the structure.
-        let in_timespec = |clock, argument| Self {
+    /// The deadline is the `timespec` to which the argument with index `argument` points.
+    fn in_timespec(clock: clockid_t, argument: usize) -> Self {
+        Self {
             clock,
             argument,
             time_count: 1,
-        };
-        // An `itimerspec` has two times: an interval, followed by the deadline.
-        let in_itimerspec = |clock, argument| Self {
+        }
+    }
+
+    /// The deadline follows the interval in the `itimerspec` to which the argument with index
+    /// `argument` points.
+    fn in_itimerspec(clock: clockid_t, argument: usize) -> Self {
+        Self {
             clock,
             argument,
             time_count: 2,
-        };
-        let [clock_or_timer, flags, ..] = call.arguments.map(|it| it as c_int);
-        let is_absolute = flags & TIMER_ABSTIME != 0;
-        Some(match call.number {
-            // Here `flags` is the futex operation. `FUTEX_WAIT_BITSET` has an absolute timeout,
-            // which is monotonic unless `FUTEX_CLOCK_REALTIME` is set.
-            SYS_futex if flags & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET => {
-                in_timespec(CLOCK_MONOTONIC, 3)
+        }
+    }
+
+    /// Finds out on which clock the absolute deadline of `call` is, and where it is stored. Returns
+    /// `None` if the call has no such deadline, or names an unknown timer.
+    fn of(tracee: Tracee, call: &Syscall) -> Option<Self> {
+        let is_absolute = |flags: c_int| flags & TIMER_ABSTIME != 0;
+        Some(match (call.number, call.arguments.map(|it| it as c_int)) {
+            // `FUTEX_WAIT_BITSET` has an absolute timeout, which is monotonic unless
+            // `FUTEX_CLOCK_REALTIME` is set.
+            (SYS_futex, [_, operation, ..])
+                if operation & !FUTEX_PRIVATE_FLAG == FUTEX_WAIT_BITSET =>
+            {
+                Self::in_timespec(CLOCK_MONOTONIC, 3)
             }
-            SYS_clock_nanosleep if is_absolute => in_timespec(clock_or_timer, 2),
-            SYS_timerfd_settime if is_absolute => {
-                in_itimerspec(clock_of_timerfd(tracee, clock_or_timer)?, 2)
+            (SYS_clock_nanosleep, [clock, flags, ..]) if is_absolute(flags) => {
+                Self::in_timespec(clock, 2)
             }
-            SYS_timer_settime if is_absolute => {
-                in_itimerspec(clock_of_timer(tracee, clock_or_timer)?, 2)
+            (SYS_timerfd_settime, [descriptor, flags, ..]) if is_absolute(flags) => {
+                Self::in_itimerspec(clock_of_timerfd(tracee, descriptor)?, 2)
+            }
+            (SYS_timer_settime, [timer, flags, ..]) if is_absolute(flags) => {
+                Self::in_itimerspec(clock_of_timer(tracee, timer)?, 2)
             }
             _ => return None,
         })

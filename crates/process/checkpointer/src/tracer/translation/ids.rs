@@ -18,13 +18,16 @@ use crate::tracer::syscall_policy::Id;
 
 /// Converts the id in the CPU-time `clock` of a process or a thread. Other clocks are unchanged.
 pub(crate) fn map_cpu_clock(clock: clockid_t, convert: impl Fn(Pid) -> Pid) -> clockid_t {
-    // The complement of the id is above three flag bits. The flags 3 mark a descriptor instead.
-    let flags = clock & 0b111;
-    if clock >= 0 || flags == 3 {
+    // A negative clock id has the complement of a process or thread id above its flag bits.
+    const FLAG_BITS: u32 = 3;
+    // With these flags, it has a descriptor there instead. This is the kernel's `CLOCKFD`.
+    const DESCRIPTOR_FLAGS: clockid_t = 3;
+    let flags = clock & ((1 << FLAG_BITS) - 1);
+    if clock >= 0 || flags == DESCRIPTOR_FLAGS {
         return clock;
     }
-    let id = !(clock >> 3);
-    !convert(id) << 3 | flags
+    let id = !(clock >> FLAG_BITS);
+    (!convert(id) << FLAG_BITS) | flags
 }
 
 /// Returns the result of `call` if it only asks for the caller's id.
@@ -57,25 +60,32 @@ fn is_id_argument(call: &Syscall, index: usize) -> bool {
 /// Converts the process and thread ids in a `call` that is about to start, from those that the
 /// restored job knows to the kernel's (`real`) ones.
 pub(super) fn convert_arguments(call: &mut Translated) -> io::Result<()> {
-    let Syscall {
-        number, arguments, ..
-    } = call.original;
-    for (index, argument) in arguments.into_iter().enumerate() {
+    convert_id_arguments(call);
+    convert_cpu_clock(call);
+    convert_id_in_memory(call)
+}
+
+/// Converts the arguments of `call` that are ids themselves.
+fn convert_id_arguments(call: &mut Translated) {
+    for (index, argument) in call.original.arguments.into_iter().enumerate() {
         let visible_id = argument as Pid;
         if is_id_argument(&call.original, index) && real(visible_id) != visible_id {
             call.real.arguments[index] = real(visible_id) as u64;
         }
     }
+}
 
-    // A negative clock id encodes the process or thread whose CPU time the clock measures.
-    let clock = arguments[0] as clockid_t;
-    if let SYS_clock_gettime | SYS_clock_getres | SYS_clock_nanosleep | SYS_timer_create = number
-        && clock < 0
-    {
+/// Converts the clock argument of `call` if it names the CPU time of a process or a thread, whose
+/// id is then encoded in a negative clock id.
+fn convert_cpu_clock(call: &mut Translated) {
+    let takes_clock = matches!(
+        call.original.number,
+        SYS_clock_gettime | SYS_clock_getres | SYS_clock_nanosleep | SYS_timer_create
+    );
+    let clock = call.original.arguments[0] as clockid_t;
+    if takes_clock && clock < 0 {
         call.real.arguments[0] = map_cpu_clock(clock, real) as u64;
     }
-
-    convert_id_in_memory(call)
 }
 
 /// Converts the id that a `call` passes through a pointer, if any, to the kernel's (`real`) one.
@@ -87,17 +97,17 @@ fn convert_id_in_memory(call: &mut Translated) -> io::Result<()> {
     let arguments = call.original.arguments;
     // The command of an `ioctl` or an `fcntl`.
     let command = arguments[1] as c_int;
-    match (call.original.number, command) {
+    match call.original.number {
         // This sets the foreground process group of a terminal.
-        (SYS_ioctl, _) if command == TIOCSPGRP as c_int => {
+        SYS_ioctl if command == TIOCSPGRP as c_int => {
             call.point_argument_to(2, &real(tracee.read(arguments[2])?))
         }
         // This sets the recipient of a file's SIGIO.
-        (SYS_fcntl, F_SETOWN_EX) => {
+        SYS_fcntl if command == F_SETOWN_EX => {
             let FileOwner { kind, id } = tracee.read(arguments[2])?;
             call.point_argument_to(2, &FileOwner { kind, id: real(id) })
         }
-        (SYS_timer_create, _) if arguments[1] != 0 => {
+        SYS_timer_create if arguments[1] != 0 => {
             // The `sigevent` may name the thread that receives the timer's signal.
             let mut event: SignalEvent = tracee.read(arguments[1])?;
             event.thread = real(event.thread);
@@ -160,33 +170,38 @@ pub(super) fn visible_result(call: &Syscall, result: i64) -> i64 {
 
 /// Converts the process and thread ids that a successful `call` has stored in the program's memory,
 /// from the kernel's to those that the restored job knows (`visible`).
-pub(super) fn correct_outputs(call: &Translated, result: i64) -> io::Result<()> {
-    let (tracee, call) = (call.tracee, &call.original);
+pub(super) fn correct_outputs(tracee: Tracee, call: &Syscall, result: i64) -> io::Result<()> {
     if result < 0 {
         return Ok(());
     }
-    // `clone` has stored the id of the child, which is also its result, through its third argument.
-    if call.number == SYS_clone && call.arguments[0] as c_int & CLONE_PARENT_SETTID != 0 {
-        make_stored_id_visible(tracee, call.arguments[2], result as Pid)?;
+    // `clone` has stored the id of the child, which is also its result.
+    let [flags, _, parent_tid_address, ..] = call.arguments;
+    if call.number == SYS_clone && flags as c_int & CLONE_PARENT_SETTID != 0 {
+        make_child_id_visible_once(tracee, parent_tid_address, result as Pid)?;
     }
     // `waitid` and `sigtimedwait` fill a `siginfo_t`, which may name a process.
     if let Some(address) = siginfo_output_address(call)
         && has_sender(&tracee.read(address)?)
     {
-        let address = address + std::mem::offset_of!(SignalInfo, sender) as u64;
-        tracee.write(address, &visible(tracee.read(address)?))?;
+        let sender_address = address + std::mem::offset_of!(SignalInfo, sender) as u64;
+        make_id_visible(tracee, sender_address)?;
     }
     // Some commands of `ioctl`, `fcntl` and `getsockopt` store an id.
     if let Some(address) = id_output_address(call) {
-        tracee.write(address, &visible(tracee.read(address)?))?;
+        make_id_visible(tracee, address)?;
     }
     Ok(())
+}
+
+/// Replaces the real id at `address` with the visible one.
+fn make_id_visible(tracee: Tracee, address: u64) -> io::Result<()> {
+    tracee.write(address, &visible(tracee.read(address)?))
 }
 
 /// Converts the real `id` of a new thread that `clone(2)` has stored at `address`. Both the
 /// creator's return and the thread's first stop call this, in either order. An unconverted word
 /// therefore means that the thread has not run, and cannot clear the word concurrently.
-fn make_stored_id_visible(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
+fn make_child_id_visible_once(tracee: Tracee, address: u64, id: Pid) -> io::Result<()> {
     if visible(id) != id && tracee.read::<Pid>(address)? == id {
         tracee.write(address, &visible(id))?;
     }
@@ -196,7 +211,7 @@ fn make_stored_id_visible(tracee: Tracee, address: u64, id: Pid) -> io::Result<(
 /// If `tracee` is a new thread at its first stop, converts the thread id that `clone(2)` has stored
 /// in memory to the id that the restored job knows (`visible`). This must happen before the thread
 /// runs and reads that id.
-pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
+pub(in crate::tracer) fn correct_id_if_new_thread(tracee: Tracee) -> Result<()> {
     let is_id_translated = visible(tracee.tid) != tracee.tid;
     if !is_id_translated {
         return Ok(());
@@ -217,7 +232,7 @@ pub(in crate::tracer) fn correct_new_thread(tracee: Tracee) -> Result<()> {
     for (required_flags, address) in locations {
         if flags as c_int & required_flags == required_flags {
             // The kernel ignores an invalid address too.
-            let _ = make_stored_id_visible(tracee, address, tracee.tid);
+            let _ = make_child_id_visible_once(tracee, address, tracee.tid);
         }
     }
     Ok(())

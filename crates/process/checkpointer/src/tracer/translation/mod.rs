@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::sys::Pid;
 pub(super) use calls::{Translated, Translation, translate};
 pub(crate) use clock_offsets::{SHIFTED_CLOCKS, clock_shift};
-pub(super) use ids::{correct_new_thread, correct_sender};
+pub(super) use ids::{correct_id_if_new_thread, correct_sender};
 pub(crate) use ids::{has_sender, map_cpu_clock};
 pub(crate) use paths::map_proc_path;
 
@@ -118,11 +118,13 @@ pub(crate) fn restored(saved: Pid) -> Pid {
 /// Starts to translate ids once all threads exist. `former` was in effect when they were saved.
 pub(crate) fn activate(former: &Permutation) {
     // The companion of a PID namespace must have the id 1, which alone is no reason to translate.
-    let all = restored_ids()
+    let translated = restored_ids()
         .clone()
         .into_iter()
         .filter(|(_, real)| *real != 1);
-    IDS.get_or_init(|| Permutation::new(all.map(|(saved, real)| (real, former.visible(saved)))));
+    // The image has the real ids of the previous execution, which the job saw through `former`.
+    let real_and_visible = translated.map(|(saved, real)| (real, former.visible(saved)));
+    IDS.get_or_init(|| Permutation::new(real_and_visible));
 }
 
 /// Shifts the job's monotonic clock and boot clock by the given nanoseconds.

@@ -82,12 +82,8 @@ pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io
     let mut converted = real_path(tracee, positions.directory_in(&original.arguments), &path);
 
     // If the restore could not set this process's `exe` link, the link leads to the program of the
-    // job's first process. `to_portable` rewrites `open` as `openat`.
-    let opens_file = matches!(arch::to_portable(&original).number, SYS_execve | SYS_openat);
-    if executable.has_wrong_link
-        && opens_file
-        && (converted == *"/proc/self/exe" || converted == *format!("/proc/{}/exe", tracee.pid))
-    {
+    // job's first process.
+    if executable.has_wrong_link && opens_own_executable(tracee, &original, &converted) {
         converted = executable.path.clone().into();
     }
 
@@ -99,6 +95,14 @@ pub(super) fn convert_path(call: &mut Translated, executable: &Executable) -> io
     Ok(())
 }
 
+/// Returns whether `call` opens or executes the `exe` link of its own process. `path` is the call's
+/// path, with real ids.
+fn opens_own_executable(tracee: Tracee, call: &Syscall, path: &Path) -> bool {
+    // `to_portable` rewrites `open` as `openat`.
+    let opens_file = matches!(arch::to_portable(call).number, SYS_execve | SYS_openat);
+    opens_file && (*path == *"/proc/self/exe" || *path == *format!("/proc/{}/exe", tracee.pid))
+}
+
 /// Returns `path` with each process id in `/proc` converted from the one that the restored job
 /// knows to the kernel's (`real`). A relative path starts at the descriptor `directory`, which may
 /// be `AT_FDCWD`.
@@ -106,15 +110,23 @@ fn real_path(tracee: Tracee, directory: c_int, path: &Path) -> PathBuf {
     // Finding out where a relative path starts takes a system call. Skip that unless the path
     // contains a number that the conversion would change.
     let mut numbers = path.iter().filter_map(|it| it.to_str()?.parse().ok());
-    let start = if path.is_absolute() || numbers.all(|id| real(id) == id) {
-        Ok(PathBuf::new())
-    } else if directory == AT_FDCWD {
+    let needs_start = path.is_relative() && numbers.any(|id| real(id) != id);
+    let start = if needs_start {
+        directory_path(tracee, directory).unwrap_or_default()
+    } else {
+        PathBuf::new()
+    };
+    // With an empty start, `map_proc_path` converts only an absolute path.
+    map_proc_path(&start, path, real)
+}
+
+/// Returns the path of the descriptor `directory` of `tracee`, which may be `AT_FDCWD`.
+fn directory_path(tracee: Tracee, directory: c_int) -> io::Result<PathBuf> {
+    if directory == AT_FDCWD {
         std::fs::read_link(format!("/proc/{}/cwd", tracee.tid))
     } else {
         std::fs::read_link(format!("/proc/{}/fd/{directory}", tracee.tid))
-    };
-    // With an empty or unknown start, `map_proc_path` converts only an absolute path.
-    map_proc_path(&start.unwrap_or_default(), path, real)
+    }
 }
 
 #[cfg(test)]

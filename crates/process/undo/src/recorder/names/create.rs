@@ -11,6 +11,7 @@ use libc::{O_APPEND, O_EXCL};
 use super::ReservedEntry;
 use crate::error::Context as _;
 use crate::inventory::Role;
+use crate::log::change_set::NodeId;
 use crate::log::grant_table::SlotGuard;
 use crate::log::record::Record;
 use crate::nfs::FileSystem;
@@ -44,13 +45,9 @@ impl Recorder {
             });
         };
 
-        // A rollback may have left a directory of this name in place, but hidden from the program
-        // (`retained_directories`). A `mkdir` makes it visible again, by removing it from that set.
-        let was_hidden = creation == Creation::Directory
-            && self
-                .hidden_files
-                .retained_directories()
-                .remove(&entry.location);
+        // A rollback may have left a directory of this name in place, but hidden from the program.
+        let is_mkdir = creation == Creation::Directory;
+        let was_hidden = is_mkdir && self.hidden_files.reveal_retained_directory(&entry.location);
         match entry.occupant {
             Some(_) if accepts_existing => Ok(Outcome::Retry),
             // To the program, this `mkdir` has created the directory, so report success.
@@ -103,23 +100,7 @@ impl Recorder {
         // failure is not passed on, because the creation has happened and must be recorded.
         let revocation = self.revoke_grant(created.id);
 
-        let version = match creation {
-            // `open` creates an empty file, so any bytes in it are those of another process.
-            Creation::Open(_) => created.version.with_size(0),
-            Creation::Directory | Creation::Other => created.version,
-        };
-
-        let mut state = self.state();
-        let record = Record::Created(created.id, created.kind(), version, creation);
-        self.record(&mut state, record);
-        state
-            .inventory_changes
-            .on_changed(&self.scratch_space, &entry.location, Role::Created);
-
-        // After a rollback, appends that a file already has are dropped. If that applied to a
-        // deleted file with this inode, it must not apply to the new one.
-        self.shared_logs.forget(created.id);
-        drop(state);
+        self.record_new_object(&entry.location, created, creation);
         self.record_occupant(entry, Some(created.id));
 
         let file_system = self.file_system(entry.parent, &entry.parent_stat);
@@ -130,6 +111,27 @@ impl Recorder {
             self.try_grant_new_file(revoked_slot, created, open_flags, file_system)?;
         }
         Ok(())
+    }
+
+    /// Records the object that the job has `created` at `location`, in the log and for the next
+    /// checkpoint.
+    fn record_new_object(&self, location: &Location, created: &Stat, creation: Creation) {
+        let version = match creation {
+            // `open` creates an empty file, so any bytes in it are those of another process.
+            Creation::Open(_) => created.version.with_size(0),
+            Creation::Directory | Creation::Other => created.version,
+        };
+
+        let state = &mut *self.state();
+        let record = Record::Created(created.id, created.kind(), version, creation);
+        self.record(state, record);
+        state
+            .inventory_changes
+            .on_changed(&self.scratch_space, location, Role::Created);
+
+        // After a rollback, appends that a file already has are dropped. If that applied to a
+        // deleted file with this inode, it must not apply to the new one.
+        self.shared_logs.forget(created.id);
     }
 
     /// Tries to let the program write a file that it has just `created` with `open_flags` on the
@@ -183,20 +185,7 @@ impl Recorder {
             // already, so that the call fails with `EEXIST`.
             return Ok(Outcome::Proceed);
         };
-
-        // `link` will advance the file's status change time, so first check that time for traces of
-        // another writer.
-        self.check_status_time(&stat);
-
-        // Record the directory's original state, and that the entry is about to be created.
-        self.record_state_before_change(&entry)?;
-        self.announce_new_occupant(&entry)?;
-
-        // For a file that predates the epoch, the record must be durable first. A rollback could
-        // not tell an unrecorded link to it from a link that another process has made.
-        if !self.state().changes[node].is_new() {
-            self.journal.require_sync();
-        }
+        self.announce_link(&entry, node, &stat)?;
         self.wait_before_entry_changes(&[&entry])?;
 
         // Read the file's existing name now, because the new link will become its current one.
@@ -209,6 +198,23 @@ impl Recorder {
             self.record_occupant(&entry, None);
         }
         self.proceed_unless_disk_full(result)
+    }
+
+    /// Records how to undo the upcoming creation of `entry` as a hard link to the file with `node`
+    /// and `stat`.
+    fn announce_link(&self, entry: &ReservedEntry<'_>, node: NodeId, stat: &Stat) -> Result<()> {
+        // `link` will advance the file's status change time, so first check that time for traces of
+        // another writer.
+        self.check_status_time(stat);
+        self.record_state_before_change(entry)?;
+        self.announce_new_occupant(entry)?;
+
+        // For a file that predates the epoch, the record must be durable first. A rollback could
+        // not tell an unrecorded link to it from a link that another process has made.
+        if !self.state().changes[node].is_new() {
+            self.journal.require_sync();
+        }
+        Ok(())
     }
 
     /// Gives the unnamed file `id` its first name, which counts as its creation. Remembers that

@@ -14,13 +14,16 @@ use std::{fs, io};
 use rustix::fs::{Access, AtFlags, CWD, accessat, linkat, renameat, unlinkat};
 use rustix::io::Errno;
 
-use super::{Occupant, ReservedEntry};
+use super::{OccupantAge, ReservedEntry};
 use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
 use crate::log::change_set::{ChangeSet, Node};
 use crate::mutant::Mutant;
 use crate::recorder::{Recorder, is_full};
 use crate::{Caller, Entry, Location, Outcome, Result, Root, Stat};
+
+/// The result of a successful `unlink(2)` or `rmdir(2)`.
+const SUCCESS: i64 = 0;
 
 /// How a name is deleted if this process has the rights of the calling thread.
 enum Method<'a> {
@@ -42,7 +45,9 @@ struct Deletion<'a> {
 }
 
 impl<'a> Deletion<'a> {
-    /// Returns whether the record must be durable first even under a lazy lease (invariant 1).
+    /// Returns whether the record must be durable first even under a lazy lease
+    /// ([invariant 1](crate#invariants)). That holds for an old victim, unless the name of its
+    /// backup has the same information.
     fn needs_sync(self) -> bool {
         self.is_old && !self.backup.is_some_and(BackupName::records_deletion)
     }
@@ -79,17 +84,7 @@ impl<'a> ReservedEntry<'a> {
         directory: &BackupDirectory,
         backup: &OsStr,
     ) -> io::Result<()> {
-        let link_from =
-            |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
-        let linked = match link_from(self.parent.as_fd(), self.name.as_ref()) {
-            // The entry's descriptor may belong to a mount in the thread's container. The path
-            // under which this process sees the same file may be on the backup's mount.
-            Err(Errno::XDEV) if root.refers_to(&self.location, victim.id.inode) => {
-                link_from(CWD, &root.resolve(&self.location))
-            }
-            result => result,
-        };
-        match linked {
+        match self.link_into(root, victim, directory, backup) {
             Ok(()) => Ok(()),
             Err(Errno::XDEV) => Err(Errno::XDEV.into()),
             Err(_) => {
@@ -98,6 +93,32 @@ impl<'a> ReservedEntry<'a> {
                 duplicate(&self.open()?, &directory.path(backup))
             }
         }
+    }
+
+    /// Creates `backup` in `directory` as a hard link to `victim`, the object at this entry.
+    fn link_into(
+        &self,
+        root: &Root,
+        victim: &Stat,
+        directory: &BackupDirectory,
+        backup: &OsStr,
+    ) -> Result<(), Errno> {
+        let link_from =
+            |from, path: &Path| linkat(from, path, &directory.handle, backup, AtFlags::empty());
+        match link_from(self.parent.as_fd(), self.name.as_ref()) {
+            // The entry's descriptor may belong to a mount in the thread's container. The path
+            // under which this process sees the same file may be on the backup's mount.
+            Err(Errno::XDEV) if root.refers_to(&self.location, victim.id.inode) => {
+                link_from(CWD, &root.resolve(&self.location))
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the known hard links, other than this entry, of the object with `node`.
+    fn other_names_of(&self, node: &Node, changes: &ChangeSet) -> Vec<Location> {
+        let names = node.names.iter().filter_map(|it| changes.location_of(it));
+        names.filter(|it| *it != self.location).collect()
     }
 }
 
@@ -161,43 +182,49 @@ impl Recorder {
             Some(self.reservations.reserve(victim.id))
         };
 
-        // Record the directory's original state and the victim. Name a backup if one is needed.
-        let occupant = self.record_state_before_change(entry)?;
+        let victim_age = self.record_state_before_change(entry)?;
         let backup = self.prepare_deletion(entry, victim)?;
         let deletion = Deletion {
-            is_old: occupant == Occupant::PredatesEpoch,
+            is_old: victim_age == OccupantAge::PredatesEpoch,
             is_directory: victim.is_directory(),
             backup: backup.as_ref(),
         };
 
-        // Record the intended change, and wait until the log permits it. For an old victim, the
-        // record must be durable first, unless the name of its backup has the same information.
+        // Record the intended change, and wait until the log permits it.
         self.announce_entry_change(entry);
         if deletion.needs_sync() {
             self.journal.require_sync();
         }
         self.wait_before_entry_changes(&[entry])?;
 
-        // A successful deletion by this process counts as a system call that has returned zero.
-        let result = if self.try_delete_directly(caller, entry, victim, deletion)? {
-            Some(0)
-        } else {
-            // Let the thread make its call. After an error, withdraw the announced change.
-            let record_as_unchanged = || self.record_occupant(entry, Some(victim.id));
-            self.execute_with_backup(caller, entry, backup)
-                .inspect_err(|_| record_as_unchanged())?
-        };
-
+        let result = self.execute_deletion(caller, entry, victim, deletion)?;
         if entry.was_changed(result) {
             self.record_occupant(entry, None);
             self.on_deleted(entry, victim);
             // The thread must skip its call if this process has made the deletion.
-            Ok(Outcome::Return(0))
+            Ok(Outcome::Return(SUCCESS))
         } else {
             // The call has failed, so the entry still refers to `victim`.
             self.record_occupant(entry, Some(victim.id));
             self.proceed_unless_disk_full(result)
         }
+    }
+
+    /// Has the announced deletion of `entry` made, by this process or else by the thread `caller`.
+    /// Returns its result as that of a system call, or `None` if the thread has died.
+    fn execute_deletion(
+        &self,
+        caller: &mut dyn Caller,
+        entry: &ReservedEntry<'_>,
+        victim: &Stat,
+        deletion: Deletion<'_>,
+    ) -> Result<Option<i64>> {
+        if self.try_delete_directly(caller, entry, victim, deletion)? {
+            return Ok(Some(SUCCESS));
+        }
+        let withdraw_announcement = || self.record_occupant(entry, Some(victim.id));
+        self.execute_with_backup(caller, entry, deletion.backup)
+            .inspect_err(|_| withdraw_announcement())
     }
 
     /// Has this process try to delete `entry`, which saves the thread `caller` a second ptrace
@@ -249,12 +276,7 @@ impl Recorder {
             return Ok(self.prepare_deletion_of_new(entry, victim));
         }
 
-        // Collect the victim's other known hard links while the state is locked.
-        let names = node
-            .names
-            .iter()
-            .filter_map(|place| changes.location_of(place));
-        let other_names = Vec::from_iter(names.filter(|it| *it != entry.location));
+        let other_names = entry.other_names_of(node, changes);
         drop(state);
 
         // Fast-path writes may have changed the file since `victim` was read, so record its final
@@ -283,31 +305,35 @@ impl Recorder {
         entry: &ReservedEntry<'a>,
         victim: &Stat,
     ) -> Option<BackupName<'a>> {
-        if !victim.is_file() || victim.is_empty() {
-            return None;
-        }
-        // A size or time that the job does not explain suggests another writer. `victim` may have
-        // been read before the last fast-path writes, so only a new stat may mark the file's node.
-        let is_unexplained = |node: &Node| !node.is_explained_by_job(victim.version);
-        let may_have_other_writer = self
-            .state()
-            .changes
-            .get(victim.id)
-            .is_some_and(is_unexplained);
-        if may_have_other_writer && let Some(current) = entry.look_up() {
-            self.check_for_other_writers(&current);
-        }
-        let has_foreign_data = self
-            .state()
-            .changes
-            .get(victim.id)?
-            .is_new_with_foreign_data();
-        if !has_foreign_data {
+        if !self.detect_foreign_data(entry, victim) {
             return None;
         }
         // A rollback recognizes the backup only by the records of the file and its other writer.
         self.journal.require_sync();
         Some(BackupName::without_origin(victim.id))
+    }
+
+    /// Returns whether another process has written data to `victim`, a new object at `entry`.
+    /// Records such a write if it has not been noticed before.
+    fn detect_foreign_data(&self, entry: &ReservedEntry<'_>, victim: &Stat) -> bool {
+        if !victim.is_file() || victim.is_empty() {
+            return false;
+        }
+        let state = self.state();
+        let node = state.changes.get(victim.id);
+        let has_unexplained_version =
+            node.is_some_and(|it| !it.is_explained_by_job(victim.version));
+        drop(state);
+
+        // `victim` may have been read before the last fast-path writes, so only fresh metadata can
+        // prove another writer.
+        if has_unexplained_version && let Some(current) = entry.look_up() {
+            self.check_for_other_writers(&current);
+        }
+        self.state()
+            .changes
+            .get(victim.id)
+            .is_some_and(Node::is_new_with_foreign_data)
     }
 
     /// Returns whether one of `names` still refers to `file`, and a rollback can rely on that name.
@@ -361,30 +387,25 @@ impl Recorder {
         &self,
         caller: &mut dyn Caller,
         entry: &ReservedEntry<'_>,
-        backup: Option<BackupName<'_>>,
+        backup: Option<&BackupName<'_>>,
     ) -> Result<Option<i64>> {
         let (Some(backup), Some(victim)) = (backup, entry.occupant) else {
             return Ok(caller.execute());
         };
-        let backup = backup.encode();
-        let backup_directory = self.try_back_up(entry, &victim, &backup)?;
+        let file_name = backup.encode();
+        let backup_directory = self.try_back_up(entry, &victim, &file_name)?;
 
         // A copy can take long, so check again that the job may change files.
         self.journal.wait_before_change()?;
         let result = caller.execute();
         let is_deleted = entry.was_changed(result);
-        match backup_directory {
+        match (backup_directory, is_deleted) {
             // Count the disk space that the next checkpoint will free.
-            Some(directory) if is_deleted => directory.account_for(&victim),
-            Some(directory) => {
-                // The call has failed. If removing the backup fails too, it only wastes space.
-                let path = directory.path(&backup);
-                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
-            }
+            (Some(directory), true) => directory.account_for(&victim),
+            (Some(directory), false) => remove_unneeded_backup(&directory.path(&file_name)),
             // The object is gone without a backup, so no rollback is possible in this epoch.
-            None if is_deleted => self.forfeit_until_checkpoint()?,
-            // The call has failed, so the missing backup is not needed.
-            None => {}
+            (None, true) => self.forfeit_until_checkpoint()?,
+            (None, false) => {}
         }
         Ok(result)
     }
@@ -424,6 +445,12 @@ impl Recorder {
         // The program now expects this name to be absent, even if a restore had lost its file.
         state.lost_staged_files.remove(&entry.location);
     }
+}
+
+/// Removes the backup of a file or directory whose deletion has failed. An error is ignored,
+/// because the backup then only wastes space.
+fn remove_unneeded_backup(path: &Path) {
+    let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
 }
 
 #[cfg(test)]

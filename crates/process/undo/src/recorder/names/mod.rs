@@ -24,7 +24,7 @@ use rustix::fs::{OFlags, openat};
 
 use super::Recorder;
 use crate::location::is_hidden_name;
-use crate::log::change_set::{Node, NodeId};
+use crate::log::change_set::{ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
 use crate::{Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
 
@@ -45,9 +45,9 @@ struct ReservedEntry<'a> {
     occupant: Option<Stat>,
 }
 
-/// What a directory entry refers to before a call changes it.
+/// The age of the object that a directory entry refers to (its *occupant*) before a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Occupant {
+enum OccupantAge {
     Absent,
     CreatedInEpoch,
     PredatesEpoch,
@@ -80,6 +80,26 @@ impl ReservedEntry<'_> {
     /// Returns whether the entry has changed since the request examined it.
     fn has_other_occupant(&self) -> bool {
         self.look_up().map(|it| it.id) != self.occupant_id()
+    }
+
+    /// Returns whether the log shows what the entry referred to at the start of the epoch: through
+    /// a complete listing of its directory, or through an earlier change to the entry.
+    fn is_original_occupant_logged(&self, changes: &ChangeSet) -> bool {
+        changes[self.parent_node].is_listed()
+            || changes.entry_state(self.parent_node, self.name).is_changed
+    }
+
+    /// Returns whether the directory's entries so far, at about one sync each, have cost as much as
+    /// logging a listing would, which avoids the syncs for all further entries.
+    fn is_parent_worth_listing(&self, changes: &ChangeSet) -> bool {
+        let parent = &changes[self.parent_node];
+        // In a directory that other processes change too, each change is synced anyway.
+        if parent.sharing.is_contended {
+            return false;
+        }
+        let syncs_so_far = parent.entries.len() as u64;
+        let listing_cost_in_syncs = self.parent_stat.allocated_bytes / LISTED_BYTES_PER_SYNC;
+        syncs_so_far >= listing_cost_in_syncs
     }
 
     /// Returns whether this is a directory that the program sees as empty.
@@ -138,14 +158,14 @@ impl Recorder {
             return Ok(None);
         };
 
-        // The change set has no path for the directory if the job has deleted it, or another
-        // process has moved it.
-        let mut parent_location = self.state().changes.location(parent_node);
-        if parent_location.is_none() {
-            parent_location = self.record_directory_location(caller, parent, parent_stat.id)?;
-        }
-        let Some(parent_location) = parent_location else {
-            return Ok(None);
+        let recorded_location = self.state().changes.location(parent_node);
+        let parent_location = match recorded_location {
+            Some(location) => location,
+            // The job has deleted the directory, or another process has moved it.
+            None => match self.record_directory_location(caller, parent, parent_stat.id)? {
+                Some(location) => location,
+                None => return Ok(None),
+            },
         };
 
         let location = parent_location.child(name);
@@ -182,10 +202,10 @@ impl Recorder {
     /// of its parent, and the object that the entry refers to (its occupant). Returns whether there
     /// is an occupant, and whether it is older than this epoch, so that a rollback must put it
     /// back.
-    fn record_state_before_change(&self, entry: &ReservedEntry<'_>) -> Result<Occupant> {
-        self.claim_original_state(entry.parent_node, entry.parent, &entry.parent_stat)?;
+    fn record_state_before_change(&self, entry: &ReservedEntry<'_>) -> Result<OccupantAge> {
+        self.ensure_claimed(entry.parent_node, entry.parent, &entry.parent_stat)?;
         let Some(occupant) = entry.occupant else {
-            return Ok(Occupant::Absent);
+            return Ok(OccupantAge::Absent);
         };
 
         // The call will advance the occupant's status change time, so first check that time for
@@ -204,9 +224,9 @@ impl Recorder {
         }
 
         if state.changes.get(occupant.id).is_some_and(Node::is_new) {
-            Ok(Occupant::CreatedInEpoch)
+            Ok(OccupantAge::CreatedInEpoch)
         } else {
-            Ok(Occupant::PredatesEpoch)
+            Ok(OccupantAge::PredatesEpoch)
         }
     }
 
@@ -218,23 +238,13 @@ impl Recorder {
 
     /// Records that the job is about to make the directory entry `entry` refer to another object.
     ///
-    /// A rollback must know what the entry referred to before (invariant 1). The change therefore
-    /// waits for a sync, unless the log already has that information: from a complete listing of
-    /// the parent directory, or from an earlier change to the entry. This also logs such a listing
-    /// once that pays off.
+    /// A rollback must know what the entry referred to before ([invariant 1](crate#invariants)).
+    /// The change therefore waits for a sync, unless the log already has that information. This
+    /// also logs a listing of the parent directory once that pays off.
     fn announce_new_occupant(&self, entry: &ReservedEntry<'_>) -> Result<()> {
         let state = self.state();
-        let parent = &state.changes[entry.parent_node];
-        let recorded = state.changes.entry_state(entry.parent_node, entry.name);
-        let is_already_logged = parent.is_listed() || recorded.is_changed;
-
-        // Logging a listing once avoids the syncs for all further entries. Do so when the entries
-        // so far, at about one sync each, have cost as much as the listing would. In a directory
-        // that other processes change too (a contended one), each change is synced anyway.
-        let syncs_so_far = parent.entries.len() as u64;
-        let listing_cost_in_syncs = entry.parent_stat.allocated_bytes / LISTED_BYTES_PER_SYNC;
-        let is_worth_listing =
-            !parent.sharing.is_contended && syncs_so_far >= listing_cost_in_syncs;
+        let is_already_logged = entry.is_original_occupant_logged(&state.changes);
+        let is_worth_listing = entry.is_parent_worth_listing(&state.changes);
         drop(state);
 
         if is_already_logged {
@@ -242,12 +252,12 @@ impl Recorder {
             return Ok(());
         }
 
-        // Unless the log is lazy, each change is synced even with a listing. This change needs its
-        // sync in any case, because the listing is not durable yet.
+        // A listing saves syncs only while the log is lazy.
         if is_worth_listing && self.journal.is_lazy() {
             self.record_listing(entry)?;
         }
         self.announce_entry_change(entry);
+        // Even a listing that was just recorded does not help this change: it is not durable yet.
         self.journal.require_sync();
         Ok(())
     }

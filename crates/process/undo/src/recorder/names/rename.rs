@@ -12,7 +12,7 @@ use std::sync::Arc;
 use libc::{EBUSY, RENAME_EXCHANGE, RENAME_NOREPLACE, c_uint};
 use rustix::fs::OFlags;
 
-use super::{Occupant, ReservedEntry};
+use super::{OccupantAge, ReservedEntry};
 use crate::access::{open, readable_entries};
 use crate::backup::{BackupDirectory, BackupName, duplicate};
 use crate::error::Context as _;
@@ -81,9 +81,7 @@ impl Recorder {
         let is_exchange = flags & RENAME_EXCHANGE != 0;
         let moved_entries: &[_] = if is_exchange { &[&from, &to] } else { &[&from] };
         for entry in moved_entries {
-            if entry.occupant.is_some_and(|it| it.is_directory())
-                && self.hidden_files.contains_job_directory(&entry.location)
-            {
+            if self.leads_to_job_directory(entry) {
                 self.hidden_files.warn_of_protection(&entry.location);
                 return Ok(Outcome::failure(EBUSY));
             }
@@ -94,15 +92,24 @@ impl Recorder {
             return Ok(Outcome::Proceed);
         }
 
-        // The call has an effect only if the source exists and both names are on one file system.
-        if let Some(moved) = from.occupant
-            && let Some(effect) = Effect::of(&moved, to.occupant, flags)
-            && from.parent_stat.id.device == to.parent_stat.id.device
-        {
-            self.execute_rename(caller, &from, &to, &moved, effect)
-        } else {
-            Ok(Outcome::Proceed)
+        // The remaining calls that fail or change nothing need no records either.
+        let Some(moved) = from.occupant else {
+            return Ok(Outcome::Proceed);
+        };
+        let Some(effect) = Effect::of(&moved, to.occupant, flags) else {
+            return Ok(Outcome::Proceed);
+        };
+        let crosses_devices = from.parent_stat.id.device != to.parent_stat.id.device;
+        if crosses_devices {
+            return Ok(Outcome::Proceed);
         }
+        self.execute_rename(caller, &from, &to, &moved, effect)
+    }
+
+    /// Returns whether `entry` refers to the job's `--dir`, or to a directory above it.
+    fn leads_to_job_directory(&self, entry: &ReservedEntry<'_>) -> bool {
+        entry.occupant.is_some_and(|it| it.is_directory())
+            && self.hidden_files.contains_job_directory(&entry.location)
     }
 
     /// Lets the thread rename `moved` from the entry `from` to the entry `to`. Records how to undo
@@ -134,25 +141,32 @@ impl Recorder {
             None
         };
 
-        // `Err` is a failure of Plurix before the call. `Ok` has the call's own result.
-        let executed = self.execute_with_backup(caller, to, victim_backup);
-        let is_renamed = matches!(executed, Ok(result) if to.was_changed(result));
-        if !is_renamed {
-            // Record that both entries are unchanged, even if an error is returned next.
-            self.record_occupants(&[(to, to.occupant_id()), (from, Some(moved.id))]);
-            return self.proceed_unless_disk_full(executed?);
+        let withdraw_announcement =
+            || self.record_occupants(&[(to, to.occupant_id()), (from, Some(moved.id))]);
+        let result = self
+            .execute_with_backup(caller, to, victim_backup.as_ref())
+            .inspect_err(|_| withdraw_announcement())?;
+        if !to.was_changed(result) {
+            withdraw_announcement();
+            return self.proceed_unless_disk_full(result);
         }
         self.confirm_rename(from, to, moved, effect);
-
-        // If the rename may have moved the job's working directory, store its current path with the
-        // job. Locations inside that directory are relative, and all others are absolute.
-        let is_from_outside = from.location.path().has_root();
-        let may_move_working_directory = changes_other_paths && is_from_outside;
-        if may_move_working_directory && let Some(working_directory) = self.root.path() {
-            self.host.set_directory(&working_directory)?;
+        if changes_other_paths {
+            self.update_working_directory(&from.location)?;
         }
         // The call has already run, so `Proceed` only delivers its result.
         Ok(Outcome::Proceed)
+    }
+
+    /// Stores the current path of the job's working directory with the job, if the rename of the
+    /// object at `old_location` may have moved that directory.
+    fn update_working_directory(&self, old_location: &Location) -> Result<()> {
+        // Locations inside the working directory are relative, and all others are absolute.
+        let was_outside = old_location.path().has_root();
+        if was_outside && let Some(working_directory) = self.root.path() {
+            self.host.set_directory(&working_directory)?;
+        }
+        Ok(())
     }
 
     /// Records how to undo the upcoming rename of `moved` from the entry `from` to the entry `to`.
@@ -165,8 +179,8 @@ impl Recorder {
         effect: Effect,
     ) -> Result<Option<BackupName<'a>>> {
         // Record the original state of both directories, and the occupants of both entries.
-        let from_occupant = self.record_state_before_change(from)?;
-        let to_occupant = self.record_state_before_change(to)?;
+        let from_age = self.record_state_before_change(from)?;
+        let to_age = self.record_state_before_change(to)?;
         let victim_backup = match effect {
             Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
             Effect::Move | Effect::Exchange(_) => None,
@@ -185,12 +199,12 @@ impl Recorder {
 
         // A rollback must put back each object that predates the epoch, so the record of where it
         // was must be durable first.
-        let from_needs_sync = from_occupant == Occupant::PredatesEpoch;
+        let from_needs_sync = from_age == OccupantAge::PredatesEpoch;
         // The same holds at `to`, unless the name of the victim's backup encodes its former entry.
         let is_recorded_by_backup = victim_backup
             .as_ref()
             .is_some_and(BackupName::records_deletion);
-        let to_needs_sync = to_occupant == Occupant::PredatesEpoch && !is_recorded_by_backup;
+        let to_needs_sync = to_age == OccupantAge::PredatesEpoch && !is_recorded_by_backup;
         // A directory move or an exchange can change other objects' paths, so it is always synced.
         if from_needs_sync || to_needs_sync || effect.changes_other_paths(moved) {
             self.journal.require_sync();
@@ -250,21 +264,10 @@ impl Recorder {
             if stat.is_directory() {
                 pending.extend(readable_entries(&path).map(|it| location.child(&it.file_name())));
             }
-
-            let mut state = self.state();
-            let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
-            // An epoch that is forfeited, for lack of disk space, is never rolled back.
-            if is_new || state.changes.is_forfeited {
+            let needs_backup = self.record_location_if_old(&stat, location);
+            if !needs_backup {
                 continue;
             }
-
-            // Record where the object is now. A rollback finds its backup by the identity, which is
-            // part of the backup's name.
-            self.record(
-                &mut state,
-                Record::Found(stat.id, stat.kind(), Some(location)),
-            );
-            drop(state);
 
             let copy_into =
                 |directory: &Arc<BackupDirectory>| copy_or_link(&file, &path, &stat, directory);
@@ -276,6 +279,19 @@ impl Recorder {
             self.journal.make_room_in_ring()?;
         }
         Ok(())
+    }
+
+    /// Records that the object with `stat` is at `location`, if a rollback would have to restore it
+    /// there. Returns whether it would. The rollback finds the object's backup by its identity.
+    fn record_location_if_old(&self, stat: &Stat, location: Location) -> bool {
+        let state = &mut *self.state();
+        let is_new = state.changes.get(stat.id).is_some_and(|it| it.is_new());
+        // An epoch that is forfeited, for lack of disk space, is never rolled back.
+        if is_new || state.changes.is_forfeited {
+            return false;
+        }
+        self.record(state, Record::Found(stat.id, stat.kind(), Some(location)));
+        true
     }
 }
 

@@ -37,7 +37,7 @@ impl Rollback<'_> {
         entry: &Place,
         change: impl Fn(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        let Ok((directory, _)) = self.open(entry.directory) else {
+        let Ok((directory, _)) = self.open_object(entry.directory) else {
             return Err(ErrorKind::ResourceBusy.into());
         };
         // The descriptor's path in `/proc` stays valid even if the directory is moved now.
@@ -109,16 +109,8 @@ impl Rollback<'_> {
     /// program's repeated `mkdir` will succeed.
     fn delete_entry(&mut self, id: NodeId, entry: &Place, location: &Location) -> Result<()> {
         let stat = self.scan.found[&id].stat;
-        let is_created_after_checkpoint = self.scan.changes[id].is_new();
-        if is_created_after_checkpoint {
-            // Close the rollback's own descriptor of the file, if it holds one for a lock. NFS does
-            // not delete an open file, but renames it to `.nfsXXXX`.
-            self.plan.database_locks.remove(&id);
-            // Such a file has no backup, so make sure that no other process's data is lost. If the
-            // plan keeps the file's contents, other writers are already known and accepted.
-            if stat.is_file() && !self.plan.keeping_contents.contains(&id) {
-                self.check_safe_to_delete(id, location)?;
-            }
+        if self.scan.changes[id].is_new() {
+            self.prepare_deletion_of_new_object(id, location)?;
         } else if stat.is_file() {
             self.salvage_if_last_link(id, location)?;
         }
@@ -136,6 +128,19 @@ impl Rollback<'_> {
                 ErrorKind::NotFound => {}
                 _ => return Err(self.failure(location, error)),
             }
+        }
+        Ok(())
+    }
+
+    /// Prepares to delete the object `id` at `location`, which the job has created after the
+    /// checkpoint. It has no backup, so this makes sure that no other process's data is lost.
+    fn prepare_deletion_of_new_object(&mut self, id: NodeId, location: &Location) -> Result<()> {
+        // Close the rollback's own descriptor of the file, if it holds one for a lock. NFS does not
+        // delete an open file, but renames it to `.nfsXXXX`.
+        self.plan.database_locks.remove(&id);
+        let accepts_other_writers = self.plan.keeping_contents.contains(&id);
+        if self.scan.found[&id].stat.is_file() && !accepts_other_writers {
+            self.check_safe_to_delete(id, location)?;
         }
         Ok(())
     }
@@ -164,9 +169,8 @@ impl Rollback<'_> {
             // Neither check is possible without a descriptor, so the deletion proceeds.
             return Ok(());
         };
-        // This comes first because it also takes a kernel lease, if possible, which keeps new
-        // writers out during the comparison with the scanned size and modification time.
-        let other_users = Users::of(&file);
+        // This comes first, so that the kernel lease keeps new writers out during the comparison.
+        let other_users = Users::probe_and_lease(&file);
         self.check_unchanged_since_scan(id, &file)?;
         // With `--on-conflict roll-back`, the user has accepted other writers.
         if other_users == Users::Writers && !self.plan.forced_rollbacks.contains(&id) {
@@ -276,8 +280,8 @@ impl Rollback<'_> {
         let result = if let Some(backup) = self.scan.found[&id].backups.last() {
             self.change_entry(&entry, |path| rename_or_copy(&root.resolve(backup), path))
         } else {
-            // `open` verifies that the object still has this name.
-            let (_, other_name) = self.open(id)?;
+            // `open_object` verifies that the object still has this name.
+            let (_, other_name) = self.open_object(id)?;
             self.change_entry(&entry, |path| {
                 fs::hard_link(root.resolve(&other_name), path)
             })

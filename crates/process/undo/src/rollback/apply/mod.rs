@@ -136,7 +136,7 @@ impl Rollback<'_> {
     /// Returns an `O_PATH` descriptor of the file or directory `id`, and its present location.
     /// Fails with [`Error::Busy`], which restarts the rollback, if another process has moved or
     /// replaced the object since the scan.
-    fn open(&self, id: NodeId) -> Result<(File, Location)> {
+    fn open_object(&self, id: NodeId) -> Result<(File, Location)> {
         let location = self.scan.object_location(id).ok_or(Error::Busy)?;
         let expected = self.scan.found[&id].stat;
         // Only a directory is reached through a symbolic link, because the user may have moved it
@@ -146,7 +146,6 @@ impl Rollback<'_> {
         } else {
             OFlags::NOFOLLOW
         };
-        // This is the free function `access::open`, a wrapper of `open(2)`.
         if let Ok(file) = open(&self.context.root.resolve(&location), OFlags::PATH | flags)
             && Stat::identify(&file).is_ok_and(|stat| stat.id.inode == expected.id.inode)
         {
@@ -164,11 +163,11 @@ impl Rollback<'_> {
         let mut nameless_files = self.plan.keeping_name.clone();
         nameless_files.retain(|id| self.scan.is_file_without_visible_name(*id));
         // The rollback deletes or overwrites bytes of an unknown author in these files.
-        let mut doubtful_files = self.plan.to_salvage.clone();
-        doubtful_files.retain(|id| !self.survives_unchanged(*id));
+        let mut unattributed_files = self.plan.to_salvage.clone();
+        unattributed_files.retain(|id| !self.survives_unchanged(*id));
 
-        for &id in doubtful_files.union(&nameless_files) {
-            let (file, location) = self.open(id)?;
+        for &id in unattributed_files.union(&nameless_files) {
+            let (file, location) = self.open_object(id)?;
             let name = self.name_for_copy(id, location);
             let node = &self.scan.changes[id];
             let result = match &node.claim {
@@ -194,15 +193,17 @@ impl Rollback<'_> {
     /// (`is_hidden`), prefers the more recognizable name under which the job has found the object.
     fn name_for_copy(&self, id: NodeId, location: Location) -> Location {
         let changes = &self.scan.changes;
-        match (changes.old_location(id), &changes[id].old_name) {
-            (Some(old_location), _) => old_location,
+        if let Some(old_location) = changes.old_location(id) {
+            return old_location;
+        }
+        if !location.is_hidden() {
+            return location;
+        }
+        match &changes[id].old_name {
             // Only the file name is known, because the directory had no path at the checkpoint.
-            (None, Some(entry)) if location.is_hidden() => Location::default().child(&entry.name),
+            Some(entry) => Location::default().child(&entry.name),
             // `taken_name` is the path from which the job has removed another process's file.
-            (None, None) if location.is_hidden() => {
-                changes.taken_name(id).cloned().unwrap_or(location)
-            }
-            (None, _) => location,
+            None => changes.taken_name(id).cloned().unwrap_or(location),
         }
     }
 
@@ -233,7 +234,7 @@ impl Rollback<'_> {
                 && !self.plan.keeping_name.contains(id)
         });
         for id in only_in_backups {
-            let (file, location) = self.open(id)?;
+            let (file, location) = self.open_object(id)?;
             let name = self.name_for_copy(id, location);
             let result = self.copies.salvage_before_deletion(&file, &name);
             result.context(format_args!(
@@ -256,7 +257,7 @@ impl Rollback<'_> {
     fn copy_conflicting_files(&mut self) -> Result<()> {
         let whole_file = RangeSet::from(0..u64::MAX);
         for &id in &self.plan.forced_rollbacks {
-            let (file, location) = self.open(id)?;
+            let (file, location) = self.open_object(id)?;
             let name = self.scan.name_for_user(id, &location);
             self.copies
                 .set_aside(&name, |copy| copy_sparse(&file, &whole_file, copy))?;
@@ -294,22 +295,22 @@ impl Rollback<'_> {
     /// Returns whether the rollback may replace the present contents of the object `id`. It may not
     /// if the plan keeps them, or if that would lose the changes of another process.
     fn may_restore_contents(&self, id: NodeId) -> bool {
-        let is_changed_by_other = self.scan.author(id) == Author::Other;
-        // The other process's data survives in a copy (`--on-conflict roll-back`), or consists of
-        // Plurix's own messages on the job's output, which are appended again afterwards.
-        let is_data_preserved = self.plan.forced_rollbacks.contains(&id)
-            || self.plan.messages_to_append.contains_key(&id);
         if self.plan.keeping_contents.contains(&id) {
             return false;
         }
-        if is_changed_by_other && !is_data_preserved {
-            // A directory gets here if another process has changed its entries. A regular file
-            // cannot, because the plan either keeps its contents or preserves the data.
-            let is_file = self.scan.found[&id].stat.is_file();
-            assert!(!is_file, "invariant 3: the plan discards foreign data");
-            return false;
+        if self.scan.author(id) != Author::Other {
+            return true;
         }
-        true
+        let is_foreign_data_copied = self.plan.forced_rollbacks.contains(&id);
+        let is_foreign_data_appended_again = self.plan.messages_to_append.contains_key(&id);
+        if is_foreign_data_copied || is_foreign_data_appended_again {
+            return true;
+        }
+        // A directory gets here if another process has changed its entries. A regular file cannot,
+        // because the plan either keeps its contents or preserves the data.
+        let is_file = self.scan.found[&id].stat.is_file();
+        assert!(!is_file, "invariant 3: the plan discards foreign data");
+        false
     }
 
     /// Logs the `present` size and times of the file `id`, and that the rollback starts to return
@@ -368,9 +369,9 @@ impl Rollback<'_> {
     /// the job's standard output or error, appends them again instead of setting the time.
     /// Fails with [`Error::Busy`] if another process has just written the file.
     fn rewrite_file(&self, id: NodeId, old: Version, old_bytes: &BeforeImage) -> Result<()> {
-        let Context { root, journal, .. } = *self.context;
+        let root = self.context.root;
         let present_id = self.scan.found[&id].stat.id;
-        let (handle, location) = self.open(id)?;
+        let (handle, location) = self.open_object(id)?;
         let fail = |error| self.failure(&location, error);
         let file = self.reopen_for_undo(id, &handle, &location)?;
 
@@ -383,15 +384,20 @@ impl Rollback<'_> {
             Some(messages) => root.append_to_output(present_id, messages).map_err(fail)?,
             None => set_times(&handle, None, Some(old.modified)),
         }
+        self.log_end_of_undo(id, &file).map_err(fail)
+    }
 
-        // Log the resulting size and times, by which a later attempt detects other writers. The
-        // mutant is a deliberate bug that only tests enable.
-        if !Mutant::UnrecordedRollback.is_active() {
-            // This can differ from `present_id` on another host, or if the file is a copy.
-            let logged_id = self.scan.changes[id].id.unwrap_or_default();
-            let version = Stat::of(&file).map_err(fail)?.version;
-            journal.append(&Record::Object(logged_id, Event::Changed(version)));
+    /// Logs the size and times with which the rollback leaves the `file` of object `id`, by which a
+    /// later attempt detects other writers.
+    fn log_end_of_undo(&self, id: NodeId, file: &File) -> io::Result<()> {
+        // Only tests enable this deliberate bug.
+        if Mutant::UnrecordedRollback.is_active() {
+            return Ok(());
         }
+        // This can differ from the present identity on another host, or if the file is a copy.
+        let logged_id = self.scan.changes[id].id.unwrap_or_default();
+        let record = Record::Object(logged_id, Event::Changed(Stat::of(file)?.version));
+        self.context.journal.append(&record);
         Ok(())
     }
 
@@ -406,9 +412,8 @@ impl Rollback<'_> {
             .map_err(|error| self.failure(location, error))?;
         // Opening can be slow, so check afterwards that this host may still change the job's files.
         self.context.journal.wait_before_change()?;
-        // Called only for its side effect: if possible, it takes a kernel lease, which makes other
-        // processes wait in `open` until `file` is closed.
-        Users::of(&file);
+        // Only the kernel lease matters: other processes wait in `open` until `file` is closed.
+        Users::probe_and_lease(&file);
         self.check_unchanged_since_scan(id, &file)?;
         Ok(file)
     }
@@ -419,15 +424,13 @@ impl Rollback<'_> {
     fn write_old_bytes(&self, file: &File, location: &Location, old: &BeforeImage) -> Result<()> {
         let Context { root, journal, .. } = *self.context;
         let fail = |error| self.failure(location, error);
-        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let is_readable = fcntl_getfl(file).is_ok_and(|flags| flags.contains(OFlags::RDWR));
         let mut reader = Reader::new(root);
         // An extent is a byte range of the file, with the place where its old bytes are saved.
         for extent in old.extents() {
-            // Restore a hole by punching it. If the file system cannot, the loop below writes
-            // zeros.
+            // If the file system cannot punch holes, the loop below writes zeros instead.
             if matches!(extent.source, Source::Hole)
-                && fallocate(file, punch_hole, extent.range.start, extent.len()).is_ok()
+                && punch_hole(file, extent.range.start, extent.len()).is_ok()
             {
                 continue;
             }
@@ -472,7 +475,7 @@ impl Rollback<'_> {
                 continue;
             };
             // Skip an object that another process has moved meanwhile, and a `--shared` path.
-            let Ok((file, location)) = self.open(*id) else {
+            let Ok((file, location)) = self.open_object(*id) else {
                 continue;
             };
             if shared_paths.contains(&location) {
@@ -480,19 +483,17 @@ impl Rollback<'_> {
             }
             journal.wait_before_change()?;
 
-            // Restore the attributes if the job has set them, or if a write has cleared the
-            // set-user-ID or set-group-ID bit.
-            let has_old_contents = restored_contents.contains(id);
+            let has_restored_contents = restored_contents.contains(id);
+            // A write clears the set-user-ID and set-group-ID bits.
             let has_lost_set_id_bits =
-                has_old_contents && old_state.attributes.has_lost_privileges(&found.stat);
-            if (node.has_new_attributes || has_lost_set_id_bits)
-                && let Err(error) = old_state.attributes.restore(&file)
-            {
+                has_restored_contents && old_state.attributes.has_lost_set_id_bits(&found.stat);
+            let must_restore_attributes = node.has_new_attributes || has_lost_set_id_bits;
+            if must_restore_attributes && let Err(error) = old_state.attributes.restore(&file) {
                 failed_files.push(root.describe(&self.scan.name_for_user(*id, &location)));
                 first_error.get_or_insert(error);
             }
 
-            if has_old_contents {
+            if has_restored_contents {
                 restore_time_unless_rewritten(&file, node.access, old_state.version);
             }
             unsynced.add(&root.resolve(&location));
@@ -505,6 +506,11 @@ impl Rollback<'_> {
         }
         unsynced.sync()
     }
+}
+
+fn punch_hole(file: &File, offset: u64, length: u64) -> rustix::io::Result<()> {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    fallocate(file, flags, offset, length)
 }
 
 /// Gives `file` the modification time of `old`, its version at the checkpoint. Skips a regular file

@@ -47,6 +47,11 @@ impl Address {
     /// Parses the bytes of a `sockaddr` of the Unix, IPv4, IPv6 or netlink family. Anything else,
     /// including the address of an unbound Unix socket, is `Unnamed`.
     pub(super) fn parse(bytes: &[u8]) -> Self {
+        // These are the offsets of fields in `sockaddr_in` and `sockaddr_in6`, in bytes.
+        const PORT: usize = 2;
+        const IPV4: usize = 4;
+        const IPV6: usize = 8;
+
         let Some((family, rest)) = bytes.split_first_chunk() else {
             return Self::Unnamed;
         };
@@ -54,11 +59,9 @@ impl Address {
             // An abstract name starts with a NUL byte, and a path ends with one.
             (AF_UNIX, [0, name @ ..]) => Self::Abstract(name.to_vec()),
             (AF_UNIX, [path @ .., 0]) => Self::Path(OsString::from_vec(path.to_vec())),
-            // `parse_inet` takes slices that start at the IP address and at the port. The port
-            // starts `rest`. The IP address is at byte 4, or in IPv6, after a flow label, at 8.
-            (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[4..], rest)),
-            (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[8..], rest)),
-            // `word` reads a 32-bit word by its index.
+            (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[IPV4..], &bytes[PORT..])),
+            (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[IPV6..], &bytes[PORT..])),
+            // In a `sockaddr_nl`, the port and the groups are the second and third 32-bit word.
             (AF_NETLINK, _) => Self::Netlink {
                 port: word(bytes, 1),
                 groups: word(bytes, 2),

@@ -15,6 +15,10 @@ use super::address::parse_inet;
 use super::{Class, Inode, word};
 use crate::error::{Result, unsupported};
 
+/// The mask in a request that selects sockets in all states.
+const ANY_STATE: u32 = !0;
+const HEADER_BYTES: usize = size_of::<nlmsghdr>();
+
 /// The states of TCP, which Unix sockets use as well.
 pub(super) mod state {
     pub(crate) const ESTABLISHED: u8 = 1;
@@ -43,7 +47,7 @@ pub(super) struct UnixStatus {
 
 /// Asks `sock_diag(7)` about the Unix socket with the number `inode`: its state, its peer, its
 /// file, and for a listener the clients in its accept queue.
-pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
+pub(super) fn unix_status(inode: Inode) -> Result<UnixStatus> {
     // These are the `UNIX_DIAG_*` attribute types: the socket's file, its peer, its incoming
     // connections, its queue lengths, and its shutdown state, which is sent without a request.
     const VFS: u32 = 1;
@@ -52,7 +56,6 @@ pub(super) fn unix(inode: Inode) -> Result<UnixStatus> {
     const RQLEN: u32 = 4;
     const SHUTDOWN: u32 = 6;
     const MESSAGE_BYTES: usize = 16;
-    const ANY_STATE: u32 = !0;
     const NO_COOKIE: u32 = !0;
 
     // The request is a `unix_diag_req`, in which the mask has a bit for each wanted attribute.
@@ -129,13 +132,14 @@ impl InetStatus {
 
 /// Lists all sockets of this host, over IPv4 and IPv6, that have `protocol` (TCP or UDP) and the
 /// local `port`. This includes those without a descriptor, such as unaccepted connections.
-pub(super) fn inet(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
+pub(super) fn sockets_on_port(protocol: c_int, port: u16) -> Result<Vec<InetStatus>> {
     let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6] {
-        // This is an `inet_diag_req_v2` in 32-bit words: the family and the protocol, a mask that
-        // selects all states, and the local port. The rest is zero.
+        // This is an `inet_diag_req_v2` in 32-bit words. Its other fields are zero.
+        let family_and_protocol = (family | protocol << 8) as u32;
+        let local_port = u32::from(port.to_be());
         let mut request = [0; 14];
-        request[..3].copy_from_slice(&[(family | protocol << 8) as u32, !0, port.to_be().into()]);
+        request[..3].copy_from_slice(&[family_and_protocol, ANY_STATE, local_port]);
         let replies = query(Scope::Dump, &request);
         let replies = replies.or_else(|error| unavailable("tcp_diag or udp_diag", &error))?;
         sockets.extend(replies.iter().map(|reply| InetStatus::parse(family, reply)));
@@ -162,7 +166,6 @@ enum Scope {
 /// Sends one `request` to `sock_diag(7)`, and returns the payloads of the replies.
 fn query(scope: Scope, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     const SOCK_DIAG_BY_FAMILY: c_int = 20;
-    const HEADER: usize = size_of::<nlmsghdr>();
     let class = Class {
         family: AF_NETLINK,
         kind: SOCK_RAW,
@@ -171,7 +174,7 @@ fn query(scope: Scope, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
     let mut socket = File::from(class.open()?);
 
     // This is an `nlmsghdr`: the length, the type and the flags, a sequence number, and a port.
-    let length = HEADER + size_of_val(request);
+    let length = HEADER_BYTES + size_of_val(request);
     let flags = match scope {
         Scope::OneSocket => NLM_F_REQUEST,
         Scope::Dump => NLM_F_REQUEST | NLM_F_DUMP,
@@ -185,31 +188,36 @@ fn query(scope: Scope, request: &[u32]) -> io::Result<Vec<Vec<u8>>> {
 /// Reads the replies to a netlink request from `socket`, and returns their payloads. A dump ends
 /// with `NLMSG_DONE`, and any other request has one reply.
 fn receive_replies(socket: &mut File, scope: Scope) -> io::Result<Vec<Vec<u8>>> {
-    const HEADER: usize = size_of::<nlmsghdr>();
     let mut buffer = vec![0; 32 << 10];
     let mut replies = Vec::new();
     while scope == Scope::Dump || replies.is_empty() {
         let received = socket.read(&mut buffer)?;
-        let mut rest = &buffer[..received];
-        // Split the datagram into messages, each of which starts with its length.
-        loop {
-            // The length reads as 0 once `rest` is empty.
-            let length = word(rest, 0) as usize;
-            if length < HEADER {
-                break;
-            }
-            let kind = word(rest, 1) as c_int & 0xffff;
+        let mut datagram = &buffer[..received];
+        while let Some((kind, payload)) = take_message(&mut datagram) {
             // The payload of `NLMSG_DONE` and `NLMSG_ERROR` starts with a negated `errno`, or 0.
-            let error = word(&rest[HEADER..], 0) as c_int;
+            let error = word(payload, 0) as c_int;
             match kind {
                 NLMSG_DONE if error == 0 => return Ok(replies),
                 NLMSG_DONE | NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-error)),
-                _ => replies.push(rest[HEADER..length].to_vec()),
+                _ => replies.push(payload.to_vec()),
             }
-            rest = &rest[length.next_multiple_of(4)..];
         }
     }
     Ok(replies)
+}
+
+/// Removes the first netlink message from `datagram`, and returns its type and its payload. Returns
+/// `None` if no message is left.
+fn take_message<'a>(datagram: &mut &'a [u8]) -> Option<(c_int, &'a [u8])> {
+    let bytes = *datagram;
+    // An `nlmsghdr` starts with the length of the message in 32 bits, and its type in 16 bits.
+    let length = word(bytes, 0) as usize;
+    if length < HEADER_BYTES {
+        return None;
+    }
+    let kind = word(bytes, 1) as c_int & 0xffff;
+    *datagram = &bytes[length.next_multiple_of(4)..];
+    Some((kind, &bytes[HEADER_BYTES..length]))
 }
 
 /// Returns the values of netlink attributes by type.

@@ -15,7 +15,7 @@ use rustix::net;
 
 use super::diag::{self, InetStatus, state};
 use super::options::{self, Override};
-use super::{Address, Class, Endpoint, Sockets, Transport};
+use super::{Address, Class, Endpoint, NO_INODE, Sockets, Transport};
 
 /// Maximum time to wait for a port that a process has. The failed job may still be exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,8 +23,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(130);
 
 impl Class {
-    /// Converts a canonical address to this family.
-    pub(super) fn address(self, address: SocketAddr) -> SocketAddr {
+    /// Returns `address` in the form that a socket of this class needs: an IPv6 socket takes an
+    /// IPv4 address in its IPv4-mapped form.
+    pub(super) fn native_address(self, address: SocketAddr) -> SocketAddr {
         match address.ip() {
             IpAddr::V4(ip) if self.family == AF_INET6 => {
                 (ip.to_ipv6_mapped(), address.port()).into()
@@ -47,8 +48,7 @@ impl Class {
         options::set(&socket, (SOL_SOCKET, SO_REUSEADDR), is_tcp.into())?;
         // Let an IPv6 socket accept IPv4-mapped addresses. An IPv4 socket rejects the option.
         let _ = options::set(&socket, (SOL_IPV6, IPV6_V6ONLY), 0);
-        // For an IPv6 socket, `self.address` converts an IPv4 address to its IPv4-mapped form.
-        net::bind(&socket, &self.address(address))?;
+        net::bind(&socket, &self.native_address(address))?;
         Ok(socket)
     }
 }
@@ -116,14 +116,10 @@ impl Sockets {
 /// Binds `socket` of `class` to `name`, and retries for a limited time while the port is in use.
 fn bind_with_retries(socket: &OwnedFd, class: Class, name: SocketAddr) -> io::Result<()> {
     let start = Instant::now();
-    while let Err(error) = net::bind(socket, &class.address(name)) {
-        // `end_time_wait` tries to free the port from closed connections, and reports whether there
-        // were any. Those can block the port for minutes; an exiting process blocks it briefly.
-        let has_closed_connections = end_time_wait(class, name.port());
-        let timeout = if has_closed_connections {
-            LINGER_TIMEOUT
-        } else {
-            EXIT_TIMEOUT
+    while let Err(error) = net::bind(socket, &class.native_address(name)) {
+        let timeout = match try_to_free_port(class, name.port()) {
+            PortHolder::ClosedConnections => LINGER_TIMEOUT,
+            PortHolder::Process => EXIT_TIMEOUT,
         };
         if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
             return Err(error.into());
@@ -134,34 +130,45 @@ fn bind_with_retries(socket: &OwnedFd, class: Class, name: SocketAddr) -> io::Re
     Ok(())
 }
 
+/// What keeps a port in use.
+pub(super) enum PortHolder {
+    /// Connections that linger after their close, which can take minutes.
+    ClosedConnections,
+    /// An open socket, as far as is known. It is closed soon only if its process is exiting.
+    Process,
+}
+
 /// Tries to free `port`, by ending the TIME-WAIT state of its connections to other ports of this
-/// host. Returns whether closed connections were using the port, in which case waiting can help.
-/// If a listener has the port, waiting cannot help, so this does nothing and returns `false`.
-///
-/// Each connection in TIME-WAIT gets a new SYN from its former peer's address. It answers with an
-/// old ACK, which provokes a reset that ends the TIME-WAIT state (RFC 1337).
-pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
-    // These are all sockets of this host with the local `port`, including closed ones.
-    let sockets = diag::inet(class.protocol, port).unwrap_or_default();
+/// host, unless a listener has the port anyway. Returns what was holding the port.
+pub(super) fn try_to_free_port(class: Class, port: u16) -> PortHolder {
+    let sockets = diag::sockets_on_port(class.protocol, port).unwrap_or_default();
     if sockets.iter().any(|status| status.state == state::LISTEN) {
-        return false;
+        return PortHolder::Process;
     }
 
-    // A nonblocking `connect` sends the SYN without waiting for an answer.
-    let send_syn = |status: &InetStatus| -> io::Result<()> {
-        let socket = class.open_at(status.peer_name)?;
-        rustix::io::ioctl_fionbio(&socket, true)?;
-        Ok(net::connect(&socket, &class.address(status.name))?)
-    };
-    for status in sockets
-        .iter()
-        .filter(|status| status.state == state::TIME_WAIT)
-    {
-        // Only the SYN matters, not the connection. For a remote peer, even binding fails.
-        let _ = send_syn(status);
+    for status in &sockets {
+        if status.state == state::TIME_WAIT {
+            // Only the SYN matters, not the connection. For a remote peer, even binding fails.
+            let _ = end_time_wait(class, status);
+        }
     }
-    // A closed connection has no descriptor, and therefore the inode number 0.
-    sockets.iter().any(|status| status.inode == 0)
+    if sockets.iter().any(|status| status.inode == NO_INODE) {
+        PortHolder::ClosedConnections
+    } else {
+        PortHolder::Process
+    }
+}
+
+/// Sends a `connection` in TIME-WAIT a new SYN from its former peer's address. It answers with an
+/// old ACK, which provokes a reset that ends the TIME-WAIT state (RFC 1337).
+fn end_time_wait(class: Class, connection: &InetStatus) -> io::Result<()> {
+    let socket = class.open_at(connection.peer_name)?;
+    // A nonblocking `connect` sends the SYN without waiting for an answer.
+    rustix::io::ioctl_fionbio(&socket, true)?;
+    Ok(net::connect(
+        &socket,
+        &class.native_address(connection.name),
+    )?)
 }
 
 /// Returns whether this host has the address `ip`.

@@ -50,6 +50,8 @@ const FULL_SHUTDOWN: u8 = RCV_SHUTDOWN | SEND_SHUTDOWN;
 
 /// The inode number that a socket had at the checkpoint.
 type Inode = u32;
+/// What `sock_diag(7)` reports as the inode of a socket that is closed or has not been accepted.
+const NO_INODE: Inode = 0;
 /// The companion's descriptors of sockets.
 type Handles = BTreeMap<Inode, OwnedFd>;
 
@@ -249,7 +251,7 @@ pub(crate) struct SocketNotes {
     /// The directories in which the job has bound sockets.
     directories: BTreeSet<PathBuf>,
     /// The sockets that may hold datagrams that cannot be peeked at again.
-    unreadable: BTreeSet<Inode>,
+    may_hide_datagrams: BTreeSet<Inode>,
     /// Descriptions of the state that the restore has lost.
     pub(crate) warnings: BTreeSet<String>,
 }
@@ -431,18 +433,33 @@ impl<'a> Restorer<'a> {
         }
     }
 
-    /// Completes the restored sockets. Queues the saved messages of Unix sockets; `files` has the
-    /// files that they carry, by the index of their open file description. Then applies the options
-    /// and shutdowns of all sockets, which could have prevented sending. Finally, closes the
-    /// handles, and hands the warnings about lost state to the job's `SocketNotes`.
-    pub(super) fn fill(
+    /// Completes the restored sockets, closes the handles, and hands the warnings about lost state
+    /// to the job's [`SocketNotes`]. `files` has the files that the saved messages of Unix sockets
+    /// carry, by the index of their open file description.
+    pub(super) fn finish(
         &mut self,
         files: &BTreeMap<usize, OwnedFd>,
         process: &mut Target<'_>,
     ) -> Result<()> {
         for (inode, endpoint) in self.saved.with_transport(Transport::Unix) {
-            self.unix.fill(inode, endpoint, files).context(RESTORE)?;
+            self.unix
+                .restore_queue(inode, endpoint, files)
+                .context(RESTORE)?;
         }
+        // These come after the queues, because they could have prevented sending.
+        self.restore_options_and_shutdowns()?;
+
+        // The job has its own descriptors by now.
+        self.handles.clear();
+        self.unix.close();
+        let notes: &mut SocketNotes = &mut process.file_calls.sockets;
+        notes.warnings.append(&mut self.warnings);
+        Ok(())
+    }
+
+    /// Applies the saved options and shutdowns of all sockets. An option that this host rejects
+    /// only causes a warning.
+    fn restore_options_and_shutdowns(&mut self) -> Result<()> {
         for (inode, endpoint) in &self.saved.endpoints {
             let socket = self.handle(*inode);
             let warnings = endpoint
@@ -452,12 +469,6 @@ impl<'a> Restorer<'a> {
             endpoint.restore_shutdown(socket);
             self.warnings.extend(warnings);
         }
-
-        // The job has its own descriptors by now.
-        self.handles.clear();
-        self.unix.close();
-        let notes: &mut SocketNotes = &mut process.file_calls.sockets;
-        notes.warnings.append(&mut self.warnings);
         Ok(())
     }
 }

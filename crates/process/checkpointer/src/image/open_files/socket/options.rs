@@ -21,7 +21,16 @@ pub(super) const SEND_LOCK: c_int = 1;
 const RECEIVE_LOCK: c_int = 2;
 pub(super) const BOTH_LOCKS: c_int = SEND_LOCK | RECEIVE_LOCK;
 pub(super) const PEEK_OFFSET: OptionId = (SOL_SOCKET, SO_PEEK_OFF);
+/// The value of [`PEEK_OFFSET`] with which each peek starts at the front of the queue.
+pub(super) const NO_PEEK_OFFSET: c_int = -1;
 const VALUE_BYTES_MAX: u32 = 64;
+
+/// The options in which an accepted TCP socket reports properties of the SYN, and not settings.
+const TCP_SYN_PROPERTIES: [OptionId; 3] = [
+    (SOL_IP, IP_MULTICAST_TTL),
+    (SOL_IPV6, IPV6_MULTICAST_IF),
+    (SOL_IPV6, IPV6_MULTICAST_HOPS),
+];
 
 /// The options that determine which addresses a socket can have.
 const BEFORE_BIND: [OptionId; 2] = [(SOL_IPV6, IPV6_V6ONLY), (SOL_SOCKET, SO_BINDTODEVICE)];
@@ -76,28 +85,26 @@ impl Options {
             return unsupported("has a socket with an eBPF filter");
         };
 
-        let fresh = class.open().context(CAPTURE)?;
-        let locks = get(socket, BUFFER_LOCK).unwrap_or(0);
-        let is_set_by_program = |id, value: &Vec<u8>| match id {
-            // TCP tunes the buffer sizes itself, so a difference proves nothing. The kernel locks a
-            // size when the program sets it.
-            SEND_BUFFER if is_tcp(class) => locks & SEND_LOCK != 0,
-            RECEIVE_BUFFER if is_tcp(class) => locks & RECEIVE_LOCK != 0,
-            // An accepted TCP socket reports properties of the SYN here, which are not settings.
-            (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF | IPV6_MULTICAST_HOPS)
-                if is_tcp(class) =>
-            {
-                false
+        let new_socket = class.open().context(CAPTURE)?;
+        let buffer_locks = get(socket, BUFFER_LOCK).unwrap_or(0);
+        let mut changed = BTreeMap::new();
+        for id in after_bind().chain(BEFORE_BIND) {
+            let Some(value) = read(socket, id) else {
+                // This socket does not have the option.
+                continue;
+            };
+            let is_set_by_program = match id {
+                // TCP tunes the buffer sizes itself, so a difference proves nothing. The kernel
+                // locks a size when the program sets it.
+                SEND_BUFFER if is_tcp(class) => buffer_locks & SEND_LOCK != 0,
+                RECEIVE_BUFFER if is_tcp(class) => buffer_locks & RECEIVE_LOCK != 0,
+                _ if is_tcp(class) && TCP_SYN_PROPERTIES.contains(&id) => false,
+                _ => read(&new_socket, id).as_ref() != Some(&value),
+            };
+            if is_set_by_program {
+                changed.insert(id, value);
             }
-            _ => read(&fresh, id).as_ref() != Some(value),
-        };
-
-        // Check all known options. `read` returns `None` for one that this socket does not have.
-        let ids = after_bind().chain(BEFORE_BIND);
-        let values = ids.filter_map(|id| Some((id, read(socket, id)?)));
-        let changed = values
-            .filter(|(id, value)| is_set_by_program(*id, value))
-            .collect();
+        }
         Ok(Self { changed, filter })
     }
 

@@ -11,7 +11,7 @@ use libc::*;
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
 
-use super::options::{self, Override, PEEK_OFFSET};
+use super::options::{self, NO_PEEK_OFFSET, Override, PEEK_OFFSET};
 use super::{Address, Class, Collector, Inode, is_ready, unread};
 use crate::error::{NAMESPACE_REMEDY, Result, unsupported};
 use crate::sys::namespaces::are_permitted;
@@ -46,13 +46,13 @@ pub(super) fn capture(
     // While peeking, turn off the program's peek offset, and ask for the sender of each message,
     // but not for a pidfd that each peek would create. The guard restores the options.
     let while_peeking = [
-        (PEEK_OFFSET, -1),
+        (PEEK_OFFSET, NO_PEEK_OFFSET),
         ((SOL_SOCKET, SO_PASSCRED), 1),
         ((SOL_SOCKET, SO_PASSPIDFD), 0),
     ];
     let _guard = Override::new(socket, &while_peeking);
     let parts = peek_queue(socket, class)?;
-    check_empty_datagrams(&parts, inode, process)?;
+    check_and_note_empty_datagrams(&parts, inode, process)?;
 
     let mut messages = Vec::new();
     for Part { data, details } in parts {
@@ -79,14 +79,21 @@ pub(super) fn capture(
 /// offset. Only the first datagram in the queue can be peeked at without an offset. So a capture
 /// that sees an empty datagram after the first succeeds, but marks the socket. Later captures are
 /// refused, until one finds the queue empty and removes the mark.
-fn check_empty_datagrams(parts: &[Part], inode: Inode, process: &mut Target<'_>) -> Result<()> {
+fn check_and_note_empty_datagrams(
+    parts: &[Part],
+    inode: Inode,
+    process: &mut Target<'_>,
+) -> Result<()> {
     // This set persists from one capture to the next.
-    let marked = &mut process.file_calls.sockets.unreadable;
-    if parts.is_empty() {
+    let marked = &mut process.file_calls.sockets.may_hide_datagrams;
+    let [_first, others @ ..] = parts else {
         marked.remove(&inode);
-    } else if marked.contains(&inode) {
+        return Ok(());
+    };
+    if marked.contains(&inode) {
         return unsupported("has an unread empty datagram in a socket");
-    } else if parts[1..].iter().any(|part| part.data.is_empty()) {
+    }
+    if others.iter().any(|part| part.data.is_empty()) {
         marked.insert(inode);
     }
     Ok(())
@@ -97,13 +104,14 @@ fn check_empty_datagrams(parts: &[Part], inode: Inode, process: &mut Target<'_>)
 fn peek_queue(socket: &OwnedFd, class: Class) -> Result<Vec<Part>> {
     let parts = if class.kind == SOCK_STREAM {
         peek_stream(socket)
-    } else if !is_ready(socket, PollFlags::ERR) {
-        peek_datagrams(socket, class)
-    } else if has_datagrams(socket) {
-        // Peeking at them would consume the pending error.
-        return unsupported("has a socket with both unread datagrams and an error");
-    } else {
+    } else if is_ready(socket, PollFlags::ERR) {
+        // Peeking at datagrams would consume the pending error.
+        if has_datagrams(socket) {
+            return unsupported("has a socket with both unread datagrams and an error");
+        }
         Ok(Vec::new())
+    } else {
+        peek_datagrams(socket, class)
     };
     parts.or_else(|error| unsupported(format!("has a socket whose queue cannot be read: {error}")))
 }
@@ -119,7 +127,7 @@ struct Part {
     details: Peeked,
 }
 
-/// Copies up to `length` bytes from `offset` in the queue on. The offset -1 is the queue's start.
+/// Copies up to `length` bytes from `offset` in the queue on, which may be [`NO_PEEK_OFFSET`].
 fn peek_at(socket: &OwnedFd, offset: c_int, length: usize) -> io::Result<Part> {
     options::set(socket, PEEK_OFFSET, offset)?;
     let mut data = vec![0; length];
@@ -137,19 +145,7 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
     let mut offset = 0;
     let mut parts = Vec::new();
     while offset < end {
-        let mut part = peek_at(socket, offset as c_int, end - offset)?;
-        // A peek ends after a message with files, but includes the data before it. If there is such
-        // data, keep only that; the next iteration then peeks at the message itself.
-        if !part.details.files.is_empty() {
-            // The peek has advanced the offset. Rewind it, because `last_message_start` peeks at
-            // the same bytes again to find where their last message starts.
-            options::set(socket, PEEK_OFFSET, offset as c_int)?;
-            let bytes_before_message = last_message_start(socket, part.data.len())?;
-            if bytes_before_message > 0 {
-                part.data.truncate(bytes_before_message);
-                part.details.files.clear();
-            }
-        }
+        let part = peek_stream_part(socket, offset as c_int, end - offset)?;
         // Advance even after an empty result, so that the loop ends.
         offset += part.data.len().max(1);
         parts.push(part);
@@ -157,42 +153,63 @@ fn peek_stream(socket: &OwnedFd) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
+/// Copies up to `length` bytes of a Unix stream from `offset` on. The result is either one message
+/// with its files, or data without files.
+fn peek_stream_part(socket: &OwnedFd, offset: c_int, length: usize) -> io::Result<Part> {
+    let mut part = peek_at(socket, offset, length)?;
+    if part.details.files.is_empty() {
+        return Ok(part);
+    }
+
+    // A peek ends after a message with files, but includes the data before it. Rewind the offset,
+    // because `last_message_start` peeks at the same bytes again to find where that message starts.
+    options::set(socket, PEEK_OFFSET, offset)?;
+    let bytes_before_message = last_message_start(socket, part.data.len())?;
+    if bytes_before_message > 0 {
+        // Leave the message and its files to the next part.
+        part.data.truncate(bytes_before_message);
+        part.details.files.clear();
+    }
+    Ok(part)
+}
+
 /// Copies each datagram in the receive queue of `socket`, without consuming it. `SO_PEEK_OFF`
 /// selects a datagram by the total length of those before it.
 fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
     let mut bytes_peeked = 0;
-    loop {
-        // An empty datagram does not advance `bytes_peeked`, but the loop still progresses: a peek
-        // with an offset skips empty datagrams that were peeked at before. The first peek uses no
-        // offset (-1), so that it finds even one that an earlier capture has seen.
-        let offset = if parts.is_empty() { -1 } else { bytes_peeked };
-
-        // A probe without a buffer reports the length of the datagram.
-        let probe = match peek_at(socket, offset, 0) {
-            Ok(probe) => probe,
-            // There are no more datagrams, or a `SOCK_SEQPACKET` socket is not connected.
-            Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => {
-                return Ok(parts);
-            }
-            Err(error) => return Err(error),
-        };
-        // The end of a connection looks like an empty message, but has no sender's credentials.
-        // Every real message has them, because the caller has enabled `SO_PASSCRED`.
-        if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() {
-            return Ok(parts);
-        }
-
-        // Peek again with a buffer of the right size, unless the datagram is empty.
-        let length = probe.details.length;
-        let part = if length == 0 {
-            probe
-        } else {
-            // Each peek duplicates the files that the datagram carries, so close these copies.
-            drop(probe);
-            peek_at(socket, offset, length)?
-        };
+    // A peek with an offset skips empty datagrams that were peeked at before. So the first peek has
+    // no offset, and finds even one that an earlier capture has seen. For the same reason, the loop
+    // progresses although an empty datagram does not advance the offset.
+    let mut offset = NO_PEEK_OFFSET;
+    while let Some(part) = peek_datagram(socket, class, offset)? {
         bytes_peeked += part.data.len() as c_int;
+        offset = bytes_peeked;
         parts.push(part);
     }
+    Ok(parts)
+}
+
+/// Copies the datagram at `offset` in the receive queue. Returns `None` at the end of the queue.
+fn peek_datagram(socket: &OwnedFd, class: Class, offset: c_int) -> io::Result<Option<Part>> {
+    // A probe without a buffer reports the length of the datagram.
+    let probe = match peek_at(socket, offset, 0) {
+        Ok(probe) => probe,
+        // There are no more datagrams, or a `SOCK_SEQPACKET` socket is not connected.
+        Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    // The end of a connection looks like an empty message, but has no sender's credentials. Every
+    // real message has them, because `capture` has enabled `SO_PASSCRED`.
+    if class.kind == SOCK_SEQPACKET && probe.details.sender_pid.is_none() {
+        return Ok(None);
+    }
+
+    let length = probe.details.length;
+    if length == 0 {
+        return Ok(Some(probe));
+    }
+    // Each peek duplicates the files that the datagram carries, so close these copies.
+    drop(probe);
+    peek_at(socket, offset, length).map(Some)
 }

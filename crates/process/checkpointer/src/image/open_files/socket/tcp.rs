@@ -18,13 +18,17 @@ use rustix::event::PollFlags;
 use rustix::net::{self, SocketFlags, sockopt};
 
 use super::diag::{self, InetStatus, state::*};
-use super::inet::{end_time_wait, is_local, local_or_loopback, receives_at};
+use super::inet::{is_local, local_or_loopback, receives_at, try_to_free_port};
 use super::{
-    Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Restorer,
-    SEND_SHUTDOWN, Sockets, State, Transport, is_ready, refuse_unaccepted, tcp_queue, word,
+    Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, NO_INODE, RESTORE,
+    Restorer, SEND_SHUTDOWN, Sockets, State, Transport, is_ready, refuse_unaccepted, tcp_queue,
+    word,
 };
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::{option, unsent};
+
+/// The linger time with which closing a socket resets its connection.
+const RESET_ON_CLOSE: Option<Duration> = Some(Duration::ZERO);
 
 /// The start of `struct tcp_info`.
 pub(super) struct Info {
@@ -66,8 +70,9 @@ impl Sockets {
             }
             let socket = &handles[&inode];
             let info = Info::of(socket)?;
-            if info.state == LISTEN && info.unaccepted > 0 && self.has_outside_clients(endpoint)? {
-                warnings.push(super::unaccepted_warning(endpoint));
+            if info.state == LISTEN && info.unaccepted > 0 {
+                let warning = self.check_accept_queue(endpoint)?;
+                warnings.extend(warning);
             }
             states.insert(inode, self.classify_tcp(endpoint, socket, &info)?);
         }
@@ -129,13 +134,12 @@ impl Sockets {
     ) -> Result<State> {
         let name = endpoint.name.inet();
         let peer_name = endpoint.peer_name.inet();
-        // `diag::inet` lists all of the host's sockets on a port, even closed and unaccepted ones.
-        let peer = diag::inet(IPPROTO_TCP, peer_name.port())?
+        let peer = diag::sockets_on_port(IPPROTO_TCP, peer_name.port())?
             .into_iter()
             .find(|other| other.name == peer_name && other.peer_name == name);
 
-        // A socket has an inode only while it is open, here in a process outside the job.
-        if peer.as_ref().is_some_and(|peer| peer.inode != 0) {
+        let is_peer_open = peer.as_ref().is_some_and(|it| it.inode != NO_INODE);
+        if is_peer_open {
             return Ok(State::Outside);
         }
 
@@ -144,23 +148,34 @@ impl Sockets {
             return Ok(State::Closed);
         }
         // The peer is closed, but its FIN waits behind data that does not fit into the receive
-        // queue. `pull` enlarges that queue and waits for the FIN, so all data can be captured.
-        if peer
-            .as_ref()
-            .is_some_and(|peer| peer.shutdown == FULL_SHUTDOWN)
-        {
-            tcp_queue::pull(socket, || is_ready(socket, PollFlags::RDHUP))?;
+        // queue. All of that data must arrive, so that it can be captured.
+        let is_peer_shut_down = peer.as_ref().is_some_and(|it| it.shutdown == FULL_SHUTDOWN);
+        if is_peer_shut_down {
+            let has_fin_arrived = || is_ready(socket, PollFlags::RDHUP);
+            tcp_queue::make_room_until(socket, has_fin_arrived)?;
             return Ok(State::Closed);
         }
 
-        // What remains is a connection that the server has not accepted yet.
+        self.classify_unaccepted_client(endpoint, socket, peer)
+    }
+
+    /// Returns the state to save for a TCP client whose connection a listener on this host has not
+    /// accepted yet. `peer` is the server's end, if `sock_diag(7)` lists it. Refuses the checkpoint
+    /// if the listener is in the job and the connection may hold data.
+    fn classify_unaccepted_client(
+        &self,
+        endpoint: &Endpoint,
+        socket: &OwnedFd,
+        peer: Option<InetStatus>,
+    ) -> Result<State> {
+        let peer_name = endpoint.peer_name.inet();
         let listener_in_job = self
             .with_transport(Transport::Tcp)
             .find(|(_, other)| other.is_listening() && receives_at(&other.name, peer_name));
         let Some((listener, _)) = listener_in_job else {
             return Ok(State::Outside);
         };
-        // Data in it cannot be read without accepting it. If it is empty, a restore connects again.
+        // Only `accept` gives access to the data. If there is none, a restore connects again.
         let is_known_empty = peer.is_some_and(|peer| is_unaccepted(&peer) && peer.unread == 0)
             && unsent(socket).is_ok_and(|bytes| bytes == 0);
         if !is_known_empty {
@@ -173,16 +188,16 @@ impl Sockets {
         })
     }
 
-    /// Returns whether the accept queue of `listener` has connections from outside the job, which a
-    /// restore loses. Refuses the checkpoint if a queued connection may hold data from the job.
-    fn has_outside_clients(&self, listener: &Endpoint) -> Result<bool> {
+    /// Refuses the checkpoint if a connection in the accept queue of `listener` may hold data from
+    /// the job. Returns a warning if the queue has clients outside the job, which a restore loses.
+    fn check_accept_queue(&self, listener: &Endpoint) -> Result<Option<String>> {
         let is_of_job = |client: SocketAddr| {
             self.with_transport(Transport::Tcp)
                 .any(|(_, endpoint)| endpoint.name.inet() == client)
         };
         // Among the host's sockets on the listener's port, keep the server ends of the unaccepted
         // connections whose client is not open in the job.
-        let mut queue = diag::inet(IPPROTO_TCP, listener.name.inet().port())?;
+        let mut queue = diag::sockets_on_port(IPPROTO_TCP, listener.name.inet().port())?;
         queue.retain(|server| {
             is_unaccepted(server)
                 && receives_at(&listener.name, server.name)
@@ -197,12 +212,13 @@ impl Sockets {
         if queue.iter().any(may_have_data_of_job) {
             return refuse_unaccepted(&listener.name);
         }
-        Ok(!queue.is_empty())
+        let has_outside_clients = !queue.is_empty();
+        Ok(has_outside_clients.then(|| super::unaccepted_warning(listener)))
     }
 }
 
 fn is_unaccepted(status: &InetStatus) -> bool {
-    status.inode == 0 && matches!(status.state, ESTABLISHED | CLOSE_WAIT)
+    status.inode == NO_INODE && matches!(status.state, ESTABLISHED | CLOSE_WAIT)
 }
 
 /// Completes the saved `endpoint` of the TCP `socket` with the data that has been sent to it but
@@ -210,12 +226,13 @@ fn is_unaccepted(status: &InetStatus) -> bool {
 /// descriptors of the job's sockets.
 fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<()> {
     // A restore cannot set an upper layer protocol, such as kernel TLS, so do not save that option.
-    let upper_layer = endpoint.options.changed.remove(&(SOL_TCP, TCP_ULP));
+    let saved_options = &mut endpoint.options.changed;
+    let has_upper_layer = saved_options.remove(&(SOL_TCP, TCP_ULP)).is_some();
     if matches!(endpoint.state, State::Unconnected | State::Listening { .. }) {
         // Without a connection, there is no data and no shutdown.
         return Ok(());
     }
-    if upper_layer.is_some() {
+    if has_upper_layer {
         return match endpoint.state {
             // A restore resets this connection anyway, so it is saved without its data.
             State::Outside | State::Reset => Ok(()),
@@ -223,47 +240,52 @@ fn capture_stream(endpoint: &mut Endpoint, socket: &OwnedFd, handles: &Handles) 
         };
     }
 
-    let data = match endpoint.state {
-        State::Connected(_) if endpoint.name == endpoint.peer_name => {
-            return unsupported("has a TCP socket that is connected to itself");
-        }
-        // Some of the data may still be in the peer's send queue.
-        State::Connected(peer) => {
-            let sender = &handles[&peer];
-            tcp_queue::capture(sender, &Info::of(sender)?, socket)?
-        }
-        // All data has arrived, and the program must still be able to read all of it.
-        State::Closed => tcp_queue::peek_all(socket)?,
-        // An `Outside` or `Reset` connection will be reset, and an `Unaccepted` one has no data. So
-        // it suffices that `peek` may copy only a part of a long queue.
-        _ => tcp_queue::peek(socket).context(CAPTURE)?,
-    };
+    let data = unread_data(endpoint, socket, handles)?;
     endpoint.queue.push(Message {
         data: data.into(),
         ..Message::default()
     });
-
-    capture_shutdown(endpoint, socket)
+    endpoint.shutdown = shutdowns_to_repeat(endpoint, &Info::of(socket)?);
+    Ok(())
 }
 
-/// Sets `endpoint.shutdown` to the `shutdown(2)` calls that a restore must repeat for the connected
-/// TCP `socket`. On entry, that field only shows whether the receiving side is shut down.
-fn capture_shutdown(endpoint: &mut Endpoint, socket: &OwnedFd) -> Result<()> {
-    let info = Info::of(socket)?;
-    // Do not repeat the receive shutdown in two cases:
-    // - The peer has ended the connection, which looks like a receive shutdown. The restored peer
-    //   ends it again after the queued data, whereas a local shutdown would overtake that data.
-    // - The peer is outside the job, so a restore resets the connection.
-    let has_peer_ended = !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2);
-    if has_peer_ended || endpoint.state == State::Outside {
-        endpoint.shutdown = 0;
+/// Returns the data that has been sent to the connected TCP `socket` but not yet read.
+fn unread_data(endpoint: &Endpoint, socket: &OwnedFd, handles: &Handles) -> Result<Vec<u8>> {
+    match endpoint.state {
+        State::Connected(_) if endpoint.name == endpoint.peer_name => {
+            unsupported("has a TCP socket that is connected to itself")
+        }
+        // Some of the data may still be in the peer's send queue.
+        State::Connected(peer) => {
+            let sender = &handles[&peer];
+            tcp_queue::capture(sender, &Info::of(sender)?, socket)
+        }
+        // All data has arrived, and the program must still be able to read all of it.
+        State::Closed => tcp_queue::peek_all(socket),
+        // An `Outside` or `Reset` connection will be reset, and an `Unaccepted` one has no data. So
+        // a part of a long queue suffices.
+        _ => tcp_queue::peek_up_to_capacity(socket).context(CAPTURE),
     }
+}
 
-    // A FIN of this socket shows that its sending side is shut down.
+/// Returns the `shutdown(2)` calls that a restore must repeat for the connected TCP `endpoint`,
+/// whose `shutdown` field so far only shows whether the receiving side is shut down.
+fn shutdowns_to_repeat(endpoint: &Endpoint, info: &Info) -> u8 {
+    // A peer that has ended the connection looks like a receive shutdown. The restored peer ends it
+    // again after the queued data, whereas a local shutdown would overtake that data.
+    let has_peer_ended = !matches!(info.state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2);
+    let will_be_reset = endpoint.state == State::Outside;
+    let receive_shutdown = if has_peer_ended || will_be_reset {
+        0
+    } else {
+        endpoint.shutdown
+    };
+
     if info.has_sent_fin() {
-        endpoint.shutdown |= SEND_SHUTDOWN;
+        receive_shutdown | SEND_SHUTDOWN
+    } else {
+        receive_shutdown
     }
-    Ok(())
 }
 
 impl Restorer<'_> {
@@ -317,7 +339,7 @@ impl Restorer<'_> {
     fn reconnect_unaccepted(&mut self, inode: Inode, endpoint: &Endpoint) -> Result<()> {
         let server = endpoint
             .class
-            .address(local_or_loopback(endpoint.peer_name.inet()));
+            .native_address(local_or_loopback(endpoint.peer_name.inet()));
         if net::connect(&self.handles[&inode], &server).is_err() {
             let text = format!(
                 "the program's connection to {} was reset",
@@ -357,10 +379,6 @@ impl Restorer<'_> {
         let (socket, peer_socket) = self.create_replacement_connection(endpoint)?;
 
         // Each end sends the data that the other end had not yet read.
-        let resend_queue = |sender, receiver, saved: &Endpoint| {
-            let mut queue = saved.queue.iter();
-            queue.try_for_each(|message| tcp_queue::fill(sender, receiver, &message.data))
-        };
         resend_queue(&peer_socket, &socket, endpoint)?;
         match endpoint.state {
             State::Connected(peer) => {
@@ -372,20 +390,36 @@ impl Restorer<'_> {
                     .extend(saved_peer.new_address_warning(&peer_socket)?);
                 self.handles.insert(peer, peer_socket);
             }
-            // The peer is a stand-in.
-            state => {
-                // Deliver as much as possible before the close. Failure is acceptable: a FIN
-                // follows the remaining data, and a reset may discard it.
-                let _ = tcp_queue::flush(&peer_socket, &socket);
-                // A peer that had closed the connection ends it with a FIN. In all other cases, a
-                // linger time of zero makes the close send a reset.
-                let linger = (state != State::Closed).then_some(Duration::ZERO);
-                sockopt::set_socket_linger(&peer_socket, linger)?;
-            }
+            state => prepare_stand_in_for_close(&peer_socket, &socket, state)?,
         }
         self.handles.insert(inode, socket);
         Ok(())
     }
+}
+
+/// Sends the data that the `saved` socket had not read from `sender` to its replacement `receiver`.
+fn resend_queue(sender: &OwnedFd, receiver: &OwnedFd, saved: &Endpoint) -> io::Result<()> {
+    for message in &saved.queue {
+        tcp_queue::fill(sender, receiver, &message.data)?;
+    }
+    Ok(())
+}
+
+/// Arranges that closing `stand_in` ends its connection to `socket` as the saved `state` requires:
+/// with a FIN if the former peer had closed the connection, and otherwise with a reset.
+fn prepare_stand_in_for_close(
+    stand_in: &OwnedFd,
+    socket: &OwnedFd,
+    state: State,
+) -> io::Result<()> {
+    // Deliver as much as possible before the close. Failure is acceptable: a FIN follows the
+    // remaining data, and a reset may discard it.
+    let _ = tcp_queue::flush(stand_in, socket);
+    let linger = match state {
+        State::Closed => None,
+        _ => RESET_ON_CLOSE,
+    };
+    Ok(sockopt::set_socket_linger(stand_in, linger)?)
 }
 
 /// Creates a TCP socket that is bound to `address` if possible. The loopback address replaces an IP
@@ -396,7 +430,7 @@ fn bind_at_or_near(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
         return Ok(socket);
     }
     // Closed connections may block the port. Try to free it, and retry once without waiting.
-    end_time_wait(class, address.port());
+    try_to_free_port(class, address.port());
     let at_any_port = |_| class.open_at((address.ip(), 0).into());
     class.open_at(address).or_else(at_any_port)
 }
@@ -413,7 +447,7 @@ fn connect_pair(
     let client = bind_at_or_near(client_class, client_name)?;
     net::listen(&listener, SOMAXCONN)?;
     let name = Address::of(&listener)?.inet();
-    net::connect(&client, &client_class.address(name))?;
+    net::connect(&client, &client_class.native_address(name))?;
     loop {
         // Any other process can connect to the temporary listener as well, so accept until the
         // connection is that of `client`.
@@ -421,7 +455,6 @@ fn connect_pair(
         if Address::of_peer(&server)? == Address::of(&client)? {
             return Ok((server, client));
         }
-        // A linger time of zero resets the foreign connection when `server` is dropped.
-        sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
+        sockopt::set_socket_linger(&server, RESET_ON_CLOSE)?;
     }
 }

@@ -15,7 +15,8 @@ use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, SendFlags};
 
 use super::options::{
-    self, BOTH_LOCKS, BUFFER_LOCK, Override, PEEK_OFFSET, RECEIVE_BUFFER, SEND_BUFFER, SEND_LOCK,
+    self, BOTH_LOCKS, BUFFER_LOCK, NO_PEEK_OFFSET, Override, PEEK_OFFSET, RECEIVE_BUFFER,
+    SEND_BUFFER, SEND_LOCK,
 };
 use super::tcp::Info;
 use super::{CAPTURE, unread};
@@ -32,7 +33,7 @@ const NO_DELAY: [(OptionId, c_int); 3] = [
 /// The size of a segment on the loopback device.
 const SEGMENT_BYTES: usize = 64 << 10;
 /// Maximum duration of a transfer that may be abandoned, and of one that must succeed.
-const PULL_TIMEOUT: Duration = Duration::from_millis(50);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(50);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Half of the maximum sizes of the receive buffer and the send buffer, which data can always fill.
@@ -60,18 +61,21 @@ pub(super) fn capture(sender: &OwnedFd, sender_info: &Info, receiver: &OwnedFd) 
     // The send queue may hold only data whose acknowledgment is delayed.
     acknowledge(receiver);
 
-    // Only flush and peek if writing the data again is unnecessary or impossible:
-    // - The acknowledgment has emptied the send queue.
-    // - The sender has sent its FIN, and cannot write any more.
-    // - The kernel lacks `SO_BUF_LOCK` (Linux 5.15), without which a fixed buffer cannot grow.
-    if is_send_queue_empty(sender)
-        || sender_info.has_sent_fin()
-        || options::get(receiver, BUFFER_LOCK).is_err()
-    {
-        return flush(sender, receiver).and_then(|()| peek_all(receiver));
+    if !is_send_queue_empty(sender) && can_refill(sender_info, receiver) {
+        return drain_and_refill(sender, receiver);
     }
+    flush(sender, receiver)?;
+    peek_all(receiver)
+}
 
-    drain_and_refill(sender, receiver)
+/// Returns whether data that is read from `receiver` can be written to its sender again.
+fn can_refill(sender_info: &Info, receiver: &OwnedFd) -> bool {
+    // After its FIN, the sender cannot write any more.
+    if sender_info.has_sent_fin() {
+        return false;
+    }
+    // Without `SO_BUF_LOCK` (Linux 5.15), a fixed buffer cannot grow.
+    options::get(receiver, BUFFER_LOCK).is_ok()
 }
 
 /// Returns the data that `sender` has written to a TCP connection and `receiver` has not read, by
@@ -88,7 +92,7 @@ fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
         // becomes possible as soon as the receiver has read some of the data.
         options::set(receiver, RECEIVE_BUFFER, *RECEIVE_CAPACITY as c_int / 2).context(CAPTURE)?;
         limit_unsent(sender).context(CAPTURE)?;
-        return refuse();
+        return refuse_excess_data();
     }
 
     let refill = |data: Vec<u8>| fill(sender, receiver, &data).map(|()| data);
@@ -102,18 +106,18 @@ fn drain_and_refill(sender: &OwnedFd, receiver: &OwnedFd) -> Result<Vec<u8>> {
         })
 }
 
-fn refuse<T>() -> Result<T> {
+fn refuse_excess_data<T>() -> Result<T> {
     unsupported("has more unread data in a TCP connection than its buffers could take back")
 }
 
 /// Copies the receive queue of a TCP `socket` without consuming it, up to the amount that a restore
 /// can put into a new connection.
-pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
+pub(super) fn peek_up_to_capacity(socket: &OwnedFd) -> io::Result<Vec<u8>> {
     let mut data = vec![0; unread(socket).min(*RECEIVE_CAPACITY + *SEND_CAPACITY)];
     // Do not read an empty queue, because that would consume a pending error.
     if !data.is_empty() {
         // Turn off the program's peek offset meanwhile, so that the copy starts at the first byte.
-        let _offset = Override::new(socket, &[(PEEK_OFFSET, -1)]);
+        let _offset = Override::new(socket, &[(PEEK_OFFSET, NO_PEEK_OFFSET)]);
         let (count, _) = net::recv(socket, &mut data[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
         data.truncate(count);
     }
@@ -122,9 +126,9 @@ pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
 
 /// Copies the whole receive queue, or refuses the checkpoint.
 pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
-    let data = peek(socket).context(CAPTURE)?;
+    let data = peek_up_to_capacity(socket).context(CAPTURE)?;
     if data.len() < unread(socket) {
-        return refuse();
+        return refuse_excess_data();
     }
     Ok(data)
 }
@@ -132,16 +136,17 @@ pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
 /// Moves the contents of the send queue to the receive queue.
 pub(super) fn flush(sender: &OwnedFd, receiver: &OwnedFd) -> Result<()> {
     let _options = Override::new(sender, &NO_DELAY);
-    pull(receiver, || is_send_queue_empty(sender))
+    make_room_until(receiver, || is_send_queue_empty(sender))
 }
 
-/// Makes room in the receive queue until the sender `is_done`.
-pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()> {
+/// Enlarges the buffer of `receiver` if necessary, and waits until its sender `is_done`. Refuses
+/// the checkpoint if that takes longer than [`FLUSH_TIMEOUT`].
+pub(super) fn make_room_until(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()> {
     acknowledge(receiver);
     if !is_done() {
-        grow(receiver, *RECEIVE_CAPACITY);
+        grow_receive_buffer(receiver, *RECEIVE_CAPACITY);
     }
-    poll_until_done(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
+    poll_until_done(receiver, FLUSH_TIMEOUT, || Ok(is_done())).or_else(|_| refuse_excess_data())
 }
 
 /// Reads and returns all data that `sender` has written to a TCP connection and `receiver` has not
@@ -150,7 +155,10 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
     // Until these guards are dropped, the sender holds nothing back, and the receiver's buffer size
     // is locked. Autotuning would otherwise enlarge it at every checkpoint, as for a fast reader.
     let _sender = Override::new(sender, &NO_DELAY);
-    let _receiver = Override::new(receiver, &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, -1)]);
+    let _receiver = Override::new(
+        receiver,
+        &[(BUFFER_LOCK, BOTH_LOCKS), (PEEK_OFFSET, NO_PEEK_OFFSET)],
+    );
     let mut data = Vec::with_capacity(bytes);
     // Each read makes room for more of the send queue, so repeat until both queues are empty.
     poll_until_done(receiver, TRANSFER_TIMEOUT, || {
@@ -166,7 +174,7 @@ fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u
 /// Writes all of `data` from `sender` into a TCP connection whose `receiver` does not read, because
 /// the program is stopped. The buffers are enlarged as far as necessary. If the receive buffer had
 /// to grow, the sender also gets a lasting limit on its unsent data.
-pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
+pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, data: &[u8]) -> io::Result<()> {
     // A send buffer whose size the program has set is not autotuned, so enlarge it meanwhile.
     let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|locks| locks & SEND_LOCK != 0);
     let mut overrides = vec![Override::new(sender, &NO_DELAY)];
@@ -174,29 +182,35 @@ pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io:
         overrides.push(Override::enlarge(sender, SEND_BUFFER));
     }
 
-    // This is the amount of data for which the receive buffer has been enlarged, if any.
-    let mut enlarged_to = 0;
-    poll_until_done(receiver, TRANSFER_TIMEOUT, || {
-        match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-            // The buffers are full, so enlarge that of the receiver. Start from half of the data
-            // that it holds, and add a segment on each attempt, so that it grows only as needed.
-            Err(Errno::AGAIN) => {
-                enlarged_to = enlarged_to.max(unread(receiver) / 2) + SEGMENT_BYTES;
-                grow(receiver, enlarged_to);
-            }
-            Err(error) => return Err(error.into()),
-            Ok(sent) => data = &data[sent..],
-        }
-        Ok(data.is_empty())
-    })?;
+    let has_grown = send_and_grow(sender, receiver, data)?;
     drop(overrides);
 
     // The running program would fill the enlarged buffer too, so each refill would need a larger
     // one than the last. `limit_unsent` prevents that by keeping half of the send buffer free.
-    if enlarged_to > 0 {
+    if has_grown {
         limit_unsent(sender)?;
     }
     Ok(())
+}
+
+/// Sends all of `data`, and enlarges the buffer of `receiver` whenever the connection is full.
+/// Returns whether that was necessary.
+fn send_and_grow(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<bool> {
+    let mut requested_bytes = 0;
+    poll_until_done(receiver, TRANSFER_TIMEOUT, || {
+        match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            Ok(sent) => data = &data[sent..],
+            // Start from half of the data that the receiver holds, and add a segment on each
+            // attempt, so that its buffer grows only as needed.
+            Err(Errno::AGAIN) => {
+                requested_bytes = requested_bytes.max(unread(receiver) / 2) + SEGMENT_BYTES;
+                grow_receive_buffer(receiver, requested_bytes);
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(data.is_empty())
+    })?;
+    Ok(requested_bytes > 0)
 }
 
 /// Calls `step`, which moves data through a TCP connection, until it returns `true`. Between the
@@ -228,7 +242,7 @@ fn acknowledge(receiver: &OwnedFd) {
     // An even value sends the pending acknowledgment without turning delayed ones off.
     let _ = options::set(receiver, (SOL_TCP, TCP_QUICKACK), 2);
     if unread(receiver) > 0 {
-        let _offset = Override::new(receiver, &[(PEEK_OFFSET, -1)]);
+        let _offset = Override::new(receiver, &[(PEEK_OFFSET, NO_PEEK_OFFSET)]);
         // Even a peek makes the kernel announce a window that has grown.
         let _ = net::recv(receiver, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
     }
@@ -236,7 +250,7 @@ fn acknowledge(receiver: &OwnedFd) {
 
 /// Enlarges the receive buffer for `bytes` of data. Unlike `SO_RCVBUF`, a low-water mark does so
 /// beyond `net.core.rmem_max`.
-fn grow(receiver: &OwnedFd, bytes: usize) {
+fn grow_receive_buffer(receiver: &OwnedFd, bytes: usize) {
     let mark = bytes.min(*RECEIVE_CAPACITY) as c_int;
     let options = [(BUFFER_LOCK, 0), ((SOL_SOCKET, SO_RCVLOWAT), mark)];
     // The buffer keeps its size when the options get their former values.

@@ -16,8 +16,8 @@ use rustix::net::{self, SendFlags};
 use super::inet::{is_local, local_or_loopback, receives_at};
 use super::options::{Override, RECEIVE_BUFFER};
 use super::{
-    Address, CAPTURE, Endpoint, Handles, Message, RESTORE, Restorer, Sockets, State, Transport,
-    diag, is_ready, word,
+    Address, CAPTURE, Endpoint, Handles, Inode, Message, RESTORE, Restorer, Sockets, State,
+    Transport, diag, is_ready, word,
 };
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::{option, unsent};
@@ -44,11 +44,7 @@ impl Sockets {
                 self.warnings.insert(text);
             }
 
-            // Only `sock_diag(7)` reports both shutdown bits. It lists the sockets by port.
-            let on_port = diag::inet(IPPROTO_UDP, endpoint.name.inet().port())?;
-            if let Some(status) = on_port.iter().find(|status| status.inode == *inode) {
-                endpoint.shutdown |= status.shutdown;
-            }
+            endpoint.shutdown |= shutdown_bits(*inode, endpoint.name.inet().port())?;
 
             // Only a connected socket has a peer address. The peer is in the job if one of the
             // job's sockets receives at that address.
@@ -61,6 +57,14 @@ impl Sockets {
         }
         Ok(())
     }
+}
+
+/// Returns both shutdown bits of the UDP socket `inode`, which only `sock_diag(7)` reports. The
+/// result is 0 if the socket is not listed among those with its local `port`.
+fn shutdown_bits(inode: Inode, port: u16) -> Result<u8> {
+    let sockets = diag::sockets_on_port(IPPROTO_UDP, port)?;
+    let status = sockets.iter().find(|status| status.inode == inode);
+    Ok(status.map_or(0, |status| status.shutdown))
 }
 
 /// Refuses the checkpoint if the UDP `socket` has state that cannot be read: a multicast
@@ -134,7 +138,7 @@ impl Restorer<'_> {
         };
         // The peer may be a broadcast address, to which `connect` needs this option.
         let _broadcast = Override::new(socket, &[((SOL_SOCKET, SO_BROADCAST), 1)]);
-        if let Err(error) = net::connect(socket, &endpoint.class.address(peer)) {
+        if let Err(error) = net::connect(socket, &endpoint.class.native_address(peer)) {
             let text = format!("cannot connect the program to {peer} again: {error}");
             self.warnings.insert(text);
         }
@@ -150,7 +154,7 @@ impl Restorer<'_> {
             // The peer is outside the job. If binding fails, the later `connect` picks an address.
             State::Outside => {
                 let socket = self.saved.open_inet(endpoint)?;
-                let _ = net::bind(&socket, &endpoint.class.address(name));
+                let _ = net::bind(&socket, &endpoint.class.native_address(name));
                 Ok(socket)
             }
             // The peer is in the job, and this host lacks the address, so use the loopback address.
@@ -171,14 +175,7 @@ impl Restorer<'_> {
         message: &Message,
     ) -> io::Result<usize> {
         let source = message.sender.inet();
-        let mut destination = Address::of(socket)?.inet();
-        // A socket with the wildcard address is reachable at any local address, such as the source.
-        if destination.ip().is_unspecified() {
-            destination = SocketAddr::new(source.ip(), destination.port());
-        }
-        if !is_local(destination.ip()) {
-            return Err(io::ErrorKind::AddrNotAvailable.into());
-        }
+        let destination = local_destination(socket, source)?;
 
         // A socket that receives at `source` is bound to that address, and can send from it.
         let mut sockets = self.saved.with_transport(Transport::Udp);
@@ -186,13 +183,24 @@ impl Restorer<'_> {
             Some((inode, saved_sender)) => (&self.handles[&inode], saved_sender.class),
             None => (&endpoint.class.open_at(source)?, endpoint.class),
         };
-        // An IPv6 sender needs an IPv4 destination in its IPv4-mapped form.
-        let destination = class.address(destination);
-        Ok(net::sendto(
-            sender,
-            &message.data,
-            SendFlags::empty(),
-            &destination,
-        )?)
+        let address = class.native_address(destination);
+        let sent = net::sendto(sender, &message.data, SendFlags::empty(), &address)?;
+        Ok(sent)
     }
+}
+
+/// Returns the address at which a datagram from `source` reaches the restored UDP `socket`. Fails
+/// if this host lacks that address.
+fn local_destination(socket: &OwnedFd, source: SocketAddr) -> io::Result<SocketAddr> {
+    let name = Address::of(socket)?.inet();
+    // A socket with the wildcard address is reachable at any local address, such as the source.
+    let destination = if name.ip().is_unspecified() {
+        SocketAddr::new(source.ip(), name.port())
+    } else {
+        name
+    };
+    if !is_local(destination.ip()) {
+        return Err(io::ErrorKind::AddrNotAvailable.into());
+    }
+    Ok(destination)
 }

@@ -27,12 +27,14 @@ use super::diag::{self, UnixStatus, state};
 use super::options::{Override, SEND_BUFFER};
 use super::unix_name::{Route, SocketFile, bind_without_file};
 use super::{
-    Address, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, RESTORE, Sockets, State, Transport,
-    is_ready,
+    Address, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, NO_INODE, RESTORE, Sockets, State,
+    Transport, is_ready,
 };
 use crate::error::{Context as _, Result, unsupported};
+use crate::sys::namespaces::is_isolated;
 use crate::sys::socket::unsent;
 use crate::tracer::Target;
+use crate::tracer::translation::restored as restored_id;
 
 /// Maximum number of files in one message.
 const SCM_MAX_FD: usize = 253;
@@ -50,7 +52,7 @@ impl Sockets {
     ) -> Result<()> {
         let mut statuses = BTreeMap::new();
         for (inode, _) in self.with_transport(Transport::Unix) {
-            statuses.insert(inode, diag::unix(inode)?);
+            statuses.insert(inode, diag::unix_status(inode)?);
         }
 
         for (inode, endpoint) in &mut self.endpoints {
@@ -85,36 +87,36 @@ impl Sockets {
             return true;
         }
 
-        // Unless the socket is restored as one end of a pair, its messages are sent to its name.
-        let can_refill_by_name = endpoint.name != Address::Unnamed || endpoint.queue.is_empty();
-        if endpoint.state == State::Unconnected {
-            return can_refill_by_name;
-        }
-
-        // Once connected, the socket accepts messages only from its peer. A sender that had no name
-        // may have been the peer.
-        let is_from_peer = |message: &Message| {
-            message.sender == endpoint.peer_name || message.sender == Address::Unnamed
-        };
-        if !endpoint.queue.iter().all(is_from_peer) {
-            return false;
-        }
-
-        let State::Connected(peer) = endpoint.state else {
+        match endpoint.state {
+            State::Unconnected => can_refill_by_name(endpoint),
+            // Once connected, the socket accepts messages only from its peer.
+            _ if !has_only_messages_from_peer(endpoint) => false,
+            State::Connected(peer) if peer == inode => true,
+            State::Connected(_) if self.is_created_as_pair(inode) => true,
+            // The connection is one-way, and is restored with `connect`. For that, the peer must
+            // have a name, and must not be connected to a third socket.
+            State::Connected(peer) => {
+                let can_connect = endpoint.peer_name != Address::Unnamed
+                    && self.endpoints[&peer].state == State::Unconnected;
+                can_connect && can_refill_by_name(endpoint)
+            }
             // The peer is closed or outside the job, so the socket is paired with a stand-in.
-            return true;
-        };
-        // A socket that is its own peer, or whose peer is connected back to it, needs nothing more.
-        if peer == inode || self.is_created_as_pair(inode) {
-            return true;
+            _ => true,
         }
-
-        // The connection is one-way, and is restored with `connect`. For that, the peer must have a
-        // name, and must not be connected to a third socket.
-        let can_connect = endpoint.peer_name != Address::Unnamed
-            && self.endpoints[&peer].state == State::Unconnected;
-        can_refill_by_name && can_connect
     }
+}
+
+/// Returns whether a restore can refill the queue of a datagram socket that is not one end of a
+/// pair, so that its messages must be sent to its name.
+fn can_refill_by_name(endpoint: &Endpoint) -> bool {
+    endpoint.queue.is_empty() || endpoint.name != Address::Unnamed
+}
+
+/// Returns whether all queued messages of `endpoint` can have come from its peer. A sender that had
+/// no name may have been the peer.
+fn has_only_messages_from_peer(endpoint: &Endpoint) -> bool {
+    let mut senders = endpoint.queue.iter().map(|message| &message.sender);
+    senders.all(|sender| *sender == endpoint.peer_name || *sender == Address::Unnamed)
 }
 
 /// Completes the classified `endpoint` with the shutdown state and the file that its `sock_diag(7)`
@@ -144,36 +146,30 @@ fn classify(
     socket: &OwnedFd,
     statuses: &BTreeMap<Inode, UnixStatus>,
 ) -> Result<State> {
-    /// The inode number of a socket that is closed or has not been accepted.
-    const NO_INODE: Inode = 0;
-
     let status = &statuses[&inode];
-    let Some(peer) = status.peer else {
+    match status.peer {
         // A closed client in a listener's accept queue may have left data, which cannot be read.
-        if status.clients.contains(&NO_INODE) {
-            return super::refuse_unaccepted(&endpoint.name);
-        }
-        if status.state == state::LISTEN {
-            let backlog = status.backlog;
-            return Ok(State::Listening { backlog });
-        }
-        return Ok(State::Unconnected);
-    };
-
-    // The peer is open, in the job or outside it.
-    if peer != NO_INODE {
-        return Ok(if statuses.contains_key(&peer) {
-            State::Connected(peer)
-        } else {
-            State::Outside
-        });
+        None if status.clients.contains(&NO_INODE) => super::refuse_unaccepted(&endpoint.name),
+        None if status.state == state::LISTEN => Ok(State::Listening {
+            backlog: status.backlog,
+        }),
+        None => Ok(State::Unconnected),
+        // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
+        Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => Ok(State::Closed),
+        Some(NO_INODE) => classify_closed_or_unaccepted(inode, endpoint, socket, statuses),
+        Some(peer) if statuses.contains_key(&peer) => Ok(State::Connected(peer)),
+        Some(_) => Ok(State::Outside),
     }
+}
 
-    // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
-    if endpoint.class.kind == SOCK_DGRAM {
-        return Ok(State::Closed);
-    }
-
+/// Does the work of [`classify`] for a connection whose other end is closed or has not been
+/// accepted. `sock_diag(7)` reports the same peer for both cases.
+fn classify_closed_or_unaccepted(
+    inode: Inode,
+    endpoint: &Endpoint,
+    socket: &OwnedFd,
+    statuses: &BTreeMap<Inode, UnixStatus>,
+) -> Result<State> {
     // Look for this socket in the accept queues (`clients`) of the job's listeners.
     for (&listener, other) in statuses {
         if let Some(position) = other.clients.iter().position(|client| *client == inode) {
@@ -188,13 +184,21 @@ fn classify(
     if is_ready(socket, PollFlags::ERR) {
         // A peer that closes with unread data leaves an error.
         Ok(State::Reset)
-    } else if status.shutdown == FULL_SHUTDOWN {
+    } else if statuses[&inode].shutdown == FULL_SHUTDOWN {
         // A peer that closes normally only shuts this socket down.
         Ok(State::Closed)
     } else {
         // The peer is not closed, so it waits in the accept queue of a listener outside the job.
         Ok(State::Outside)
     }
+}
+
+/// A `connect` that a restore postpones until all sockets exist.
+struct PendingConnect {
+    client: Inode,
+    server: Inode,
+    /// The client's position in the accept queue of the server.
+    position: usize,
 }
 
 /// Holds the Unix sockets of a job during a restore. Their queues are filled only after all other
@@ -232,10 +236,30 @@ impl<'a> UnixRestorer<'a> {
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
-        // Create the single sockets. Those that must connect to another one are noted as
-        // `(position in the accept queue, client, server)`, because the server may not exist yet.
-        let mut clients = Vec::new();
-        for (inode, endpoint) in single {
+        let mut pending = self.create_singles(single, process)?;
+
+        // Create the pairs. One with an abstract name is accepted from a listener, which works only
+        // while no client waits in that listener's queue.
+        let listeners = self.abstract_listeners()?;
+        self.create_pairs(paired, &listeners, process)?;
+
+        // Connect in the order of the positions, which reproduces the accept queues.
+        pending.sort_unstable_by_key(|it| (it.position, it.client));
+        for PendingConnect { client, server, .. } in pending {
+            net::connect(&self.handles[&client], &self.routes[&server].address).context(RESTORE)?;
+        }
+        Ok(())
+    }
+
+    /// Creates and binds each of the Unix `sockets`, which are not ends of a pair, and starts the
+    /// listeners. Returns the connections that are still to be made.
+    fn create_singles(
+        &mut self,
+        sockets: Vec<(Inode, &Endpoint)>,
+        process: &mut Target<'_>,
+    ) -> Result<Vec<PendingConnect>> {
+        let mut pending = Vec::new();
+        for (inode, endpoint) in sockets {
             self.handles
                 .insert(inode, endpoint.class.open().context(RESTORE)?);
             self.bind(inode, endpoint, process)
@@ -244,26 +268,21 @@ impl<'a> UnixRestorer<'a> {
                 State::Listening { backlog } => {
                     net::listen(&self.handles[&inode], backlog as i32).context(RESTORE)?
                 }
-                State::Unaccepted { listener, position } => {
-                    clients.push((position, inode, listener))
-                }
+                State::Unaccepted { listener, position } => pending.push(PendingConnect {
+                    client: inode,
+                    server: listener,
+                    position,
+                }),
                 // This is a datagram socket with a one-way connection, and without an accept queue.
-                State::Connected(peer) => clients.push((0, inode, peer)),
+                State::Connected(peer) => pending.push(PendingConnect {
+                    client: inode,
+                    server: peer,
+                    position: 0,
+                }),
                 _ => {}
             }
         }
-
-        // Create the pairs. One with an abstract name is accepted from a listener, which works only
-        // while no client waits in that listener's queue.
-        let listeners = self.abstract_listeners()?;
-        self.create_pairs(paired, &listeners, process)?;
-
-        // Connect in the order of the positions, which reproduces the accept queues.
-        clients.sort_unstable();
-        for (_, inode, server) in clients {
-            net::connect(&self.handles[&inode], &self.routes[&server].address).context(RESTORE)?;
-        }
-        Ok(())
+        Ok(pending)
     }
 
     /// Creates each of the connected Unix `sockets` together with its peer, and binds it. If the
@@ -278,7 +297,7 @@ impl<'a> UnixRestorer<'a> {
         for (inode, endpoint) in sockets {
             let was_created_with_peer = self.handles.contains_key(&inode);
             if !was_created_with_peer {
-                let (socket, peer_socket) = pair(endpoint, listeners).context(RESTORE)?;
+                let (socket, peer_socket) = connect_pair(endpoint, listeners).context(RESTORE)?;
                 self.handles.insert(inode, socket);
                 match endpoint.state {
                     State::Connected(peer) => self.handles.insert(peer, peer_socket),
@@ -362,7 +381,7 @@ impl<'a> UnixRestorer<'a> {
     ///
     /// If the former peer was closed or outside the job, a temporary stand-in sends the messages,
     /// and is then closed. The program sees that as the end of the connection, or as a reset.
-    pub(super) fn fill(
+    pub(super) fn restore_queue(
         &mut self,
         inode: Inode,
         endpoint: &Endpoint,
@@ -456,7 +475,7 @@ fn reconnect_outside(socket: &OwnedFd, peer_name: &Address) -> io::Result<()> {
 /// Creates a connected pair of Unix sockets, and returns the one for `endpoint` and its peer.
 /// Normally that is a `socketpair`. If one end had the abstract name of one of the `listeners`,
 /// however, that end is accepted from the listener, because it cannot be bound to the same name.
-fn pair(endpoint: &Endpoint, listeners: &Listeners<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
+fn connect_pair(endpoint: &Endpoint, listeners: &Listeners<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
     let connect = |listener| -> io::Result<_> {
         let client = endpoint.class.open()?;
         net::connect(&client, &net::getsockname(listener)?)?;
@@ -497,16 +516,7 @@ fn send(
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&carried));
 
-    // If the job has its own PID namespace (`is_isolated`), the companion may send in the name of
-    // any process that still exists. A message without credentials has the id 0, for which
-    // `from_raw` returns `None`.
-    let new_sender_pid = crate::tracer::translation::restored(message.sender_pid);
-    if let Some(pid) = Pid::from_raw(new_sender_pid)
-        && crate::sys::namespaces::is_isolated()
-        && process::test_kill_process(pid).is_ok()
-    {
-        let (uid, gid) = (process::getuid(), process::getgid());
-        let credentials = UCred { pid, uid, gid };
+    if let Some(credentials) = sender_credentials(message) {
         control.push(SendAncillaryMessage::ScmCredentials(credentials));
     }
 
@@ -525,4 +535,17 @@ fn send(
         )),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns the credentials with which the companion can send `message` in the name of its original
+/// sender. That needs the job's own PID namespace, and a sender that still exists.
+fn sender_credentials(message: &Message) -> Option<UCred> {
+    // A message without credentials has the id 0, for which `from_raw` returns `None`.
+    let pid = Pid::from_raw(restored_id(message.sender_pid))?;
+    let can_impersonate = is_isolated() && process::test_kill_process(pid).is_ok();
+    can_impersonate.then(|| UCred {
+        pid,
+        uid: process::getuid(),
+        gid: process::getgid(),
+    })
 }

@@ -119,9 +119,7 @@ impl SocketFile {
         process: &mut Target<'_>,
     ) -> io::Result<Route> {
         let path = process.files.root().resolve(&self.location);
-        // Probe an existing file through `/proc`, because `path` may be too long for a socket
-        // address. The file is stale if its socket has been closed.
-        if open_path(&path).is_ok_and(|it| !is_stale(&procfs::path_of(&it))) {
+        if is_occupied(&path) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
 
@@ -193,6 +191,17 @@ fn bind_in_temporary_directory(
     })
 }
 
+/// How a socket is bound to a path that another file may have.
+#[derive(Clone, Copy)]
+enum BindMethod {
+    /// In a temporary root directory, where every path is available. This needs namespaces.
+    Chroot,
+    /// At the real, absolute path, which is borrowed for a moment.
+    RealPath,
+    /// Relative to a temporary working directory.
+    RelativePath,
+}
+
 /// Binds `socket` to `path`, and moves its file to `SOCKET_FILE_NAME` in a new temporary directory,
 /// which is returned. That is normally below the first writable one of `parents`.
 fn bind_and_hide_file(
@@ -200,27 +209,30 @@ fn bind_and_hide_file(
     socket: &OwnedFd,
     path: &Path,
 ) -> io::Result<TemporaryDirectory> {
-    // An absolute path can be redirected only with `chroot`, which needs the job's namespaces.
-    let can_chroot = sys::namespaces::is_isolated();
-    let needs_real_path = path.is_absolute() && !can_chroot;
+    let method = if sys::namespaces::is_isolated() {
+        BindMethod::Chroot
+    } else if path.is_absolute() {
+        BindMethod::RealPath
+    } else {
+        BindMethod::RelativePath
+    };
 
-    let directory = match nearest_existing(path) {
+    let directory = match (method, nearest_existing(path)) {
         // The file can be moved from its real path only within one file system, so stay nearby.
-        Some(ancestor) if needs_real_path => TemporaryDirectory::in_any(&[ancestor.to_owned()])?,
+        (BindMethod::RealPath, Some(ancestor)) => {
+            TemporaryDirectory::in_any(&[ancestor.to_owned()])?
+        }
         _ => TemporaryDirectory::in_any(parents)?,
     };
 
     let target = std::path::absolute(directory.0.join(SOCKET_FILE_NAME))?;
-    if needs_real_path {
-        bind_at_real_path(socket, path, &target, &directory)?;
-    } else if can_chroot {
-        // `in_root` runs the closure in a `chroot` to the directory, where every path is available.
-        // There, `target` is simply `SOCKET_FILE_NAME`.
-        sys::socket::in_root(&directory.0, || {
+    match method {
+        // Inside the new root, `target` is simply `SOCKET_FILE_NAME`.
+        BindMethod::Chroot => sys::socket::in_root(&directory.0, || {
             bind_and_move(socket, path, SOCKET_FILE_NAME.as_ref())
-        })?;
-    } else {
-        bind_at_relative_path(socket, path, &target, &directory)?;
+        })?,
+        BindMethod::RealPath => bind_at_real_path(socket, path, &target, &directory)?,
+        BindMethod::RelativePath => bind_at_relative_path(socket, path, &target, &directory)?,
     }
     Ok(directory)
 }
@@ -287,6 +299,12 @@ fn bind_at_relative_path(
 
 fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(sys::open(path, OFlags::PATH)?.into())
+}
+
+/// Returns whether there is a file at `path`, other than that of a closed socket.
+fn is_occupied(path: &Path) -> bool {
+    // Probe the file through `/proc`, because `path` may be too long for a socket address.
+    open_path(path).is_ok_and(|file| !is_stale(&procfs::path_of(&file)))
 }
 
 /// Returns whether `path` is the file of a closed socket. An open socket does not notice the probe.

@@ -10,6 +10,8 @@
 //! That requires a *resumable* job: one that takes checkpoints and has a `--dir`.
 //! An *unmodified* executable is a program that was not written for Plurix.
 
+mod shutdown;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ use std::time::{Duration, Instant};
 use plurix::checkpoint::request_final_checkpoint;
 use plurix::team::request_checkpoint;
 use plurix::{ErrorKind, Interrupt, Status};
+use plurix_jobs::Obstacle;
 use plurix_jobs::app::{self, App, AppError};
 use signal_hook::consts::SIGINT;
 
@@ -30,10 +33,10 @@ use crate::decisions::final_checkpoint::{FinalCheckpoint, Stage, StopCause};
 use crate::decisions::obstacles::Obstacles;
 use crate::error::{Context, Error, Result, ensure};
 use crate::event::{Event, Input, Level, Observer, UserRequest, View};
-use crate::hosts::connections::{Connections, FinalBackup};
+use crate::hosts::connections::Connections;
 use crate::hosts::startup;
 use crate::local::Local;
-use crate::member::{Alert, Report};
+use crate::member::{Alert, MemberId, Report};
 use crate::protocol::{Reply, Request};
 use crate::signals::{self, IS_STOPPING};
 use crate::stall::StallDetector;
@@ -46,11 +49,6 @@ pub const EXIT_PREEMPTED: u8 = 85;
 const LOCAL_PERIOD: Duration = Duration::from_millis(100);
 /// Interval between status requests to page servers on other hosts. Each is a TLS handshake.
 const REMOTE_PERIOD: Duration = Duration::from_secs(1);
-/// Grace period for the coordinator, which may be in the middle of a computation.
-const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
-/// Time allowed for printing the output up to a final checkpoint and recording its position, or for
-/// deleting the backups of a job that cannot be resumed.
-const LONG_COORDINATOR_GRACE: Duration = Duration::from_secs(5);
 
 /// How a run has ended.
 #[derive(Debug)]
@@ -82,39 +80,11 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     forward_stop_signals(remote.inputs.clone())?;
     remote.connect()?;
 
-    let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
-    let final_checkpoint = if has_checkpoints && config.dir.is_some() {
-        FinalCheckpoint::resumable()
-    } else {
-        FinalCheckpoint::default()
-    };
-    // The number of stations whose absence is reported as a fault. A job that shrinks on failure
-    // continues without its failed stations, so it requires none.
-    let required_stations = if config.settings.shrinks_on_failure {
-        0
-    } else {
-        config.stations
-    };
-    let mut run = Run {
-        final_checkpoint,
-        obstacles: Obstacles::default(),
-        stall: StallDetector::new(required_stations),
-        program: Program::default(),
-        config,
-        view,
-        remote,
-        started_at,
-    };
-
+    let mut run = Run::new(config, view, remote, started_at);
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
-    // A finished job needs only its final state, so have the hosts delete the older data.
-    if let Ok(report) = &result
-        && let Some(commit) = report.final_commit
-    {
-        for host in &run.remote.hosts {
-            host.send(Request::Shrink(commit));
-        }
+    if let Ok(report) = &result {
+        run.delete_obsolete_data(report);
     }
     let outcome = run.conclude(result);
     run.shut_down();
@@ -162,7 +132,33 @@ struct Program {
     output_error: Option<AppError>,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(config: Config, view: View<'a>, remote: Connections, started_at: Instant) -> Self {
+        let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
+        let final_checkpoint = if has_checkpoints && config.dir.is_some() {
+            FinalCheckpoint::resumable()
+        } else {
+            FinalCheckpoint::default()
+        };
+        // The number of stations whose absence is reported as a fault. A job that shrinks on
+        // failure continues without its failed stations, so it requires none.
+        let required_stations = if config.settings.shrinks_on_failure {
+            0
+        } else {
+            config.stations
+        };
+        Self {
+            final_checkpoint,
+            obstacles: Obstacles::default(),
+            stall: StallDetector::new(required_stations),
+            program: Program::default(),
+            config,
+            view,
+            remote,
+            started_at,
+        }
+    }
+
     /// Starts or attaches to the cluster, starts the coordinator thread that sets up `app` and
     /// collects its result, and supervises the run. `local` is set for a run on this machine.
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
@@ -179,10 +175,20 @@ impl Run<'_> {
             }
             (cluster, REMOTE_PERIOD)
         };
+        self.spawn_coordinator(app, &cluster, local.is_some())?;
+        self.supervise(&cluster, status_period)
+    }
 
+    /// Starts the coordinator thread for `app`. `is_local` is set for a run on this machine.
+    fn spawn_coordinator(
+        &mut self,
+        app: Box<dyn App>,
+        cluster: &Cluster,
+        is_local: bool,
+    ) -> Result<()> {
         // Another launcher can attach to a job on hosts that has a `--dir`. A *claim* in the heap
         // then decides which launcher coordinates the job. Any other job needs no claim.
-        let is_attachable = local.is_none() && self.config.dir.is_some();
+        let is_attachable = !is_local && self.config.dir.is_some();
         let claim = if self.remote.has_attached {
             Claim::for_attached_job()
         } else {
@@ -200,7 +206,7 @@ impl Run<'_> {
         };
         coordinator.spawn()?;
         self.program.is_running = true;
-        self.supervise(&cluster, status_period)
+        Ok(())
     }
 
     /// The launcher's event loop while the program runs, which returns the program's result. It
@@ -275,7 +281,8 @@ impl Run<'_> {
         // Fail only now, so that the messages that explain the error have been shown.
         polled?;
         // A run that was asked to stop ends once its final checkpoint is stored or given up.
-        if self.final_checkpoint.should_stop(now) {
+        self.final_checkpoint.abandon_if_setup_is_overdue(now);
+        if self.final_checkpoint.has_ended() {
             return Err(Error::Interrupted);
         }
         ensure!(
@@ -298,30 +305,15 @@ impl Run<'_> {
                 }
                 self.view.emit(at, event);
             }
-            // A station cannot run the job because of `obstacle`. `on_report` returns `None` if
-            // another host may still run the job, and otherwise the obstacle that ends the run.
             Input::Alert(member, Alert::Blocked(obstacle, reason)) => {
-                let job = self.remote.job.as_ref();
-                let stations = job.map_or(self.config.stations as usize, |it| it.homes.len());
-                if let Some(fatal) = self.obstacles.on_report(member, obstacle, stations) {
-                    let error = Error::Blocked(fatal, reason);
-                    self.program.result.get_or_insert(Err(error));
-                } else {
-                    let text = obstacle.describe(&reason);
-                    self.view.warning(format!("{member}: {text}"));
-                }
+                self.on_blocked(member, obstacle, reason)
             }
             Input::Alert(member, Alert::Signaled) => {
                 self.begin_stop(now, StopCause::Reported(member.to_string()))
             }
             Input::Stop(cause) => self.begin_stop(now, cause),
             Input::Status(requested_at, Ok(status)) => {
-                // Under Slurm, a stop signal may kill the program before the final checkpoint is
-                // requested. Keep the last status in which it was computing, so that the checkpoint
-                // can detect a restart since then. Only a computing job reports checkpoint timings.
-                if self.remote.config.is_slurm() && checkpoint_timings(&status).count() > 0 {
-                    self.program.computing_status = Some(status.clone());
-                }
+                self.remember_if_computing(&status);
                 self.stall.on_status(now, (*status).clone());
                 self.view.emit(at, Event::Status(requested_at, status));
             }
@@ -329,6 +321,29 @@ impl Run<'_> {
             Input::Coordinator(event) => self.handle_coordinator(now, at, event),
             Input::FinalCheckpoint(result) => self.final_checkpoint.on_checkpoint(result),
             Input::Link(..) => unreachable!("the connections handle their links"),
+        }
+    }
+
+    /// Handles the report that `station` cannot run the job because of `obstacle`. Ends the run
+    /// with an error, or only warns if another host may still run the job.
+    fn on_blocked(&mut self, station: MemberId, obstacle: Obstacle, reason: String) {
+        let job = self.remote.job.as_ref();
+        let station_count = job.map_or(self.config.stations as usize, |it| it.homes.len());
+        if let Some(fatal) = self.obstacles.on_report(station, obstacle, station_count) {
+            let error = Error::Blocked(fatal, reason);
+            self.program.result.get_or_insert(Err(error));
+        } else {
+            let text = obstacle.describe(&reason);
+            self.view.warning(format!("{station}: {text}"));
+        }
+    }
+
+    /// Under Slurm, keeps `status` if it shows the program computing. A stop signal may there kill
+    /// the program before the final checkpoint is requested, and the checkpoint needs an earlier
+    /// status to detect the restart.
+    fn remember_if_computing(&mut self, status: &Status) {
+        if self.remote.config.is_slurm() && is_computing(status) {
+            self.program.computing_status = Some(Box::new(status.clone()));
         }
     }
 
@@ -363,20 +378,23 @@ impl Run<'_> {
             }
             // Another launcher has taken the job over, so this one must leave it running.
             CoordinatorEvent::Displaced => self.remote.may_stop_job = false,
-            CoordinatorEvent::Finished(result) => {
-                self.program.is_running = false;
-                // `AppError::File` means that the output cannot be written. Save the job's work in
-                // a final checkpoint first, and report that error when the run concludes.
-                let can_save = self.final_checkpoint.is_resumable
-                    && self.final_checkpoint.program_stage == Stage::Work;
-                match result {
-                    Err(error @ AppError::File { .. }) if can_save => {
-                        self.program.output_error = Some(error);
-                        self.begin_stop(now, StopCause::Output);
-                    }
-                    result => self.program.result = Some(result.or_else(add_error_context)),
-                }
+            CoordinatorEvent::Finished(result) => self.on_coordinator_finished(now, result),
+        }
+    }
+
+    /// Stores the coordinator's `result`, which ends the event loop. If the job's output cannot be
+    /// written, instead saves the job's work in a final checkpoint first, if that is possible.
+    fn on_coordinator_finished(&mut self, now: Duration, result: Result<app::Report, AppError>) {
+        self.program.is_running = false;
+        let can_save = self.final_checkpoint.is_resumable
+            && self.final_checkpoint.program_stage == Stage::Work;
+        match result {
+            Err(output_error @ AppError::File { .. }) if can_save => {
+                // `conclude` reports the error.
+                self.program.output_error = Some(output_error);
+                self.begin_stop(now, StopCause::Output);
             }
+            result => self.program.result = Some(result.or_else(add_error_context)),
         }
     }
 
@@ -426,25 +444,26 @@ impl Run<'_> {
     /// and its result arrives as `Input::FinalCheckpoint`.
     fn start_final_checkpoint_if_due(&mut self, cluster: &Cluster) -> Result<()> {
         // `take_request` returns `Some` only once, with the time since the request to stop.
-        if let Some(waited) = self.final_checkpoint.take_request(self.remote.clock.now()) {
-            // Keep the agents running, even if they have received the stop signal too.
-            self.remote.defer_agent_exits();
-            let cluster = cluster.clone();
-            let inputs = self.remote.inputs.clone();
-            // A status from before the stop signal reveals whether the program has been restarted.
-            let earlier_status = self.program.computing_status.take();
-            let timeout = START_TIMEOUT.saturating_sub(waited);
-            spawn("plurix-preempt", move || {
-                // `take` stores the request in the heap, and waits until the job has served it.
-                let earlier = earlier_status.as_deref();
-                let result = checkpoint::take(&cluster, request_final_checkpoint, timeout, earlier);
-                if result.is_ok() {
-                    // Pass on a status that includes the new checkpoint before the run ends.
-                    inputs(Input::status_of(&cluster));
-                }
-                inputs(Input::FinalCheckpoint(result));
-            })?;
-        }
+        let Some(waited) = self.final_checkpoint.take_request(self.remote.clock.now()) else {
+            return Ok(());
+        };
+        // Keep the agents running, even if they have received the stop signal too.
+        self.remote.defer_agent_exits();
+        let cluster = cluster.clone();
+        let inputs = self.remote.inputs.clone();
+        // A status from before the stop signal reveals whether the program has been restarted.
+        let earlier_status = self.program.computing_status.take();
+        let timeout = START_TIMEOUT.saturating_sub(waited);
+        spawn("plurix-preempt", move || {
+            // `take` stores the request in the heap, and waits until the job has served it.
+            let earlier = earlier_status.as_deref();
+            let result = checkpoint::take(&cluster, request_final_checkpoint, timeout, earlier);
+            if result.is_ok() {
+                // Pass on a status that includes the new checkpoint before the run ends.
+                inputs(Input::status_of(&cluster));
+            }
+            inputs(Input::FinalCheckpoint(result));
+        })?;
         Ok(())
     }
 
@@ -466,112 +485,6 @@ impl Run<'_> {
             self.view.print(Level::Progress, report.text);
         }
     }
-
-    /// Converts the `result` of the event loop into the outcome of the run. If the run was asked to
-    /// stop (`Error::Interrupted`), informs the user whether its final checkpoint was stored. Fails
-    /// if the job's output could not be written, unless a signal has stopped the run.
-    fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
-        if matches!(result, Err(Error::Interrupted)) {
-            // The user wants the job to stop, even if this launcher has only just attached.
-            self.remote.may_stop_job = true;
-        }
-        // If a final checkpoint was wanted and has no result yet, the error has prevented it.
-        // `abandon` keeps a result that is already there.
-        if self.final_checkpoint.wanted_since.is_some() && result.is_err() {
-            self.final_checkpoint.abandon(CheckpointError::JobFailed);
-        }
-        self.report_final_checkpoint();
-
-        match self.program.output_error.take() {
-            // A signal usually also closes the terminal, or ends the reader of a pipe. The failure
-            // to write the job's output is then expected, and only a warning.
-            Some(error) if self.final_checkpoint.signaled_at.is_some() => self.view.warning(error),
-            Some(error) => return Err(error.into()),
-            None => {}
-        }
-        match result {
-            Err(Error::Interrupted) if self.final_checkpoint.is_saved() => Ok(Outcome::Preempted),
-            Err(Error::Interrupted) => Ok(Outcome::Interrupted),
-            result => result.map(Outcome::Finished),
-        }
-    }
-
-    /// Informs the user that the final checkpoint of a stopped run is stored, or warns that it is
-    /// missing. Prints nothing if the run was not asked to stop.
-    fn report_final_checkpoint(&self) {
-        let view = &self.view;
-        // A missing checkpoint matters only for an unfinished job that can be resumed, and that
-        // does not commit all its work to the heap anyway.
-        let loses_work = self.config.dir.is_some()
-            && self.config.settings.recovery != Recovery::Heap
-            && self.final_checkpoint.program_stage != Stage::Finish;
-        match &self.final_checkpoint.result {
-            Some(Ok(())) => view.print(Level::Failures, "the final checkpoint is stored"),
-            Some(Err(error)) if loses_work => view.warning(format_args!(
-                "there is no final checkpoint: {error}; the job will resume from its previous \
-                 checkpoint, or start over if it has none"
-            )),
-            _ => {}
-        }
-    }
-
-    /// Ends the run: stops the coordinator thread, which prints the job's output, and then the
-    /// agents with their page servers and stations.
-    fn shut_down(&mut self) {
-        // Ask the coordinator to stop. After a grace period, `interrupt` fails its heap operations.
-        self.program.should_stop.store(true, Ordering::Release);
-        if self.final_checkpoint.is_saved() {
-            // The coordinator prints the output up to the final checkpoint.
-            self.await_coordinator(LONG_COORDINATOR_GRACE);
-        } else if self.final_checkpoint.program_stage == Stage::Work {
-            let grace = if self.config.is_unmodified && self.config.dir.is_none() {
-                // An unmodified executable's files are backed up before it changes them. Without
-                // `--dir`, they will never be rolled back, so the coordinator deletes the backups.
-                LONG_COORDINATOR_GRACE
-            } else {
-                // Let it record what it has printed, so that a resumed run does not repeat that.
-                COORDINATOR_GRACE
-            };
-            self.await_coordinator(grace);
-        }
-
-        if let Some(interrupt) = &self.program.interrupt {
-            interrupt.interrupt();
-        }
-        self.await_coordinator(COORDINATOR_GRACE);
-
-        // Stop the agents. If backups are configured, wait for the page servers' last heap backup.
-        let backup = match self.config.settings.backup {
-            Some(_) => FinalBackup::Expected,
-            None => FinalBackup::None,
-        };
-        self.remote
-            .shut_down(backup, |at, event| self.view.emit(at, event));
-    }
-
-    /// During the shutdown, waits until the coordinator thread has ended, for up to `grace` or
-    /// until another Ctrl-C. Meanwhile passes on the events for the user, and discards other
-    /// inputs.
-    fn await_coordinator(&mut self, grace: Duration) {
-        let mut deadline = Instant::now() + grace;
-        while self.program.is_running
-            && let Some(wait) = deadline.checked_duration_since(Instant::now())
-        {
-            // Errors no longer matter, because the run already has its result.
-            let _ = self.remote.poll(wait);
-            for (at, input) in self.remote.pending.drain(..) {
-                match input {
-                    Input::Coordinator(CoordinatorEvent::Finished(_)) => {
-                        self.program.is_running = false
-                    }
-                    // `at` is in the past, so this ends the wait.
-                    Input::Stop(StopCause::Interrupt) => deadline = at,
-                    Input::Event(event) => self.view.emit(at, event),
-                    _ => {}
-                }
-            }
-        }
-    }
 }
 
 /// Takes the checkpoint that the user has requested under `id`. Sends the cluster's new status to
@@ -580,13 +493,18 @@ fn take_requested_checkpoint(id: u64, cluster: &Cluster, inputs: &Sink<Input>) {
     let mut result = checkpoint::take(cluster, request_checkpoint, EXTENDED_TIMEOUT, None);
     let status = cluster.status();
     // `take` also succeeds if the program has ended, but the user then has no new checkpoint.
-    // Only a running program reports checkpoint timings in the status.
-    let has_ended = |status| checkpoint_timings(status).count() == 0;
-    if result.is_ok() && status.as_ref().is_ok_and(has_ended) {
+    let has_ended = status.as_ref().is_ok_and(|it| !is_computing(it));
+    if result.is_ok() && has_ended {
         result = Err(CheckpointError::Ended);
     }
     inputs(Input::Status(Instant::now(), status.map(Box::new)));
     inputs(Input::Event(Event::Checkpointed(id, result)));
+}
+
+/// Whether `status` shows that the program is computing. Only then does it report checkpoint
+/// timings.
+fn is_computing(status: &Status) -> bool {
+    checkpoint_timings(status).count() > 0
 }
 
 /// Adds context for the user to an error of the coordinator.

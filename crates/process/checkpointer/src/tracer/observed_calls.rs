@@ -1,0 +1,192 @@
+//! Handles *observed* system calls, whose effects checkpoints or the tracer must know. The
+//! [dispatcher](super::dispatch) passes them here when they start, and on request when they return.
+//!
+//! The *tracer* runs in the *companion* process. The *fast path* is injected code that makes the
+//! program's frequent calls without a ptrace stop. A *termination signal* is SIGTERM, SIGINT or
+//! SIGHUP. The tracer hides those that come from outside the job, to take a final checkpoint first.
+
+use libc::{SIGKILL, SYS_landlock_restrict_self, SYS_rt_sigpending, SYS_rt_sigtimedwait, c_int};
+
+use super::syscall_policy::Observed;
+use super::termination_signals::{after_sigpending, before_sigtimedwait};
+use super::{Host, ProcessTree, Tracee, fast_path, kernel_state, translation};
+use crate::error::{Error, Result};
+use crate::files::FollowUp;
+use crate::image;
+use crate::sys::ptrace::Syscall;
+use crate::sys::signal_origin;
+
+impl ProcessTree {
+    /// Updates the tracer's records for a system call that is about to start, and that it watches
+    /// for `reason`. If the effect depends on the result, `await_result` makes the thread stop
+    /// again when the call returns, and `observe_result` continues.
+    pub(super) fn observe_entry(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+        reason: Observed,
+    ) -> Result<()> {
+        let process = self.processes.get(tracee.pid);
+        match reason {
+            Observed::KernelState => self.observe_kernel_state(host, tracee, call)?,
+            // A call such as `setuid` or `capset`.
+            Observed::Credentials => {
+                process.observed.note_changed_credentials();
+                self.note_changed_file_access(tracee);
+            }
+            // A call such as `unshare` or `chroot`, whose success may prevent checkpoints.
+            Observed::Confinement => {
+                self.note_changed_file_access(tracee);
+                self.await_result(tracee, call);
+            }
+            Observed::SendSignal { argument } => {
+                let signal = call.arguments[argument] as c_int;
+                self.before_sending_signal(tracee, &call, signal);
+            }
+            // The result could reveal a termination signal from outside the job.
+            Observed::InspectSignals => {
+                if call.number == SYS_rt_sigtimedwait {
+                    // Ensure that the call gets a `siginfo_t` buffer, which will name the sender.
+                    before_sigtimedwait(tracee, &call, process)?;
+                }
+                self.await_result(tracee, call);
+            }
+            // Checkpoints need the main thread, so it sleeps instead of exiting before the others.
+            Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
+            // The kernel reads the owner's thread id from such a futex. A restored thread that
+            // knows itself by its former (`visible`) id would store the wrong one there.
+            Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
+                let text = "the restored program uses a priority-inheritance mutex, which requires \
+                            user namespaces; resume the job on a host that permits them";
+                return Err(Error::Incompatible(text.to_owned()));
+            }
+            Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
+            Observed::FileLock => self.await_result(tracee, call),
+            // Remember the path of an inotify watch, because `/proc` shows only its inode.
+            Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
+            // The tracer keeps mapped files open. The call may unmap one, or create a socket
+            // through which the job could pass one to an outside process.
+            Observed::SharedDescription => {
+                if self.events.mapped.on_entry(tracee, &call) == FollowUp::AwaitConnect {
+                    self.await_result(tracee, call);
+                }
+            }
+            // Only the allocations of the job's first process are profiled.
+            Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
+            Observed::Allocation => {}
+            // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
+            Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
+            // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
+            Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
+        }
+        Ok(())
+    }
+
+    /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not
+    /// mistaken for one from outside the job. From outside, a termination signal would be hidden
+    /// from the program, and a SIGKILL would count as a failure that needs a rollback.
+    fn before_sending_signal(&mut self, sender: Tracee, call: &Syscall, signal: c_int) {
+        signal_origin::on_sending();
+        // A signal from `sigqueue` names the id that a restored process knows, not the kernel's.
+        signal_origin::remember_member(translation::visible(sender.pid));
+
+        // The report of a death names no sender, so mark the recipients as expecting this one.
+        if signal == SIGKILL {
+            self.processes.before_kill(sender, call);
+        }
+
+        // The tracer has removed the termination signals from the masks of the job's signalfds. If
+        // `signal` is one of them, this restores the recipient's masks, so that it arrives.
+        let recipient = call.arguments[0] as i32;
+        self.stop_signals
+            .before_send(&self.tasks, recipient, signal);
+    }
+
+    /// Takes note of a call that is about to create [kernel state](kernel_state) which `/proc` does
+    /// not show, such as a sandbox or a System V object. Checkpoints must either save that state or
+    /// be refused while it exists.
+    fn observe_kernel_state(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+    ) -> Result<()> {
+        if kernel_state::adds_seccomp_filter(&call) {
+            self.note_sandbox(tracee);
+            // The program's own filter could forbid the calls that the injected fast path makes.
+            if self.processes.get(tracee.pid).has_injected_code() {
+                fast_path::disable(tracee)?;
+            }
+        } else if call.number == SYS_landlock_restrict_self {
+            self.note_sandbox(tracee);
+        }
+
+        image::system_v::ownership::before_call(host, &call);
+
+        // Record the kind of state that the call creates. For some calls, only the result shows it.
+        let needs_result = self.processes.get(tracee.pid).observed.on_entry(&call);
+        if needs_result {
+            self.await_result(tracee, call);
+        }
+        Ok(())
+    }
+
+    /// Notes that `tracee` is entering a sandbox. The tracer then no longer changes files in a
+    /// thread's place, because that would bypass the sandbox's rules.
+    fn note_sandbox(&mut self, tracee: Tracee) {
+        self.file_calls.has_sandboxes = true;
+        self.note_changed_file_access(tracee);
+    }
+
+    /// Notes that a thread may no longer have the companion's rights to files. Disables the fast
+    /// path's mailbox, which assumes equal rights, and discards the cached comparison of them.
+    fn note_changed_file_access(&mut self, tracee: Tracee) {
+        self.file_calls.has_changed_rights = true;
+        if let Some(fast_path) = &self.events.fast_path {
+            fast_path.mailbox.disable();
+        }
+        self.tasks.get(tracee.tid).same_rights = Default::default();
+    }
+
+    /// Records the effect of a system call that the tracer watches for `reason`, now that the call
+    /// has succeeded with `result`.
+    pub(super) fn observe_result(
+        &mut self,
+        tracee: Tracee,
+        call: &Syscall,
+        reason: Observed,
+        result: i64,
+    ) -> Result<()> {
+        match reason {
+            // Record the new state for checkpoints. If it cannot be restored, this marks the
+            // affected threads, so that checkpoints are refused while they exist.
+            Observed::KernelState | Observed::Confinement => {
+                let observed = &mut self.processes.get(tracee.pid).observed;
+                observed.on_return(&mut self.tasks, tracee, call, result as u64);
+            }
+            // In the returned set, hide the termination signals that came from outside the job.
+            Observed::InspectSignals if call.number == SYS_rt_sigpending => {
+                after_sigpending(tracee, call)?;
+            }
+            // The only other call that gets here is `signalfd`, whose result is a descriptor. Its
+            // reads are not traced, so remove the termination signals from its mask.
+            Observed::InspectSignals => {
+                self.stop_signals
+                    .after_signalfd(tracee, call, result as i32)?
+            }
+            // Track an exclusive `flock`, in order to notice when the job releases a lock file.
+            Observed::FileLock => {
+                let descriptor = call.arguments[0] as i32;
+                self.file_calls.lock_files.on_locked(tracee, descriptor);
+            }
+            // The job has connected to a Unix socket, through which it could pass a mapped file to
+            // an outside process.
+            Observed::SharedDescription => self.events.mapped.may_be_shared = true,
+            // Save the allocating call stack for the memory profile.
+            Observed::Allocation => self.allocations.record(tracee, call, result as u64),
+            _ => unreachable!("{reason:?} does not await a result"),
+        }
+        Ok(())
+    }
+}
