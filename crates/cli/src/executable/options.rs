@@ -75,6 +75,10 @@ pub(crate) struct StartOptions {
     /// a GPU
     #[arg(long)]
     pub(crate) require_checkpoints: bool,
+    /// Hide the CPU's extensions above this level, so that the job can continue on any host of that
+    /// level [default: the job needs all extensions of its first host]
+    #[arg(long, value_name = "LEVEL", value_parser = ["x86-64", "x86-64-v2", "x86-64-v3", "x86-64-v4"])]
+    pub(crate) cpu: Option<String>,
     /// When the program exits, report where its threads have spent their time on each station, and
     /// which data has moved between the stations
     #[arg(long)]
@@ -153,6 +157,12 @@ impl StartOptions {
             }
             Language::Rust if self.always_distribute => {
                 "--always-distribute applies only to executables that are not linked with Plurix"
+            }
+            Language::Rust if self.cpu.is_some() => {
+                "--cpu applies only to executables that are not linked with Plurix"
+            }
+            _ if self.cpu.is_some() && self.workers.or(self.stations) > Some(1) => {
+                "--cpu applies only to a program that runs on one station; omit --stations"
             }
             Language::Rust if self.hold_output => {
                 "--hold-output applies only to executables that are not linked with Plurix"

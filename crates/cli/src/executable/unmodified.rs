@@ -257,6 +257,8 @@ fn bundle_options(start: &StartOptions, attachment: Attachment) -> BundleOptions
         } else {
             Orphans::Await
         },
+        // The command line accepts only valid levels.
+        cpu_level: start.cpu.as_ref().and_then(|level| level.parse().ok()),
         always_distributes: start.always_distribute
             || start.profile
             || start.invalidation.is_some(),

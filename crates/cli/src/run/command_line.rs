@@ -21,7 +21,7 @@ const OPTIONS: [(&str, &str); 7] = [
     ("Common options", "dir requeue hosts checkpoint-interval"),
     (
         "Checkpoints",
-        "checkpoint-overhead backup-to require-checkpoints",
+        "checkpoint-overhead backup-to require-checkpoints cpu",
     ),
     ("Files", "shared on-conflict"),
     ("Output", "hold-output json quiet verbose"),
@@ -104,7 +104,7 @@ See 'plurix run --help' for all options.";
 const EXAMPLES: &str = "\
 Plurix's options come before the program. All arguments after the program are passed to it.
 A Rust program that is linked with Plurix cannot use --require-checkpoints, --shared, --on-conflict,
---hold-output, --always-distribute or --profile.
+--hold-output, --cpu, --always-distribute or --profile.
 
 Examples:
   plurix run --dir job pigz -k data.tar

@@ -38,8 +38,10 @@ const TRANSIENT_OPTIONS: [&str; 5] = ["--dir", "--requeue", "--kill", "--chaos",
 #[derive(Debug, Default)]
 pub(super) struct Ending {
     pub(super) is_executable: bool,
-    /// Set if the job has stopped because of this allocation's time limit.
-    pub(super) expired: Option<Allocation>,
+    /// Set with `--requeue`.
+    pub(super) allocation: Option<Allocation>,
+    /// Whether the job has stopped because of the allocation's time limit.
+    pub(super) is_expired: bool,
     pub(super) has_progressed: bool,
 }
 
@@ -452,11 +454,8 @@ impl JobMonitor {
         }
         Ending {
             is_executable: self.is_set_up,
-            expired: if self.is_expired {
-                self.allocation
-            } else {
-                None
-            },
+            allocation: self.allocation,
+            is_expired: self.is_expired,
             has_progressed: self.has_progressed,
         }
     }

@@ -20,6 +20,7 @@ mod summary;
 mod workload;
 
 use clap::ArgMatches;
+use plurix_jobs::Obstacle;
 use plurix_jobs::app::Report;
 use plurix_launcher::{EXIT_PREEMPTED, Error, Outcome};
 
@@ -100,8 +101,8 @@ fn conclude_finished(
     })
 }
 
-/// Ends a run that has failed or was stopped. Requeues a job that has reached its time limit, and
-/// otherwise explains how to continue.
+/// Ends a run that has failed or was stopped. Requeues a job that has reached its time limit, or
+/// that its node cannot run, and otherwise explains how to continue.
 fn conclude_unfinished(
     outcome: plurix_launcher::Result<Outcome>,
     ending: Ending,
@@ -115,12 +116,20 @@ fn conclude_unfinished(
     let exit = match outcome {
         // `main` chooses the exit code by the type of the error.
         Err(Error::App(error)) => return Err(error.into()),
+        Err(error @ Error::Blocked(Obstacle::NoSuitableHost, _)) => {
+            return match ending.allocation {
+                Some(allocation) => allocation.requeue_elsewhere(error.into(), &monitor.view),
+                None => Err(error.into()),
+            };
+        }
         Err(error) => return Err(error.into()),
         Ok(Outcome::Preempted) if monitor.backup_error.is_some() => Exit::Failed,
         Ok(Outcome::Preempted) => Exit::Code(EXIT_PREEMPTED),
         Ok(_) => Exit::Interrupted,
     };
-    if let Some(allocation) = ending.expired {
+    if ending.is_expired
+        && let Some(allocation) = ending.allocation
+    {
         if !ending.has_progressed {
             return Err(allocation.no_progress_error());
         }

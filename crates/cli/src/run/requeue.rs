@@ -1,5 +1,8 @@
 //! `--requeue`: continues a Slurm batch job in further allocations until it is done.
 
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,6 +25,10 @@ const EXTRA_MARGIN_MAX: Duration = Duration::from_secs(300);
 const COST_FACTOR: u32 = 3;
 /// Maximum time from a warning signal to the stop of a job that does not handle it.
 const WARNING_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of requeues in a row because of an unsuitable node.
+const UNSUITABLE_NODES_MAX: usize = 8;
+/// The file in the job's directory that lists those nodes.
+const UNSUITABLE_NODES_FILE: &str = "plurix-control/unsuitable-nodes";
 /// Time for Slurm to end a job that has been requeued.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -33,6 +40,8 @@ pub(super) struct Allocation {
     /// The time that was left at `queried_at`, unless there is no limit.
     remaining: Option<Duration>,
     queried_at: Instant,
+    /// The path of [`UNSUITABLE_NODES_FILE`].
+    unsuitable_nodes: PathBuf,
     /// When this process has last received a warning signal, as from `sbatch --signal`.
     warned_at: Arc<Mutex<Option<Instant>>>,
 }
@@ -62,7 +71,7 @@ pub(super) fn prepare(
             .context("the job cannot be requeued; submit it with sbatch --requeue")?;
     }
     let remaining = remaining_time(&job).context("'scontrol show job' reports no time limit")?;
-    options.dir.get_or_insert(format!("plurix-{id}").into());
+    let dir = options.dir.get_or_insert(format!("plurix-{id}").into());
     let warned_at = Arc::new(Mutex::new(None));
     let shared = Arc::clone(&warned_at);
     signals::on_signals(signals::WARNING_SIGNALS, move |_| {
@@ -71,6 +80,7 @@ pub(super) fn prepare(
         }
     })?;
     Ok(Some(Allocation {
+        unsuitable_nodes: dir.join(UNSUITABLE_NODES_FILE),
         warned_at,
         id,
         remaining,
@@ -105,20 +115,82 @@ impl Allocation {
 
     /// Requeues the job, which has stopped because of its time limit.
     pub(super) fn requeue(self, view: &ProgressView) -> anyhow::Result<Exit> {
+        // This node was suitable, so the count starts again. The file usually does not exist.
+        let _ = fs::remove_file(&self.unsuitable_nodes);
+        let id = &self.id;
+        self.check_not_canceled(&scontrol(&["show", "job", id])?)?;
+        view.info(format_args!("plurix: requeueing job {id}"));
+        die_of_sigterm()?;
+        scontrol(&["requeue", id]).context("cannot requeue the job; submit it again")?;
+        wait_for_termination()
+    }
+
+    /// Requeues the job, and excludes its present nodes, which cannot run it because of `error`.
+    /// Returns that error if too many allocations in a row have been unsuitable.
+    pub(super) fn requeue_elsewhere(
+        self,
+        error: anyhow::Error,
+        view: &ProgressView,
+    ) -> anyhow::Result<Exit> {
         let id = &self.id;
         let job = scontrol(&["show", "job", id])?;
-        let has_time = remaining_time(&job) != Some(Some(Duration::ZERO));
-        if has_time && field(&job, "JobState") != Some("RUNNING") {
-            bail!("job {id} is not requeued, because it has been canceled");
+        self.check_not_canceled(&job)?;
+        let nodes = field(&job, "NodeList").context("'scontrol show job' reports no nodes")?;
+
+        let earlier = fs::read_to_string(&self.unsuitable_nodes).unwrap_or_default();
+        if earlier.lines().count() >= UNSUITABLE_NODES_MAX {
+            return Err(error.context(format!(
+                "job {id} is not requeued, because its last {UNSUITABLE_NODES_MAX} nodes were \
+                 unsuitable too; submit it again with --constraint"
+            )));
         }
-        view.info(format_args!("plurix: requeueing job {id}"));
-        // Slurm ends a requeued job with SIGTERM, which must now terminate this process.
-        signal_hook::flag::register_conditional_default(SIGTERM, Arc::new(true.into()))?;
-        scontrol(&["requeue", id]).context("cannot requeue the job; submit it again")?;
-        // The batch script must not continue as if the program had ended.
-        std::thread::sleep(KILL_TIMEOUT);
-        Ok(Exit::Code(EXIT_PREEMPTED))
+        fs::write(&self.unsuitable_nodes, format!("{earlier}{nodes}\n"))
+            .with_context(|| format!("cannot write {}", self.unsuitable_nodes.display()))?;
+
+        view.announce(format!("warning: {error}"));
+        view.info(format_args!("plurix: requeueing job {id} without {nodes}"));
+        let excluded = match field(&job, "ExcNodeList") {
+            None | Some("(null)") => nodes.to_owned(),
+            Some(others) => format!("{others},{nodes}"),
+        };
+        // Slurm changes the list only for a pending job. One shell makes both requests, because it
+        // can ignore the SIGTERM that follows the first.
+        let script = r#"trap '' TERM; scontrol requeue "$0" || exit
+            scontrol update JobId="$0" ExcNodeList="$1""#;
+        die_of_sigterm()?;
+        let status = Command::new("sh")
+            .args(["-c", script, id, &excluded])
+            .status();
+        ensure!(
+            status.is_ok_and(|it| it.success()),
+            "cannot requeue job {id} without {nodes}; submit it again with --exclude"
+        );
+        wait_for_termination()
     }
+
+    /// Fails if `job`, the output of `scontrol show job`, shows that the user has canceled it.
+    fn check_not_canceled(&self, job: &str) -> anyhow::Result<()> {
+        let has_time = remaining_time(job) != Some(Some(Duration::ZERO));
+        if has_time && field(job, "JobState") != Some("RUNNING") {
+            bail!(
+                "job {} is not requeued, because it has been canceled",
+                self.id
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Lets SIGTERM, with which Slurm ends a requeued job, terminate this process.
+fn die_of_sigterm() -> std::io::Result<()> {
+    signal_hook::flag::register_conditional_default(SIGTERM, Arc::new(true.into())).map(drop)
+}
+
+/// Waits until Slurm ends the requeued job. The batch script must not continue as if the program
+/// had ended.
+fn wait_for_termination() -> anyhow::Result<Exit> {
+    std::thread::sleep(KILL_TIMEOUT);
+    Ok(Exit::Code(EXIT_PREEMPTED))
 }
 
 /// Returns the part of the `remaining` time before the final checkpoint, which takes `cost`.

@@ -10,7 +10,7 @@
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
-use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
+use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, EXIT_UNSUITABLE};
 use plurix_checkpointer::{Error, Namespaces, Result};
 
 use crate::host_error;
@@ -65,7 +65,7 @@ fn exit_with(message: &str, code: i32) -> ! {
 
 /// Returns the code with which this process exits after `error`. The code makes the station restart
 /// the companion immediately (`EXIT_RESTART`), retry after a delay (`EXIT_RETRY`), or leave the job
-/// to other hosts (`EXIT_EXCLUDED`).
+/// to other hosts (`EXIT_UNSUITABLE` or `EXIT_EXCLUDED`).
 fn exit_code(error: &Error, stage: Stage) -> i32 {
     match error {
         // This only wraps an error that occurred while the program was being paused.
@@ -79,6 +79,7 @@ fn exit_code(error: &Error, stage: Stage) -> i32 {
         // A system call has failed, or changes to files may not have reached the disk. The program
         // has already run on this host, so the failure may be transient.
         Error::System { .. } | Error::WritesLost(_) if stage == Stage::Running => EXIT_RETRY,
+        Error::Unsuitable(_) => EXIT_UNSUITABLE,
         // The job remains resumable, on another host or after the user has removed the cause.
         _ => EXIT_EXCLUDED,
     }

@@ -14,6 +14,10 @@ use plurix_checkpointer::{Error, Result, duplicate_descriptor};
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
+/// The highest descriptor that a redirection in a POSIX shell can name. Higher ones have usually
+/// leaked from a terminal, an editor or a CI runner.
+const REDIRECTED_MAX: i32 = 9;
+
 /// The descriptors that this process has inherited, apart from its standard streams.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct InheritedDescriptors {
@@ -50,7 +54,9 @@ impl InheritedDescriptors {
             };
             if let Some(source) = source {
                 found.passed.push((descriptor.number, source));
-            } else if descriptor.metadata.file_type().is_fifo() {
+            } else if descriptor.metadata.file_type().is_fifo()
+                && descriptor.number <= REDIRECTED_MAX
+            {
                 found.omitted_pipes.push(descriptor.number);
             }
         }
@@ -75,7 +81,7 @@ impl InheritedDescriptors {
         number <= 2 || self.passed.iter().any(|(passed, _)| *passed == number)
     }
 
-    /// Returns the numbers of the pipes that the program does not get.
+    /// Returns the numbers of the redirected pipes that the program does not get.
     #[must_use]
     pub fn omitted_pipes(&self) -> &[i32] {
         &self.omitted_pipes

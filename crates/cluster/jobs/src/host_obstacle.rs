@@ -14,6 +14,8 @@ pub enum Obstacle {
     NoHost = 3,
     /// The job's checkpoint cannot be read.
     CheckpointUnavailable = 4,
+    /// Like [`NoHost`](Self::NoHost), because of the CPU or the kernel of this host.
+    NoSuitableHost = 5,
 }
 
 impl Obstacle {
@@ -28,12 +30,23 @@ impl Obstacle {
         }
     }
 
+    /// Returns the obstacle of an unmodified job whose worker has reported this one. Such a job has
+    /// one worker that moves between hosts, so what matters is whether it `has_other_host`.
+    pub(crate) fn of_unmodified_job(self, has_other_host: bool) -> Self {
+        match self {
+            Self::CheckpointUnavailable => self,
+            _ if has_other_host => Self::Excluded,
+            Self::UnsuitableHost => Self::NoSuitableHost,
+            _ => Self::NoHost,
+        }
+    }
+
     /// Returns a message for the user that includes the worker's `reason`.
     #[must_use]
     pub fn describe(self, reason: &str) -> String {
         match self {
             Self::UnsuitableHost => format!("this host cannot run the program: {reason}"),
-            Self::NoHost => format!("the job cannot continue: {reason}"),
+            Self::NoHost | Self::NoSuitableHost => format!("the job cannot continue: {reason}"),
             Self::Excluded | Self::CheckpointUnavailable => reason.to_owned(),
         }
     }

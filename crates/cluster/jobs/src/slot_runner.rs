@@ -195,10 +195,9 @@ impl SlotRunner {
         let is_repeated = previous.is_some_and(|previous| {
             previous.progress >= progress || previous.at.elapsed() < RELAPSE_PERIOD
         });
-        let has_no_other_host =
-            is_unmodified && event.slot_index == 0 && (is_repeated || station.members() == 1);
-        if has_no_other_host && obstacle != Obstacle::CheckpointUnavailable {
-            obstacle = Obstacle::NoHost;
+        if is_unmodified && event.slot_index == 0 {
+            let has_other_host = !is_repeated && station.members() > 1;
+            obstacle = obstacle.of_unmodified_job(has_other_host);
         }
 
         // Report a plain exclusion once. The other obstacles can end a run, and are repeated,
@@ -208,7 +207,7 @@ impl SlotRunner {
         }
 
         // If other hosts cannot help, store the reason, so that clients can show why the job waits.
-        let is_stuck = matches!(obstacle, Obstacle::NoHost | Obstacle::CheckpointUnavailable);
+        let is_stuck = !matches!(obstacle, Obstacle::Excluded | Obstacle::UnsuitableHost);
         slots::truncate(&mut reason);
         station.transaction(|tx| {
             if is_stuck && let Some(slot) = slots::slot(tx, number, event.slot_index)? {

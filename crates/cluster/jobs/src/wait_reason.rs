@@ -39,7 +39,7 @@ pub(crate) fn wait_reason(tx: &Transaction<'_>, job: &Record) -> Result<Option<S
         )));
     }
     if let Some(slot) = slots.first()
-        && slot.has_obstacle(Obstacle::NoHost)
+        && (slot.has_obstacle(Obstacle::NoHost) || slot.has_obstacle(Obstacle::NoSuitableHost))
     {
         let note = slot.note(tx)?;
         return Ok(Some(format!(

@@ -20,6 +20,10 @@ pub enum Error {
     /// This host cannot run the process, but another host may. The text names the remedy.
     #[error("{0}")]
     Incompatible(String),
+    /// Like [`Incompatible`](Self::Incompatible), where the cause is certainly this host's CPU or
+    /// kernel, and not the job's files.
+    #[error("{0}")]
+    Unsuitable(String),
     /// The process has exited or was killed during the operation.
     #[error("the program has exited")]
     Gone,

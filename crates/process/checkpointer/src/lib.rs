@@ -26,6 +26,7 @@
 #![allow(non_upper_case_globals)]
 
 mod arch;
+mod container;
 pub mod distributed;
 mod error;
 mod files;
@@ -37,7 +38,7 @@ mod procfs;
 mod sys;
 mod tracer;
 
-pub use arch::CpuFeatures;
+pub use arch::{CpuFeatures, CpuLevel};
 pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};

@@ -83,6 +83,13 @@ impl Location {
         self.0.is_empty()
     }
 
+    /// Returns whether this location leads through `/proc/PID/root` into the mounts of a container.
+    /// It exists only while that process does.
+    pub fn is_in_container(&self) -> bool {
+        let path = self.path();
+        path.starts_with("/proc") && path.iter().nth(3) == Some("root".as_ref())
+    }
+
     /// Returns whether this is one of the files that Plurix hides from the job, or is inside one.
     pub(super) fn is_hidden(&self) -> bool {
         let mut names = self.0.as_bytes().split(|it| *it == b'/');
@@ -299,6 +306,11 @@ impl Root {
     /// Returns a path through which this process can access `location`.
     pub fn resolve(&self, location: &Location) -> PathBuf {
         procfs::path_of(&self.directory).join(location.path())
+    }
+
+    /// Returns the canonical path of a file that a restore needs, or an error that names it.
+    pub fn canonicalize(&self, location: &Location) -> Result<PathBuf> {
+        fs::canonicalize(self.resolve(location)).map_err(|error| self.unavailable(location, error))
     }
 
     /// Returns the path of `location` for messages.

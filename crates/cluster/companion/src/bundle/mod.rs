@@ -12,7 +12,6 @@ mod collect;
 mod fetch;
 mod script;
 
-use crate::InheritedDescriptors;
 use std::ffi::OsString;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -21,9 +20,10 @@ use std::{fs, io};
 
 use plurix::envelope::Format;
 use plurix_checkpointer::distributed::Invalidation;
-use plurix_checkpointer::{CpuFeatures, Limit, Orphans};
+use plurix_checkpointer::{CpuFeatures, CpuLevel, Limit, Orphans};
 use serde::{Deserialize, Serialize};
 
+use crate::InheritedDescriptors;
 pub use collect::bundle;
 pub(crate) use fetch::{Bundle, memory_file};
 
@@ -64,6 +64,8 @@ pub struct BundleOptions {
     pub invalidation: Invalidation,
     /// What becomes of the processes that outlive the program.
     pub orphans: Orphans,
+    /// Hides the extensions of the CPU above this level.
+    pub cpu_level: Option<CpuLevel>,
 }
 
 /// Where a program's standard input comes from.

@@ -25,8 +25,8 @@ impl Checkpoint {
     /// Loads the checkpoint from which `job` continues. Returns `None` if it has none yet.
     ///
     /// # Errors
-    /// [`Error::Incompatible`] if this host's CPU cannot run the checkpoint, or if the job's files
-    /// and input cannot return to that point.
+    /// [`Error::Unsuitable`] if this host's CPU cannot run the checkpoint, and
+    /// [`Error::Incompatible`] if the job's files and input cannot return to that point.
     pub(crate) fn load_latest(
         store: &mut CheckpointStore,
         job: &UnmodifiedState,

@@ -74,6 +74,7 @@ pub(super) fn prepare(
         streams: [stdin, stdout.program_end, stderr.program_end],
         descriptors: Vec::new(),
         orphans: manifest.options.orphans,
+        cpu_level: manifest.options.cpu_level,
         is_distributed: home.is_some(),
         // The bytes that a restore may load on this host. Only a distributed program has a limit.
         room: home.map_or(u64::MAX, Home::room),

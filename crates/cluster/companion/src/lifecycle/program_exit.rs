@@ -151,7 +151,7 @@ fn encode_exit(exit: Exit, cpu: &CpuFeatures) -> Result<u64> {
     match exit {
         Exit::Code(code) => Ok(EXITED + code as u64),
         Exit::Signal(signal) => match cpu.missing_on_host() {
-            Some(missing) if signal == Signal::ILL.as_raw() => Err(Error::Incompatible(format!(
+            Some(missing) if signal == Signal::ILL.as_raw() => Err(Error::Unsuitable(format!(
                 "the program uses an instruction that this CPU lacks ({missing}); use a host with \
                  the CPU of the submitting host, or compile it without -march=native"
             ))),

@@ -34,7 +34,9 @@ impl Obstacles {
                 (self.unsuitable.len() >= stations).then_some(Obstacle::NoHost)
             }
             // No other host has taken the job over, or its checkpoint cannot be read.
-            Obstacle::NoHost | Obstacle::CheckpointUnavailable => Some(obstacle),
+            Obstacle::NoHost | Obstacle::NoSuitableHost | Obstacle::CheckpointUnavailable => {
+                Some(obstacle)
+            }
         }
     }
 

@@ -5,5 +5,5 @@
 
 mod x86_64;
 
-pub use x86_64::CpuFeatures;
 pub(crate) use x86_64::*;
+pub use x86_64::{CpuFeatures, CpuLevel};

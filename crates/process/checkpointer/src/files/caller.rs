@@ -1,15 +1,14 @@
 //! What the undo log needs to know about a thread that changes a file. The thread may be in a
 //! container, or may have dropped privileges.
 
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use plurix_undo::{Caller, FileId, Lock, Stat};
 
+use crate::container::Mount;
 use crate::procfs;
 use crate::sys::Pid;
 
@@ -67,20 +66,14 @@ impl Thread<'_> {
         // at the root of the namespace. Strip the root directory, so that the two can be compared.
         let root = fs::read_link(format!("/proc/{}/root", self.tid)).ok()?;
         let from_thread_root = Path::new("/").join(path.strip_prefix(root).ok()?);
-        let below_mount_point = from_thread_root.strip_prefix(&mount.point).ok()?;
-        let within_file_system = mount.root.join(below_mount_point);
-
-        let mut paths = Vec::new();
-        for own in Mount::list("self") {
-            if own.device == mount.device
-                && let Ok(below) = within_file_system.strip_prefix(&own.root)
-            {
-                // If the file is itself the mount point, `below` is empty, and `join` would append
-                // a slash. Chaining the components avoids that.
-                paths.push(own.point.iter().chain(below).collect());
-            }
-        }
-        Some(paths)
+        let subtree = mount.subtree_at(&from_thread_root)?;
+        let own_mounts = Mount::list("self");
+        Some(
+            own_mounts
+                .iter()
+                .filter_map(|own| own.path_of(&subtree))
+                .collect(),
+        )
     }
 }
 
@@ -159,62 +152,5 @@ impl Credentials {
             effective_capabilities: procfs::field(&status, "CapEff", 16)? & !tracer_only,
             security_label: fs::read(format!("/proc/{task}/attr/current")).ok(),
         })
-    }
-}
-
-/// A line of `/proc/PID/mountinfo`. `procfs-core` neither unescapes paths nor accepts all bytes.
-#[derive(Debug)]
-struct Mount {
-    id: u64,
-    device: Vec<u8>,
-    /// The mounted directory within its file system.
-    root: PathBuf,
-    point: PathBuf,
-}
-
-impl Mount {
-    fn list(task: &str) -> Vec<Self> {
-        let text = fs::read(format!("/proc/{task}/mountinfo")).unwrap_or_default();
-        text.split(|it| *it == b'\n')
-            .filter_map(Self::parse)
-            .collect()
-    }
-
-    /// Parses a line that starts with `ID PARENT_ID MAJOR:MINOR ROOT MOUNT_POINT`.
-    fn parse(line: &[u8]) -> Option<Self> {
-        let mut fields = line.split(|it| *it == b' ');
-        Some(Self {
-            id: str::from_utf8(fields.next()?).ok()?.parse().ok()?,
-            device: fields.nth(1)?.to_vec(),
-            root: unescape(fields.next()?)?,
-            point: unescape(fields.next()?)?,
-        })
-    }
-}
-
-/// Decodes a path in `/proc/PID/mountinfo`, where a special byte is written as a backslash and
-/// three octal digits, such as `\040` for a space. Returns `None` for a malformed escape.
-fn unescape(field: &[u8]) -> Option<PathBuf> {
-    let mut parts = field.split(|it| *it == b'\\');
-    let mut bytes = parts.next()?.to_vec();
-    // Every further part followed a backslash, and therefore starts with the digits.
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(3)?;
-        bytes.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
-        bytes.extend(rest);
-    }
-    Some(OsString::from_vec(bytes).into())
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn mount_points_are_unescaped() {
-        let mount =
-            super::Mount::parse(br"36 35 98:0 /my\040data /a\134b rw - ext4 /dev/sda rw").unwrap();
-        assert_eq!(
-            (mount.id, mount.root, mount.point),
-            (36, "/my data".into(), r"/a\b".into())
-        );
     }
 }

@@ -21,7 +21,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(crate) use lock_files::warn_of_held_lock_files;
@@ -31,6 +31,7 @@ pub(crate) use plurix_undo::{
     Unsynced, is_unlinked,
 };
 
+use crate::container::Views;
 use crate::image::{Mapping, Mappings};
 use crate::procfs::{self, Vma};
 use crate::sys::ptrace::Syscall;
@@ -226,12 +227,26 @@ pub(crate) fn note_open_and_mapped(files: &mut Files, processes: &[Pid]) -> Resu
 
 /// Reports to the inventory in `files` which files the paused processes use: their descriptors,
 /// their working directories, and the named and the writable files among their `mappings`.
-pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings) {
+pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings, views: &Views) {
+    let path_on_host = |link: &Path| {
+        let shown = fs::read_link(link).ok()?;
+        if views.all.is_empty() || !shown.is_absolute() || is_unlinked(&shown) {
+            return Some(shown);
+        }
+        // The link is `/proc/PID/...`.
+        let pid = link.iter().nth(2)?.to_str()?.parse().ok()?;
+        views
+            .find_open(pid, &shown, &fs::metadata(link).ok()?)?
+            .on_host
+    };
     let all = || mappings.values().flatten();
     files.update_inventory(
         mappings.keys().flat_map(|pid| procfs::descriptors(*pid)),
         mappings.keys().map(|pid| format!("/proc/{pid}/cwd").into()),
-        all().filter_map(Mapping::named_file),
+        all()
+            .filter_map(Mapping::named_file)
+            .filter(|file| !file.is_in_container()),
         all().filter_map(Mapping::writable_file),
+        &path_on_host,
     );
 }

@@ -13,8 +13,8 @@ use std::fs::File;
 
 use super::open_files::{Collector, OpenFiles};
 use super::{
-    Descriptors, Hierarchy, Image, Mappings, ProcessImage, Resource as _, Resources, SystemV,
-    Terminals, limits, mapping_attributes, mappings,
+    Containers, Descriptors, Hierarchy, Image, Mappings, ProcessImage, Resource as _, Resources,
+    SystemV, Terminals, limits, mapping_attributes, mappings,
 };
 use crate::error::{Context as _, Error, Result};
 use crate::files::{self, Unsynced};
@@ -34,6 +34,7 @@ impl Image {
             KernelState::capture(tree, &mut Collector::default())?;
         }
 
+        tree.containers.refresh(&tree.processes.ids())?;
         // Descriptors are not captured here, so no open deleted files or memfds are known.
         let no_unnamed_files = &[];
         let mappings = tree.for_each(|process| mappings::capture(process, no_unnamed_files))?;
@@ -62,6 +63,7 @@ impl Image {
         let state = KernelState::capture(tree, &mut collector)?;
         let mut image = Self {
             hierarchy: state.hierarchy,
+            containers: state.containers,
             processes: state.processes,
             exit: tree.ending.exit,
             stop_signals: tree.stop_signals.clone(),
@@ -118,6 +120,7 @@ impl Image {
 /// The parts of an [`Image`] that can prevent a checkpoint, apart from the open files.
 struct KernelState {
     hierarchy: Hierarchy,
+    containers: Containers,
     processes: Vec<ProcessImage>,
     terminals: Terminals,
     system_v: SystemV,
@@ -130,6 +133,8 @@ impl KernelState {
         // The flag remains set if a step fails. `Image::prepare` then checks that the obstacle is
         // gone before it copies pages for the next checkpoint.
         tree.was_refused = true;
+        tree.containers.refresh(&tree.processes.ids())?;
+        let containers = Containers::capture(tree, &mut collector.unnamed)?;
         let hierarchy = Hierarchy::capture(tree)?;
 
         // The descriptors of all processes come before any mappings, because a process may map a
@@ -149,6 +154,7 @@ impl KernelState {
         tree.was_refused = false;
         Ok(Self {
             hierarchy,
+            containers,
             processes: processes.into_values().collect(),
             terminals,
             system_v,

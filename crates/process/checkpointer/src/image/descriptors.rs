@@ -60,6 +60,7 @@ impl Descriptors {
     pub(super) fn capture(process: &mut Target<'_>, collector: &mut Collector) -> Result<Self> {
         let files = OpenFile::list(process.pid)?.into_iter();
         let descriptors = files.map(|mut file| {
+            file.convert_container_path(&process.containers.views)?;
             file.info = procfs::read_text(file.pid, &format!("fdinfo/{}", file.number))?;
             Ok(Descriptor {
                 number: file.number,

@@ -9,7 +9,7 @@
 //! without checking them. [`Image::assert_consistent`] therefore asserts invariants 1 to 6 twice:
 //! at the end of a capture, so that a faulty image never replaces a good checkpoint, and at the
 //! start of a restore, before any process exists. An assertion fails only for a bug in Plurix.
-//! Whatever the program or a `kill` can cause is an [`Error`](crate::Error).
+//! Whatever the program or a `kill` can cause is an [`Error`].
 //!
 //! 1. **Processes.** An image has at least one process. The processes are in ascending order of
 //!    their ids, and each has a main thread.
@@ -38,8 +38,10 @@
 //!     provides.
 
 mod address_space;
+mod capabilities;
 mod capture;
 mod clocks;
+mod containers;
 mod descriptor_channel;
 mod descriptors;
 mod file_locks;
@@ -67,13 +69,14 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::arch::ADDRESS_END;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::files::{self, Location};
 use crate::sys::{Limit, Pid};
 use crate::tracer::translation::Permutation;
 use crate::tracer::{Executable, Exit, Observed, StopSignals};
 pub(crate) use capture::check_running;
 pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
+use containers::Containers;
 use descriptor_channel::Channel;
 use descriptors::Descriptors;
 pub use mapping_attributes::MappingFlags;
@@ -94,6 +97,7 @@ pub(crate) use vdso::Vdso;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Image {
     hierarchy: Hierarchy,
+    containers: Containers,
     /// The running processes. There is at least one.
     processes: Vec<ProcessImage>,
     /// How the first process has ended, if others have outlived it.
@@ -154,7 +158,7 @@ impl Image {
         self.processes.iter().flat_map(|it| &it.mappings)
     }
 
-    /// Iterates over the named files that the job has open or mapped, and its working directories.
+    /// Iterates over the host's files that the job has open or mapped, and its working directories.
     pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
         let mapped = self.mappings().filter_map(Mapping::named_file);
         let directories = self
@@ -162,7 +166,8 @@ impl Image {
             .iter()
             .filter_map(|process| process.resources.working_directory.location())
             .filter(|directory| !directory.is_root());
-        self.open_files.named().chain(mapped).chain(directories)
+        let all = self.open_files.named().chain(mapped).chain(directories);
+        all.filter(|location| !location.is_in_container())
     }
 
     /// Iterates over the named files that the process can change through a mapping.
@@ -173,17 +178,18 @@ impl Image {
     /// Checks that this host's CPU can run the process.
     ///
     /// # Errors
-    /// [`crate::Error::Incompatible`] if it cannot.
+    /// [`Error::Unsuitable`] if it cannot.
     pub fn check_cpu(&self) -> Result<()> {
         let mut processes = self.processes.iter();
-        processes.try_for_each(|it| it.executable.cpu.check_host())
+        let checked = processes.try_for_each(|it| it.executable.cpu.check_host());
+        checked.map_err(|error| Error::Unsuitable(error.to_string()))
     }
 
     /// Checks that this host's hard limits permit a restore. Returns a warning for each limit that
     /// will be lower than before.
     ///
     /// # Errors
-    /// [`crate::Error::Unsupported`] if the program already uses more than a limit.
+    /// [`Error::Unsupported`] if the program already uses more than a limit.
     pub fn check_limits(&self) -> Result<Vec<String>> {
         let mut warnings = BTreeSet::new();
         for process in &self.processes {
@@ -209,13 +215,14 @@ impl Image {
         }
 
         self.open_files.assert_consistent();
-        let unnamed = self.open_files.unnamed();
+        let mut unnamed = BTreeSet::from_iter(self.open_files.unnamed().into_keys());
+        unnamed.extend(self.containers.paged_files());
         for process in &self.processes {
             mappings::assert_ordered(&process.mappings);
             process.descriptors.assert_consistent(&self.open_files);
             for index in process.mappings.iter().filter_map(Mapping::unnamed_file) {
                 assert!(
-                    unnamed.contains_key(&index),
+                    unnamed.contains(&index),
                     "image invariant 6: unnamed file {index} is mapped, but missing"
                 );
             }

@@ -13,6 +13,7 @@
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -20,6 +21,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::address_space::MemoryRestorer;
 use super::limits::RestoreLimits;
 use super::open_files::Opener;
+use super::open_files::unnamed::find_allocated;
 use super::{
     Channel, Image, Mapping, ProcessImage, Resource as _, clear_address_space, mapping_attributes,
 };
@@ -55,11 +57,16 @@ impl Image {
         self.assert_covered_by(pages);
 
         // Create the first process, and the objects that belong to the whole job: deleted files and
-        // memfds, System V objects, and pseudo-terminals.
-        let unnamed = self.allocate_unnamed(&files)?;
+        // memfds, System V objects, pseudo-terminals, and the file systems of containers.
+        let mut unnamed = self.allocate_unnamed(&files)?;
         let (mut tree, socket) = self.spawn_empty_root(namespaces, launch, files)?;
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
+        let unused_ids = self.hierarchy.unused_ids();
+        let mut containers = self
+            .containers
+            .prepare(&mut tree, unused_ids, &mut unnamed)?;
+        unnamed.sort_by_key(|(index, _)| *index);
 
         // `MemoryRestorer::new` loads the pages that several processes share, so that the forks of
         // the first process inherit them. Pages beyond `launch.room` are left to other hosts.
@@ -69,7 +76,8 @@ impl Image {
 
         // Fork the other processes, and give each its own memory and threads.
         self.hierarchy
-            .restore(&mut tree, &self.terminals, &self.ids)?;
+            .restore(&mut tree, &self.terminals, &containers, &self.ids)?;
+        containers.enter(&mut tree)?;
         // This is the tracer's record of the signals that can end the job, with the new ids.
         tree.stop_signals = self.stop_signals.restored();
         let (channels, loader) =
@@ -81,6 +89,7 @@ impl Image {
         self.restore_descriptors(&mut tree, channels, &mut opener)?;
         // Only now, because the modes and seals of unnamed files could have forbidden opening them.
         self.restore_unnamed_metadata(&unnamed)?;
+        containers.finish()?;
         // These are the program's unfinished `readdir` listings.
         tree.file_calls.listings.restore(&self.listings)?;
         for image in &self.processes {
@@ -125,7 +134,8 @@ impl Image {
 
     /// Gives the files from [`Self::allocate_unnamed`] their saved metadata.
     fn restore_unnamed_metadata(&self, unnamed: &[(usize, File)]) -> Result<()> {
-        for (saved, (_, file)) in self.open_files.unnamed().values().zip(unnamed) {
+        for (index, saved) in self.open_files.unnamed() {
+            let file = find_allocated(unnamed, index);
             saved.restore_metadata(file).context(RESTORE_UNNAMED)?;
         }
         Ok(())
@@ -289,7 +299,11 @@ impl ProcessImage {
     /// is that of the job's first process, from which `process` was forked. An empty file stands in
     /// if this host lacks the executable.
     fn restore_executable(&self, process: &mut Target<'_>, channel: &Channel) -> Result<()> {
-        let file = File::open(&self.executable.path)
+        // A process in a container usually runs a file from there, but may have inherited its code.
+        let path = Path::new(&self.executable.path);
+        let own_root = PathBuf::from(format!("/proc/{}/root", process.pid));
+        let file = File::open(own_root.join(path.strip_prefix("/").unwrap_or(path)))
+            .or_else(|_| File::open(path))
             .or_else(|_| memfd_create("missing", MemfdFlags::CLOEXEC).map(File::from))
             .context("open an executable")?;
 

@@ -12,6 +12,7 @@ use libc::{ERANGE, IPC_NOWAIT, SYS_semop};
 use serde::{Deserialize, Serialize};
 
 use super::{Resource, system_v};
+use crate::container::Namespace;
 use crate::error::Result;
 use crate::sys::ipc::Class;
 use crate::tracer::{Batch, Target};
@@ -125,7 +126,10 @@ impl Resource for SemaphoreUndo {
     /// `i16` finds each one, with `semop` calls that have no effect.
     fn capture(process: &mut Target<'_>) -> Result<Self> {
         let mut searches = Vec::new();
-        for object in system_v::ownership::list(Class::Semaphores)? {
+        let mut sets = system_v::ownership::list(Class::Semaphores)?;
+        // A container with its own IPC namespace cannot use the job's sets.
+        sets.retain(|_| !Namespace::Ipc.is_private(process.pid));
+        for object in sets {
             let set = object.id;
             for (index, value) in (0..).zip(object.values().unwrap_or_default()) {
                 searches.push(Search {

@@ -16,9 +16,10 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::{Batch, Events, Tracee};
 
 /// The options of `prctl(2)` that are saved.
-const OPTIONS: [Prctl; 9] = [
+const OPTIONS: [Prctl; 10] = [
     Prctl::stored(PR_SET_PDEATHSIG, PR_GET_PDEATHSIG),
     Prctl::returned(PR_SET_KEEPCAPS, PR_GET_KEEPCAPS),
+    Prctl::returned(PR_SET_SECUREBITS, PR_GET_SECUREBITS),
     Prctl::stored(SET_COUNTER_ACCESS, GET_COUNTER_ACCESS),
     Prctl::returned(PR_SET_TIMERSLACK, PR_GET_TIMERSLACK),
     Prctl::returned(PR_MCE_KILL, PR_MCE_KILL_GET),

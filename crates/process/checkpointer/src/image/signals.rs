@@ -7,6 +7,7 @@ use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::Resource;
+use crate::container::nested_ids;
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::abi::{SignalAction, SignalInfo};
 use crate::sys::ptrace::Queue;
@@ -85,7 +86,8 @@ impl Resource for Signals {
             batch.call(ACTION, SYS_rt_sigaction, &[signal, action, 0, SIGSET_BYTES]);
         }
         for info in self.pending.iter().map(restored_signal) {
-            let arguments = [process.pid as u64, info.signal as u64, batch.put(&info)];
+            let own_id = nested_ids::id_for(process.pid, process.pid);
+            let arguments = [own_id as u64, info.signal as u64, batch.put(&info)];
             batch.call(ACTION, SYS_rt_sigqueueinfo, &arguments);
         }
         process.run(&mut batch)

@@ -21,6 +21,7 @@ use rustix::io::ioctl_fionread;
 use serde::{Deserialize, Serialize};
 
 use super::open_files::{Terminal, readiness};
+use crate::container::nested_ids;
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
 use crate::procfs;
 use crate::sys::abi::TerminalModes;
@@ -219,7 +220,10 @@ fn inject_job_control(
     let pid = restored_id(saved_pid);
     let (code, group) = match request {
         JobControl::Acquire => (libc::TIOCSCTTY, NO_GROUP),
-        JobControl::SetForeground(saved_group) => (libc::TIOCSPGRP, restored_id(saved_group)),
+        JobControl::SetForeground(saved_group) => (
+            libc::TIOCSPGRP,
+            nested_ids::id_for(pid, restored_id(saved_group)),
+        ),
         JobControl::Detach => (libc::TIOCNOTTY, NO_GROUP),
     };
 

@@ -8,23 +8,20 @@ use libc::*;
 use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
+use super::capabilities::Capabilities;
 use super::settings::Value;
 use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
 use crate::arch::{Context, Registers, optional_registers};
+use crate::container::nested_ids;
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
-use crate::sys::abi::{CapabilityHeader, Rseq, SignalInfo, SignalStack};
+use crate::sys::abi::{Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::Queue;
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
 use crate::sys::{Pid, namespaces};
 use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
-use crate::tracer::{Batch, Target, Tracee, fork_with_id};
+use crate::tracer::{Batch, Target, Tracee, fork_with_id, fork_with_nested_id};
 
-/// The header of `capset(2)` for the calling thread.
-const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
-    version: linux_raw_sys::general::_LINUX_CAPABILITY_VERSION_3,
-    thread: 0,
-};
 const CAPTURE: &str = "read the state of a thread";
 const ACTION: &str = "restore a thread";
 /// The id that stands for the calling thread in `sched_getaffinity(2)`.
@@ -50,10 +47,13 @@ impl Threads {
     pub(super) fn create(&self, process: &mut Target<'_>, ids: &Permutation) -> Result<()> {
         let flags =
             CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
-        for Thread { tid, .. } in &self.0[1..] {
+        for Thread { tid, inner_id, .. } in &self.0[1..] {
             // Ask for the id that the program knows, and record the id that the new thread gets.
             let wanted = ids.visible(*tid);
-            let new_tid = fork_with_id(process.events, process.pid, flags, wanted)?;
+            let new_tid = match *inner_id {
+                None => fork_with_id(process.events, process.pid, flags, wanted)?,
+                Some(id) => fork_with_nested_id(process.events, process.pid, flags, wanted, id)?,
+            };
             on_restored(*tid, new_tid);
         }
         Ok(())
@@ -76,6 +76,10 @@ impl Resource for Threads {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Thread {
     pub(super) tid: Pid,
+    /// The id in the PID namespace of a container.
+    inner_id: Option<Pid>,
+    /// Set for a thread in a container. The others have those with which the job has started.
+    capabilities: Option<Capabilities>,
     name: [u8; 16],
     context: Context,
     /// See [`optional_registers`].
@@ -143,7 +147,17 @@ impl Thread {
 
         check_robust_mutexes(tracee, batch.get(robust_list))?;
 
+        let (inner_id, capabilities) = if process.containers.members.contains_key(&process.pid) {
+            (
+                nested_ids::inner_id(tid),
+                Some(Capabilities::of_thread(tid)?),
+            )
+        } else {
+            (None, None)
+        };
         Ok(Self {
+            inner_id,
+            capabilities,
             priority: batch.result(priority_call).context(CAPTURE)?,
             tid,
             name: batch.get(name),
@@ -188,9 +202,11 @@ impl Thread {
         };
 
         let mut batch = self.restoring_calls(tracee);
-        if process.is_unprivileged {
+        if let Some(capabilities) = self.capabilities {
+            capabilities.restore(Capabilities::of_thread(tid)?, &mut batch);
+        } else if process.is_unprivileged {
             // The job has had capabilities in its user namespace only for the restore.
-            drop_capabilities(&mut batch);
+            Capabilities::default().add_capset(&mut batch);
         }
 
         self.update_task(process, tid);
@@ -268,19 +284,12 @@ impl Thread {
         }
 
         for info in self.pending_signals.iter().map(restored_signal) {
+            let [pid, tid] = [pid, tid].map(|id| nested_ids::id_for(tid, id));
             let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(&info)];
             batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
         }
         batch
     }
-}
-
-/// Adds the call to `batch` with which a thread drops all its capabilities.
-fn drop_capabilities(batch: &mut Batch) {
-    // The effective, permitted and inheritable sets have two words each.
-    let empty_sets = [0_u32; 6];
-    let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&empty_sets)];
-    batch.call(ACTION, SYS_capset, &arguments);
 }
 
 /// Refuses the checkpoint if `tracee` holds a robust mutex and the job has no PID namespace. A

@@ -7,6 +7,7 @@ use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::Resource;
+use crate::container::nested_ids;
 use crate::error::{Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
@@ -112,8 +113,9 @@ impl Timer {
     fn create_and_arm(&self, batch: &mut Batch, id_output: u64) {
         // Restored threads may have new ids, so convert that of the signaled thread, and the one
         // that is encoded in a CPU-time clock.
+        let thread = restored_id(self.event.thread);
         let event = batch.put(&SignalEvent {
-            thread: restored_id(self.event.thread),
+            thread: nested_ids::inner_id(thread).unwrap_or(thread),
             ..self.event
         });
         let setting = batch.put(&self.setting);

@@ -23,6 +23,7 @@ use libc::*;
 use super::proc_pages::read_proc_mem;
 use super::write_tracking::Space;
 use super::{SPACE_BYTES, extend_shifted, relative_to};
+use crate::container::Namespace;
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::FileId;
 use crate::sys::{self, Pid};
@@ -149,6 +150,10 @@ impl Snapshot {
 /// Returns the `clone` flags with which process `pid` must create the helper, so that the companion
 /// adopts the helper's orphaned fork. Returns `None` if a process of the job could adopt it first.
 fn flags_for_adoption(tree: &ProcessTree, pid: Pid) -> Option<c_int> {
+    // A container's own init would adopt the fork.
+    if Namespace::Pid.is_private(pid) {
+        return None;
+    }
     let is_child_of_companion =
         procfs::stat(pid).is_ok_and(|it| it.ppid as u32 == std::process::id());
     if is_child_of_companion {

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -79,12 +80,12 @@ impl CodeFiles {
         self.0.contains_key(id)
     }
 
-    /// Opens the mapped code file `id` and keeps it open, so that checkpoints can read its pages.
-    /// Returns `false` if its path no longer leads to the mapped inode, or too many files are open.
-    pub(crate) fn try_open(&mut self, id: &ObjectId) -> bool {
+    /// Opens the code file `id` at `path` and keeps it open, so that checkpoints can read it.
+    /// Returns `false` if the path no longer leads to the mapped inode, or too many files are open.
+    pub(crate) fn try_open(&mut self, id: &ObjectId, path: &Path) -> bool {
         // Use at most a quarter of this process's descriptors for code files.
         let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 4;
-        let Ok(file) = File::open(&id.name) else {
+        let Ok(file) = File::open(path) else {
             return false;
         };
         let is_same = file

@@ -3,6 +3,7 @@
 
 pub(crate) mod abi;
 pub(crate) mod descriptors;
+pub(crate) mod helper_process;
 pub(crate) mod ipc;
 pub(crate) mod ipc_cleanup;
 pub(crate) mod namespaces;
@@ -34,6 +35,13 @@ pub(crate) type Pid = i32;
 /// Locks `mutex`. Poisoning is irrelevant, because a panic ends the companion.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns whether the kernel has `fsopen(2)` and the related calls.
+pub(crate) fn has_mount_api() -> bool {
+    // SAFETY: the call only fails for the null pointer.
+    let result = check(unsafe { libc::syscall(libc::SYS_fsopen, 0_usize, 0_usize) });
+    result.is_err_and(|error| error.raw_os_error() != Some(libc::ENOSYS))
 }
 
 /// Number of resource limits that Linux defines.

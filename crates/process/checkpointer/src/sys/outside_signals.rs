@@ -11,8 +11,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use libc::{
-    SI_QUEUE, SI_USER, SIGCHLD, SIGCONT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG,
-    SIGWINCH,
+    SI_QUEUE, SI_TKILL, SI_USER, SIGCHLD, SIGCONT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU,
+    SIGURG, SIGWINCH,
 };
 
 use super::abi::SignalInfo;
@@ -99,7 +99,7 @@ pub(crate) fn intercept(recipient: Pid, info: &SignalInfo) -> bool {
         termination_signals::send_to_parent(info.signal);
         return true;
     }
-    let is_from_kill_or_sigqueue = matches!(info.code, SI_USER | SI_QUEUE);
+    let is_from_kill_or_sigqueue = matches!(info.code, SI_USER | SI_QUEUE | SI_TKILL);
     if !is_from_kill_or_sigqueue || NON_FATAL_SIGNALS.contains(&info.signal) {
         return false;
     }

@@ -100,7 +100,7 @@ impl ProcessTree {
     fn time_until_due(&self) -> Option<Duration> {
         let distribution = self.home.as_ref().and_then(|home| home.retry_delay());
         let orphans = self.ending.remaining_grace();
-        let delays = [distribution.or(orphans), self.events.output_delay()];
+        let delays = [distribution, orphans, self.events.output_delay()];
         delays.into_iter().flatten().min()
     }
 

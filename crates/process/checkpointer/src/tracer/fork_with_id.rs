@@ -4,7 +4,8 @@
 //! `Batch::put` adds a value to the memory that is copied there, and returns its future address.
 
 use super::{Batch, Events, Tracee};
-use crate::error::{Context as _, Result};
+use crate::container::nested_ids;
+use crate::error::{Context as _, Error, Result};
 use crate::sys::abi::CloneArguments;
 use crate::sys::{Pid, namespaces};
 
@@ -64,4 +65,27 @@ fn clone3_batch(flags: i32, id: Pid) -> Batch {
     let arguments = [batch.put(&options), size_of_val(&options) as u64];
     batch.call(ACTION, libc::SYS_clone3, &arguments);
     batch
+}
+
+/// Like [`fork_with_id`], for a child in the PID namespace of a container. It gets the `inner` id
+/// there, and the `outer` one in the job's namespace.
+pub(crate) fn fork_with_nested_id(
+    events: &mut Events,
+    creator: Pid,
+    flags: i32,
+    outer: Pid,
+    inner: Pid,
+) -> Result<Pid> {
+    // The creator has capabilities only in the container, so it cannot request the outer id.
+    namespaces::set_last_pid(outer - 1).context(ACTION)?;
+    events.run(Tracee::main(creator), &mut clone3_batch(flags, inner))?;
+    namespaces::set_last_pid(1).context(ACTION)?;
+    if nested_ids::all_ids(outer) != [outer, inner] {
+        return Err(Error::Unsuitable(format!(
+            "a thread in a container needs the id {outer}, which is not available; resume the job \
+             on a host with a higher kernel.pid_max"
+        )));
+    }
+    events.wait_for(outer)?;
+    Ok(outer)
 }

@@ -16,6 +16,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::{Tracee, translation};
+use crate::container::is_contained;
 use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
 use crate::{arch, procfs};
@@ -87,6 +88,10 @@ impl Identity {
             return None;
         }
         let contents = self.substitute_contents(&tracee.read_path(path).ok()?)?;
+        // A container has its own versions of these files, and cannot open the tracer's.
+        if is_contained(tracee.tid) {
+            return None;
+        }
         let mut file = File::from(memfd_create("host-name", MemfdFlags::CLOEXEC).ok()?);
         file.write_all(&contents).ok()?;
         Some(file)

@@ -6,6 +6,7 @@
 //! That part (`RESERVED`) starts with the stub and the fast path's `HANDLER`. The batch is copied
 //! to `DATA`, which follows them. `OVERFLOW` extends `DATA`, and is mapped only for a large batch.
 
+use std::ffi::OsStr;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
@@ -76,6 +77,11 @@ impl Batch {
         self.data.extend_from_slice(value.as_bytes());
         self.data.resize(self.data.len().next_multiple_of(8), 0);
         address
+    }
+
+    /// Returns the address at which the calls find `text` as a NUL-terminated string.
+    pub(crate) fn put_string(&mut self, text: impl AsRef<OsStr>) -> u64 {
+        self.put(&[text.as_ref().as_encoded_bytes(), &[0]].concat()[..])
     }
 
     /// Adds a call whose argument `position` points to a `T` that the call fills in. Returns the

@@ -157,10 +157,11 @@ impl TimeLimit {
             socket_timeout(socket, direction).ok()?
         };
         let timeout = match number {
-            SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_accept | SYS_accept4 => {
-                timeout_of_socket(Timeout::Recv)?
+            SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_recvmmsg | SYS_accept
+            | SYS_accept4 => timeout_of_socket(Timeout::Recv)?,
+            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg | SYS_sendmmsg => {
+                timeout_of_socket(Timeout::Send)?
             }
-            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg => timeout_of_socket(Timeout::Send)?,
             // A negative number of milliseconds means no timeout.
             SYS_epoll_pwait => match u64::try_from(arguments[3] as c_int) {
                 Ok(milliseconds) => Duration::from_millis(milliseconds),

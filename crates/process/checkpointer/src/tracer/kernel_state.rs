@@ -21,7 +21,7 @@ use crate::image::{Setting, system_v};
 use crate::memory::whole_pages;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{self, Pid, abi};
-use crate::{RangeSet, arch, procfs};
+use crate::{RangeSet, arch, container, procfs};
 
 /// The flags of `mmap(2)` that are observed.
 pub(crate) const MAP_FLAGS: c_int = MAP_LOCKED | MAP_GROWSDOWN | abi::MAP_DROPPABLE;
@@ -36,12 +36,14 @@ pub(crate) struct Observed {
     pub(crate) has_semaphores: bool,
     /// The argument of `PR_SET_PTRACER`, with which MPI ranks let others access their memory.
     pub(crate) permitted_tracer: Option<u64>,
-    /// Whether the program has asked for a SIGKILL when its parent exits or its CPU time is up.
-    pub(super) has_requested_kill: bool,
+    /// Whether the process has asked for a SIGKILL when its parent exits.
+    pub(super) dies_with_parent: bool,
+    /// Whether the program has limited its CPU time, after which the kernel sends SIGKILL.
+    pub(super) has_cpu_limit: bool,
     has_set_credentials: bool,
-    /// The [`credentials`] that the program was started or restored with.
+    /// The credentials that the program was started or restored with.
     #[serde(skip)]
-    pub(super) credentials: String,
+    pub(super) credentials: Credentials,
     #[serde(skip)]
     unrestorable_objects: BTreeSet<Object>,
 }
@@ -163,7 +165,7 @@ impl Observed {
     pub(super) fn add_inherited(&mut self, inherited: &Self) {
         self.settings.append(&mut inherited.settings.clone());
         self.has_semaphores |= inherited.has_semaphores;
-        self.has_requested_kill |= inherited.has_requested_kill;
+        self.has_cpu_limit |= inherited.has_cpu_limit;
         self.has_set_credentials |= inherited.has_set_credentials;
         self.credentials.clone_from(&inherited.credentials);
         let objects = inherited.unrestorable_objects.iter().cloned();
@@ -188,11 +190,22 @@ impl Observed {
     /// Returns `true` if the effect depends on the call's result, in which case the caller must
     /// pass a successful result to `on_return`.
     pub(super) fn on_entry(&mut self, call: &Syscall) -> bool {
-        // A program that asks for a SIGKILL, as with `PR_SET_PDEATHSIG`, has not failed if it dies.
-        if requests_kill(call) {
-            self.has_requested_kill = true;
-        }
+        self.note_requested_kill(call);
         self.note_from_arguments(call) == Effect::DependsOnResult
+    }
+
+    /// Notes if an observed `call` asks the kernel to kill its process later, which is then no
+    /// failure. The seccomp filter selects the limit calls only for `RLIMIT_CPU`.
+    fn note_requested_kill(&mut self, call: &Syscall) {
+        match (call.number, call.arguments) {
+            (SYS_prctl, [option, signal, ..]) if option as c_int == PR_SET_PDEATHSIG => {
+                self.dies_with_parent |= signal as c_int == SIGKILL;
+            }
+            (SYS_setrlimit, _) => self.has_cpu_limit = true,
+            // Without a new limit, the call is only a query.
+            (SYS_prlimit64, [_, _, new_limit, ..]) if new_limit != 0 => self.has_cpu_limit = true,
+            _ => {}
+        }
     }
 
     /// Notes the state that `call` may change, if its arguments show that. Most notes only make
@@ -282,12 +295,12 @@ impl Observed {
     }
 
     /// Fails with `Error::Unsupported` if a restore could not reproduce the paused `threads` of
-    /// process `pid`. Restored threads all have the job's original credentials, and share one
-    /// descriptor table and one working directory.
+    /// process `pid`. Restored threads all have the job's original user and groups, and share
+    /// one descriptor table and one working directory.
     pub(super) fn check_threads(&self, pid: Pid, threads: &[Pid]) -> Result<()> {
         for &tid in threads {
             // Read the thread's credentials only if the program has made a call that changes them.
-            if self.has_set_credentials && credentials(tid)? != self.credentials {
+            if self.has_set_credentials && !self.credentials.can_restore(tid)? {
                 return unsupported("has changed its user id, groups or capabilities");
             }
             // Compare the thread with the main thread, whose id is `pid`.
@@ -370,24 +383,18 @@ impl Observed {
     }
 }
 
-/// Returns whether an observed `call` asks the kernel to kill its process later, when the parent
-/// exits or the CPU time is up. The seccomp filter selects the limit calls only for `RLIMIT_CPU`.
-fn requests_kill(call: &Syscall) -> bool {
-    match (call.number, call.arguments) {
-        (SYS_prctl, [option, signal, ..]) => {
-            option as c_int == PR_SET_PDEATHSIG && signal as c_int == SIGKILL
-        }
-        (SYS_setrlimit, _) => true,
-        // Without a new limit, the call is only a query.
-        (SYS_prlimit64, [_, _, new_limit, ..]) => new_limit != 0,
-        _ => false,
-    }
-}
-
 /// Returns whether `call` may install a seccomp filter.
 pub(super) fn adds_seccomp_filter(call: &Syscall) -> bool {
-    let option = call.arguments[0] as c_int;
-    call.number == SYS_seccomp || (call.number == SYS_prctl && option == PR_SET_SECCOMP)
+    match (call.number, call.arguments) {
+        // libseccomp probes the kernel with invalid flags and with null filters.
+        (SYS_seccomp, [mode, flags, filter, ..]) => match mode as c_uint {
+            SECCOMP_SET_MODE_STRICT => flags == 0,
+            SECCOMP_SET_MODE_FILTER => filter != 0,
+            _ => false,
+        },
+        (SYS_prctl, [option, ..]) => option as c_int == PR_SET_SECCOMP,
+        _ => false,
+    }
 }
 
 /// State of a thread that cannot be restored.
@@ -447,12 +454,33 @@ impl Obstacle {
     }
 }
 
-/// Returns the user ids, group ids and capabilities of a thread.
-pub(super) fn credentials(tid: Pid) -> Result<String> {
-    const NAMES: [&str; 4] = ["Uid", "Gid", "Groups", "Cap"];
-    let is_credential = |line: &&str| NAMES.iter().any(|it| line.starts_with(it));
-    let status = procfs::read_text(tid, "status")?;
-    Ok(status.lines().filter(is_credential).collect())
+/// The lines of `/proc/TID/status` that describe a thread's rights.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Credentials {
+    ids: String,
+    capabilities: String,
+}
+
+impl Credentials {
+    pub(super) fn of(tid: Pid) -> Result<Self> {
+        let status = procfs::read_text(tid, "status")?;
+        let lines_of = |names: &[&str]| {
+            let has_name = |line: &&str| names.iter().any(|name| line.starts_with(name));
+            status.lines().filter(has_name).collect()
+        };
+        Ok(Self {
+            ids: lines_of(&["Uid", "Gid", "Groups"]),
+            capabilities: lines_of(&["Cap"]),
+        })
+    }
+
+    /// Returns whether a restore that starts with these credentials reproduces those of thread
+    /// `tid`. Capabilities are saved only in a container.
+    fn can_restore(&self, tid: Pid) -> Result<bool> {
+        let current = Self::of(tid)?;
+        Ok(current.ids == self.ids
+            && (current.capabilities == self.capabilities || container::is_contained(tid)))
+    }
 }
 
 #[cfg(test)]
@@ -529,7 +557,10 @@ mod tests {
             (SYS_prlimit64, [0, cpu, 0], false),
         ] {
             let call = call(number, arguments);
-            assert_eq!(requests_kill(&call), expected, "{call:?}");
+            let mut observed = Observed::default();
+            observed.note_requested_kill(&call);
+            let is_requested = observed.dies_with_parent || observed.has_cpu_limit;
+            assert_eq!(is_requested, expected, "{call:?}");
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{
     Batch, Events, Identity, Orphans, Process, ProcessTree, Processes, StartTimes, StopSignals,
     Target, Tracee, kernel_state, seccomp,
 };
-use crate::arch::HOST_LAYOUT;
+use crate::arch::{CpuLevel, HOST_LAYOUT};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::procfs;
@@ -59,6 +59,8 @@ pub struct Launch {
     pub descriptors: Vec<(i32, OwnedFd)>,
     /// What becomes of the processes that outlive the program.
     pub orphans: Orphans,
+    /// Hides the CPU's extensions above this level. It requires that the program is not distributed.
+    pub cpu_level: Option<CpuLevel>,
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
     /// Maximum number of bytes that a restore [loads on this host](crate::distributed::Home::room).
@@ -135,7 +137,7 @@ impl ProcessTree {
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
-        tree.tasks.get(pid).detect_script_or_mpi_launch();
+        tree.tasks.get(pid).recognize_command();
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
     }
@@ -226,6 +228,8 @@ impl ProcessTree {
             stop_signals: StopSignals::new(pid),
             ending: Ending::new(launch.orphans),
             identity: Identity::of_new_job(),
+            containers: Default::default(),
+            cpu_level: launch.cpu_level,
         })
     }
 
@@ -267,6 +271,9 @@ impl ProcessTree {
                 self.tasks.update_stat_watch(pid);
             }
         }
+        if let Some(warning) = self.apply_cpu_level(start)? {
+            self.files.recorder.warn(warning);
+        }
         let identity = self.identity.clone();
         self.for_each(|process| {
             note_host_register_layout(process.state);
@@ -302,7 +309,7 @@ fn confine_process(
     identity: &Identity,
 ) -> Result<()> {
     let filter = seccomp::Filter::new(process, launch, start, identity).compile();
-    process.state.observed.credentials = kernel_state::credentials(process.pid)?;
+    process.state.observed.credentials = kernel_state::Credentials::of(process.pid)?;
     install_filter(process.events, process.pid, &filter)
 }
 

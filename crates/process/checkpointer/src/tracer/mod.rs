@@ -6,6 +6,7 @@
 //! of a thread and their invariants.
 
 mod allocations;
+mod cpu_masking;
 mod dispatch;
 mod distribution;
 mod ending;
@@ -46,6 +47,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::CpuLevel;
+use crate::container::Containers;
 use crate::distributed::{Home, Unloaded};
 use crate::error::{Error, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
@@ -59,7 +62,7 @@ use ending::Ending;
 pub use ending::Orphans;
 pub(crate) use events::Events;
 use fast_path::HotSites;
-pub(crate) use fork_with_id::fork_with_id;
+pub(crate) use fork_with_id::{fork_with_id, fork_with_nested_id};
 pub use host::{Host, Library, Writers};
 pub(crate) use identity::Identity;
 pub(crate) use inject::Batch;
@@ -115,7 +118,7 @@ pub struct ProcessTree {
     pub(crate) file_calls: FileCalls,
     io_threads: io_threads::IoThreads,
     /// See [`Launch::is_distributed`].
-    may_distribute: bool,
+    pub(crate) may_distribute: bool,
     /// The standard streams that the [`Host`] serves.
     streams: [Option<FileId>; 3],
     /// Set if the threads may run on other hosts.
@@ -124,6 +127,9 @@ pub struct ProcessTree {
     pub(crate) stop_signals: StopSignals,
     pub(crate) ending: Ending,
     pub(crate) identity: Identity,
+    pub(crate) containers: Containers,
+    /// See [`Launch::cpu_level`].
+    cpu_level: Option<CpuLevel>,
 }
 
 impl ProcessTree {
@@ -234,6 +240,7 @@ impl ProcessTree {
             pid,
             state: self.processes.get(pid),
             code: &mut self.code,
+            containers: &self.containers,
             tasks: &mut self.tasks,
             events: &mut self.events,
             files: &mut self.files,

@@ -5,16 +5,20 @@
 //! program's frequent calls without a ptrace stop. A *termination signal* is SIGTERM, SIGINT or
 //! SIGHUP. The tracer hides those that come from outside the job, to take a final checkpoint first.
 
-use libc::{SIGKILL, SYS_landlock_restrict_self, SYS_rt_sigpending, SYS_rt_sigtimedwait, c_int};
+use libc::{
+    SIGKILL, SYS_landlock_restrict_self, SYS_pidfd_send_signal, SYS_rt_sigpending,
+    SYS_rt_sigtimedwait, c_int,
+};
 
 use super::syscall_policy::Observed;
 use super::termination_signals::{after_sigpending, before_sigtimedwait};
 use super::{Host, ProcessTree, Tracee, fast_path, kernel_state, translation};
-use crate::error::{Error, Result};
+use crate::container::{Namespace, nested_ids};
+use crate::error::{Context as _, Error, Result};
 use crate::files::FollowUp;
 use crate::image;
-use crate::sys::ptrace::Syscall;
-use crate::sys::signal_origin;
+use crate::sys::ptrace::{self, Syscall};
+use crate::sys::{namespaces, signal_origin};
 
 impl ProcessTree {
     /// Updates the tracer's records for a system call that is about to start, and that it watches
@@ -35,10 +39,10 @@ impl ProcessTree {
                 process.observed.note_changed_credentials();
                 self.note_changed_file_access(tracee);
             }
-            // A call such as `unshare` or `chroot`, whose success may prevent checkpoints.
+            // A call such as `unshare` or `chroot`, with which the job sets up a container.
             Observed::Confinement => {
                 self.note_changed_file_access(tracee);
-                self.await_result(tracee, call);
+                self.before_confinement(tracee, call)?;
             }
             Observed::SendSignal { argument } => {
                 let signal = call.arguments[argument] as c_int;
@@ -59,9 +63,10 @@ impl ProcessTree {
             Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
                 let text = "the restored program uses a priority-inheritance mutex, which requires \
                             user namespaces; resume the job on a host that permits them";
-                return Err(Error::Incompatible(text.to_owned()));
+                return Err(Error::Unsuitable(text.to_owned()));
             }
             Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
+            Observed::FaultAction => process.note_fault_action(tracee, &call),
             Observed::FileLock => self.await_result(tracee, call),
             // Remember the path of an inotify watch, because `/proc` shows only its inode.
             Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
@@ -91,9 +96,17 @@ impl ProcessTree {
         // A signal from `sigqueue` names the id that a restored process knows, not the kernel's.
         signal_origin::remember_member(translation::visible(sender.pid));
 
+        // A sender in a container names the recipient by its id there.
+        let mut call = *call;
+        if call.number != SYS_pidfd_send_signal {
+            let threads = self.tasks.by_id.keys().copied();
+            let recipient = nested_ids::outer_id(sender.tid, call.arguments[0] as i32, threads);
+            call.arguments[0] = recipient as u64;
+        }
+
         // The report of a death names no sender, so mark the recipients as expecting this one.
         if signal == SIGKILL {
-            self.processes.before_kill(sender, call);
+            self.processes.before_kill(sender, &call);
         }
 
         // The tracer has removed the termination signals from the masks of the job's signalfds. If
@@ -122,6 +135,10 @@ impl ProcessTree {
             self.note_sandbox(tracee);
         }
 
+        if image::system_v::ownership::is_in_other_namespace(tracee, &call) {
+            // Each checkpoint examines the IPC namespaces of containers.
+            return Ok(());
+        }
         image::system_v::ownership::before_call(host, &call);
 
         // Record the kind of state that the call creates. For some calls, only the result shows it.
@@ -149,6 +166,53 @@ impl ProcessTree {
         self.tasks.get(tracee.tid).same_rights = Default::default();
     }
 
+    /// Returns whether checkpoints could include a container that `tracee` sets up. Following that
+    /// needs injected system calls, which the thread's own seccomp filter might forbid.
+    fn can_follow_containers(&mut self, tracee: Tracee) -> bool {
+        namespaces::are_permitted()
+            && !self.may_distribute
+            && self.processes.get(tracee.pid).has_injected_code()
+            && self.tasks.get(tracee.tid).obstacle.is_none()
+    }
+
+    /// Lets `tracee` start a `call` that changes its namespaces, its mounts or its root directory.
+    /// The tracer itself completes the mount of a container's image.
+    fn before_confinement(&mut self, tracee: Tracee, call: Syscall) -> Result<()> {
+        let has_mounted = self.can_follow_containers(tracee)
+            && Namespace::Mount.is_private(tracee.tid)
+            && (self.containers.fuse_servers).take_over(&mut self.events, tracee, &call)?;
+        if !has_mounted {
+            self.await_result(tracee, call);
+            return Ok(());
+        }
+        ptrace::skip_syscall(tracee.tid, 0).context("complete a mount of the program")?;
+        self.record_confinement(tracee, &call, 0)
+    }
+
+    /// Records the namespace, mount or root directory that `call` has given to `tracee`.
+    fn record_confinement(&mut self, tracee: Tracee, call: &Syscall, result: i64) -> Result<()> {
+        let processes = self.ids();
+        let had_persistent_overlay = self.containers.private_mounts.has_persistent_overlay();
+        let is_restorable = self.can_follow_containers(tracee)
+            && (self.containers).after_call(&mut self.events, &processes, tracee, call)?;
+        if !is_restorable {
+            self.record_kernel_state(tracee, call, result);
+        }
+        if !had_persistent_overlay && self.containers.private_mounts.has_persistent_overlay() {
+            let text = "changes to a container's persistent overlay cannot be rolled back; use \
+                        --writable-tmpfs or a bind mount instead";
+            self.files.recorder.warn(text.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Records the state that `call` has created, for checkpoints. If it cannot be restored, this
+    /// marks the affected threads, so that checkpoints are refused while they exist.
+    fn record_kernel_state(&mut self, tracee: Tracee, call: &Syscall, result: i64) {
+        let observed = &mut self.processes.get(tracee.pid).observed;
+        observed.on_return(&mut self.tasks, tracee, call, result as u64);
+    }
+
     /// Records the effect of a system call that the tracer watches for `reason`, now that the call
     /// has succeeded with `result`.
     pub(super) fn observe_result(
@@ -159,12 +223,8 @@ impl ProcessTree {
         result: i64,
     ) -> Result<()> {
         match reason {
-            // Record the new state for checkpoints. If it cannot be restored, this marks the
-            // affected threads, so that checkpoints are refused while they exist.
-            Observed::KernelState | Observed::Confinement => {
-                let observed = &mut self.processes.get(tracee.pid).observed;
-                observed.on_return(&mut self.tasks, tracee, call, result as u64);
-            }
+            Observed::KernelState => self.record_kernel_state(tracee, call, result),
+            Observed::Confinement => self.record_confinement(tracee, call, result)?,
             // In the returned set, hide the termination signals that came from outside the job.
             Observed::InspectSignals if call.number == SYS_rt_sigpending => {
                 after_sigpending(tracee, call)?;

@@ -17,10 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
 use crate::arch::{self, HOST_LAYOUT, RegisterLayout, stub};
+use crate::container::Containers;
 use crate::error::{Context as _, Result};
 use crate::files::{FileCalls, FileId, Files};
 use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
+use crate::sys::abi::SignalAction;
 use crate::sys::{Pid, ptrace};
 use crate::{CpuFeatures, procfs};
 
@@ -51,6 +53,8 @@ pub(crate) struct Process {
     pub(super) stops_by_site: BTreeMap<u64, u64>,
     /// Whether the job has sent SIGKILL to the process.
     pub(super) expects_kill: bool,
+    /// Whether a thread of the parent has exited, which may have triggered `PR_SET_PDEATHSIG`.
+    pub(super) has_lost_parent_thread: bool,
     /// Whether the latest signal that stops a process has come from outside the job.
     pub(crate) is_stopped_externally: bool,
     /// The code of the kernel's vDSO, in which no thread may be paused.
@@ -78,6 +82,8 @@ pub(crate) struct Executable {
     pub(crate) mmap_base: Option<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
+    /// The action for SIGSEGV, unless it is the default. It is known only if the job has a CPU level.
+    pub(super) fault_action: Option<SignalAction>,
     /// The distinct register layouts of the hosts that the process has been on.
     pub(crate) register_layouts: Vec<RegisterLayout>,
     /// Whether the main thread has exited and is only kept for the other threads.
@@ -95,9 +101,10 @@ impl Process {
         // The child's only thread is its main thread.
         executable.has_main_exited = false;
         let mut observed = self.observed.clone();
-        // The kernel passes on neither `mlockall` nor `PR_SET_PTRACER`.
+        // The kernel passes on neither `mlockall`, `PR_SET_PTRACER` nor `PR_SET_PDEATHSIG`.
         observed.memory.lock_flags = 0;
         observed.permitted_tracer = None;
+        observed.dies_with_parent = false;
         Self {
             executable,
             observed,
@@ -286,6 +293,7 @@ pub(crate) struct Target<'a> {
     pub(crate) files: &'a mut Files,
     pub(crate) file_calls: &'a mut FileCalls,
     pub(crate) code: &'a mut CodeFiles,
+    pub(crate) containers: &'a Containers,
     pub(crate) streams: [Option<FileId>; 3],
     /// Whether the job runs in a user namespace of its own.
     pub(crate) is_unprivileged: bool,

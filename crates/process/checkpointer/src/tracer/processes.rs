@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use super::{Events, Process, Tracee};
 use crate::arch;
+use crate::container::nested_ids;
 use crate::error::{Error, Result};
 use crate::files::Outcome;
 use crate::procfs;
@@ -134,6 +135,13 @@ impl Processes {
         Ok(())
     }
 
+    /// Notes that a thread of process `pid` has exited.
+    pub(super) fn on_thread_exit(&mut self, pid: Pid) {
+        for child in self.by_id.values_mut().filter(|it| it.parent == pid) {
+            child.has_lost_parent_thread = true;
+        }
+    }
+
     /// Removes an exited process, and returns its state. Returns `None` if `pid` is not a process
     /// of the job, as for a thread.
     ///
@@ -190,7 +198,7 @@ impl Processes {
         let below_proc = link.to_str()?.strip_prefix("/proc/")?;
         let pid = match below_proc.strip_suffix("/exe")? {
             "self" => reader.pid,
-            id => id.parse().ok()?,
+            id => nested_ids::outer_id(reader.tid, id.parse().ok()?, self.by_id.keys().copied()),
         };
         self.by_id
             .get(&pid)

@@ -64,6 +64,7 @@ impl Filter {
             (Mode::Restored, start == Start::Restored),
             (Mode::Distributed, launch.is_distributed),
             (Mode::Profiled, launch.is_profiling),
+            (Mode::MaskedCpu, launch.cpu_level.is_some()),
             (Mode::WithoutNamespaces, !namespaces::are_permitted()),
             (Mode::Moved, identity.has_moved()),
             // The process has run on CPUs that save their vector registers differently.

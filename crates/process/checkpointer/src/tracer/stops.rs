@@ -9,7 +9,8 @@
 //! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
 
 use super::tasks::NO_SIGNAL;
-use super::{Allocations, Exit, Host, ProcessTree, Tracee, translation};
+use super::{Allocations, Exit, Host, Process, ProcessTree, Tracee, translation};
+use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::ptrace::{self, Stop, Syscall};
@@ -49,7 +50,7 @@ impl ProcessTree {
                 self.hide_interruption(tracee)?;
                 self.tasks.resume_interrupted(tid, NO_SIGNAL)
             }
-            Stop::Executed => self.on_executed(tid),
+            Stop::Executed => self.on_executed(host, tid),
             Stop::Spawned => self.on_spawned(tracee),
             Stop::Exited(_) | Stop::Killed(_) => unreachable!("an exit is not a stop"),
         }
@@ -192,7 +193,8 @@ impl ProcessTree {
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        if sys::outside_signals::intercept(tid, &info) {
+        if self.try_to_emulate_cpuid(tracee, &info)? || sys::outside_signals::intercept(tid, &info)
+        {
             return self.tasks.resume_interrupted(tid, NO_SIGNAL);
         }
 
@@ -217,7 +219,7 @@ impl ProcessTree {
 
     /// Handles a completed `execve` in process `pid`: resets the tracer's state for the process,
     /// prepares the new program for checkpoints, and resumes it.
-    fn on_executed(&mut self, pid: Pid) -> Result<()> {
+    fn on_executed(&mut self, host: &mut dyn Host, pid: Pid) -> Result<()> {
         // The event's message is the former id of the calling thread, which now has the id `pid`.
         let caller = ptrace::child(pid).context("find the thread that has called execve")?;
         // Replace the records of all its threads with a new one, which keeps only an obstacle.
@@ -226,14 +228,19 @@ impl ProcessTree {
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
-        match self.tasks.get(pid).obstacle.clone() {
+        let obstacle = self.tasks.get(pid).obstacle.clone();
+        match obstacle.or_else(|| self.containers.traced_fuse_server(pid)) {
             // Prepare the process: inject the tracer's code, and record the new memory layout.
-            None => self.processes.on_executed(pid, &mut self.events)?,
+            None => {
+                self.processes.on_executed(pid, &mut self.events)?;
+                self.apply_cpu_level_after_exec(pid)?;
+                self.containers.warn_if_setuid(host, pid);
+            }
             // The preparation injects system calls. An obstacle to checkpoints may be the program's
             // own seccomp filter, which could kill it for them, so the process stays unprepared.
             Some(obstacle) => self.processes.get(pid).unprepared_reason = Some(obstacle),
         }
-        self.tasks.get(pid).detect_script_or_mpi_launch();
+        self.tasks.get(pid).recognize_command();
         self.tasks.resume(pid, NO_SIGNAL)
     }
 
@@ -249,6 +256,7 @@ impl ProcessTree {
                 self.processes.on_forked(parent.pid, child);
             }
         }
+        self.containers.pid_namespaces.on_spawned(child);
         self.keep_new_ids_unique(child)?;
         self.tasks.resume(parent.tid, NO_SIGNAL)
     }
@@ -270,6 +278,12 @@ impl ProcessTree {
         let task = self.tasks.by_id.remove(&tid);
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
+        if let Some(original) = self.containers.fuse_servers.on_exit(tid) {
+            return self.on_fuse_server_exit(original, stop);
+        }
+        if let Some(task) = &task {
+            self.processes.on_thread_exit(task.id.pid);
+        }
         // Only a main thread, which is reported last, has the id of a process.
         let Some(process) = self.processes.on_exit(tid) else {
             return;
@@ -279,6 +293,7 @@ impl ProcessTree {
         sys::signal_origin::remember_member(pid);
         // Stop watching for its reads of `/proc/PID/stat`.
         self.tasks.stat_files.remove(&pid);
+        self.containers.on_exit(pid, || self.processes.ids());
 
         // Any obstacle to checkpoints may be the program's own seccomp filter, which can kill it.
         let may_be_sandboxed = task.is_some_and(|task| task.obstacle.is_some());
@@ -286,10 +301,36 @@ impl ProcessTree {
             // Once the job has a status, a process that reuses the first id must not replace it.
             is_first: pid == self.first_pid && self.ending.exit.is_none(),
             is_killed_by_job: process.expects_kill,
-            may_be_killed_by_kernel: process.observed.has_requested_kill || may_be_sandboxed,
+            may_be_killed_by_kernel: stop == Stop::Killed(libc::SIGKILL)
+                && (may_be_sandboxed || self.has_requested_kill(&process)),
         };
         if let Some(exit) = ended.exit_of_job(stop) {
             self.ending.on_exit(exit);
+        }
+    }
+
+    /// Returns whether something that the job has done may have made the kernel kill `process`.
+    fn has_requested_kill(&self, process: &Process) -> bool {
+        // The death of a child can be reported before the exit of its parent.
+        let is_parent_exiting = || {
+            let threads = self.tasks.threads(process.parent);
+            threads.into_iter().any(nested_ids::is_exiting)
+        };
+        let has_died_with_parent = process.observed.dies_with_parent
+            && (process.has_lost_parent_thread || is_parent_exiting());
+        has_died_with_parent
+            || process.observed.has_cpu_limit
+            || self.containers.pid_namespaces.is_any_ending()
+    }
+
+    /// Handles the end of the untraced copy of the FUSE server `original`.
+    fn on_fuse_server_exit(&mut self, original: Pid, stop: Stop) {
+        if let Stop::Killed(_) = stop {
+            // The container has lost its image, so the whole job rolls back.
+            self.ending.on_exit(Exit::Killed(libc::SIGKILL));
+        } else if self.processes.by_id.contains_key(&original) {
+            // The image has been unmounted, which would have ended the original too.
+            let _ = sys::kill(original, libc::SIGTERM);
         }
     }
 

@@ -38,6 +38,8 @@ pub(crate) enum Observed {
     ThreadExit,
     /// It uses a futex with priority inheritance, whose word contains a thread id.
     PriorityFutex,
+    /// It sets the action for SIGSEGV, which an emulated `cpuid` may have to put back.
+    FaultAction,
     /// It takes a lock with `flock(2)`.
     FileLock,
     /// It adds an inotify watch, whose path `/proc` does not show.
@@ -112,6 +114,8 @@ pub(crate) enum Mode {
     Distributed,
     /// The program's allocations are recorded.
     Profiled,
+    /// The job has a CPU level.
+    MaskedCpu,
     /// The job has started on a host with another name.
     Moved,
     /// The host forbids the namespaces that a restore would use.

@@ -33,6 +33,7 @@ use super::translation::Translated;
 use super::vdso_exit::Backoff;
 use super::{Tracee, mpi_launch};
 use crate::arch::Registers;
+use crate::container::{is_contained, runtimes};
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
 use crate::procfs;
@@ -87,13 +88,16 @@ impl Task {
             || self.is_opening_stat
     }
 
-    /// Recognizes interpreters and remote launches, after this thread has executed a program.
-    pub(super) fn detect_script_or_mpi_launch(&mut self) {
+    /// Recognizes interpreters and launches outside the job, after this thread has executed a program.
+    pub(super) fn recognize_command(&mut self) {
         let line = procfs::read_text(self.id.pid, "cmdline").unwrap_or_default();
         let (path, arguments) = line.split_once('\0').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
-        self.script = Script::for_command(name, &Vec::from_iter(arguments.split_terminator('\0')));
-        if let Some(obstacle) = mpi_launch::obstacle(name, arguments) {
+        let words = Vec::from_iter(arguments.split_terminator('\0'));
+        // A container cannot open the tracer's copy of a script.
+        self.script = Script::for_command(name, &words).filter(|_| !is_contained(self.id.tid));
+        let obstacle = mpi_launch::obstacle(name, arguments);
+        if let Some(obstacle) = obstacle.or_else(|| runtimes::obstacle(name, &words)) {
             self.obstacle = Some(obstacle);
         }
     }

@@ -126,6 +126,7 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
         streams: [input, io::pipe()?.1.into(), io::pipe()?.1.into()],
         descriptors: Vec::new(),
         orphans: Orphans::Await,
+        cpu_level: None,
         is_distributed: false,
         room: u64::MAX,
         is_profiling: false,

@@ -243,16 +243,20 @@ impl Files {
     /// `descriptors` are the entries of `/proc/PID/fd`, and `directories` the `/proc` links to
     /// working directories. `mapped` are all mapped files, and `writable` those that are mapped for
     /// writing.
+    ///
+    /// `path_on_host` reads a link in `/proc/PID`. It converts the path of a file that was opened in
+    /// a container, and returns `None` if only the container has the file.
     pub fn update_inventory<'a>(
         &mut self,
         descriptors: impl Iterator<Item = fs::DirEntry>,
         directories: impl Iterator<Item = PathBuf>,
         mapped: impl Iterator<Item = &'a Location>,
         writable: impl Iterator<Item = &'a Location>,
+        path_on_host: &dyn Fn(&Path) -> Option<PathBuf>,
     ) {
-        let used = self.collect_used_files(descriptors, mapped, writable);
+        let used = self.collect_used_files(descriptors, mapped, writable, path_on_host);
         let directories = directories
-            .filter_map(|link| self.locate_link(&link))
+            .filter_map(|link| self.locate_link(&link, path_on_host(&link)?))
             .collect();
         let mut changes = std::mem::take(&mut self.recorder.state().inventory_changes);
         // The modified pages of these mapped files are reported later, by `end_survey`.
@@ -267,10 +271,12 @@ impl Files {
         descriptors: impl Iterator<Item = fs::DirEntry>,
         mapped: impl Iterator<Item = &'a Location>,
         writable: impl Iterator<Item = &'a Location>,
+        path_on_host: &dyn Fn(&Path) -> Option<PathBuf>,
     ) -> BTreeMap<Location, Used> {
         let mut used = BTreeMap::<Location, Used>::new();
         for descriptor in descriptors {
-            if let Some(location) = self.locate_link(&descriptor.path())
+            if let Some(path) = path_on_host(&descriptor.path())
+                && let Some(location) = self.locate_link(&descriptor.path(), path)
                 && let Ok(link) = descriptor.metadata()
             {
                 let file = used.entry(location).or_default();
@@ -313,9 +319,8 @@ impl Files {
         }
     }
 
-    /// Returns a name of the file that a symbolic `link` in `/proc/PID` leads to.
-    fn locate_link(&self, link: &Path) -> Option<Location> {
-        let path = fs::read_link(link).ok()?;
+    /// Returns a name of the file that a symbolic `link` in `/proc/PID` shows as `path`.
+    fn locate_link(&self, link: &Path, path: PathBuf) -> Option<Location> {
         if is_unlinked(&path) {
             return self.other_name(fs::metadata(link).ok()?.ino());
         }

@@ -171,9 +171,13 @@ impl Recorder {
             return Some(location);
         }
 
-        // A container's own tmpfs ends with the container, so its files need no rollback.
-        let is_tmpfs = rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
-        if !is_tmpfs && self.container_warning.is_first() {
+        // A checkpoint restores a container's own tmpfs and its overlays as a whole, and a change to
+        // a read-only image is about to fail.
+        let needs_no_rollback = rustix::fs::fstatfs(file).is_ok_and(|it| {
+            matches!(it.f_type, libc::TMPFS_MAGIC | libc::OVERLAYFS_SUPER_MAGIC)
+                || it.f_flags as u64 & libc::ST_RDONLY != 0
+        });
+        if !needs_no_rollback && self.container_warning.is_first() {
             let path = procfs::path_of(file).read_link().unwrap_or_default();
             self.warn(format!(
                 "changes to {} cannot be rolled back, because only a container of the job has \

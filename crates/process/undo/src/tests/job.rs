@@ -227,7 +227,7 @@ impl Job {
     /// Captures a checkpoint and syncs its files.
     pub(super) fn capture(&mut self) -> Result<Snapshot> {
         let files = self.files.as_mut().unwrap();
-        files.update_inventory(empty(), empty(), empty(), empty());
+        files.update_inventory(empty(), empty(), empty(), empty(), &|_| None);
         let (snapshot, mut unsynced) = files.checkpoint(empty(), None)?;
         // A careless caller would try again.
         unsynced

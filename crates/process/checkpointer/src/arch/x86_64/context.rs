@@ -84,7 +84,7 @@ impl Context {
                 destination.copy_from_slice(bytes);
                 bitmap |= 1 << index;
             } else if !can_drop_component(*index, bytes) {
-                return Err(Error::Incompatible(format!(
+                return Err(Error::Unsuitable(format!(
                     "the CPU lacks registers that the program uses (XSAVE component {index}); use \
                      a host with the same or a newer CPU"
                 )));

@@ -41,11 +41,15 @@ impl CpuFeatures {
             return Self::default();
         };
 
+        Self::from_flags(flags_line.split(' '))
+    }
+
+    /// Selects the extensions among the `flags` of `/proc/cpuinfo`.
+    pub(super) fn from_flags<'a>(flags: impl Iterator<Item = &'a str>) -> Self {
         // `EXTENSIONS` lists prefixes. `xsave` must match exactly, because as a prefix it would
         // also select variants such as the privileged `xsaves`.
         let is_extension =
             |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
-        let flags = flags_line.split(' ');
         Self(flags.filter(is_extension).map(str::to_owned).collect())
     }
 
@@ -60,7 +64,7 @@ impl CpuFeatures {
         if let Some(missing) = self.missing_on_host() {
             return Err(Error::Incompatible(format!(
                 "the CPU lacks features of the one that the program started on ({missing}); use a \
-                 host with the same or a newer CPU"
+                 host with the same or a newer CPU, and start such jobs with --cpu"
             )));
         }
         Ok(())

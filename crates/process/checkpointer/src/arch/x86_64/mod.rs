@@ -4,6 +4,7 @@ mod address_space;
 pub(crate) mod call_site;
 mod context;
 mod cpu;
+pub(crate) mod cpu_level;
 #[allow(unsafe_code)]
 mod cpuid;
 #[allow(unsafe_code)]
@@ -24,6 +25,7 @@ mod xsave;
 pub(crate) use address_space::{ADDRESS_BITS, ADDRESS_END, TABLE_BYTES};
 pub(crate) use context::Context;
 pub use cpu::CpuFeatures;
+pub use cpu_level::CpuLevel;
 pub(crate) use legacy_syscalls::{obstacle, to_portable};
 pub(crate) use registers::{AUDIT_ARCH, RED_ZONE_BYTES, Registers, SYSCALL_BYTES};
 pub(crate) use xsave::{HOST_LAYOUT, RegisterLayout, make_portable, return_from_handler};

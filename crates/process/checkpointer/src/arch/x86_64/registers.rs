@@ -68,6 +68,16 @@ impl Registers {
         self.rip = address;
     }
 
+    /// Returns the leaf and the subleaf for a `cpuid` instruction.
+    pub(super) fn cpuid_query(&self) -> [u32; 2] {
+        [self.rax as u32, self.rcx as u32]
+    }
+
+    pub(super) fn set_cpuid_result(&mut self, [eax, ebx, ecx, edx]: [u32; 4]) {
+        self.rax = eax.into();
+        [self.rbx, self.rcx, self.rdx] = [ebx, ecx, edx].map(u64::from);
+    }
+
     pub(crate) fn stack_pointer(&self) -> u64 {
         self.rsp
     }

@@ -236,8 +236,8 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ])),
     (&[SYS_arch_prctl], observed(KernelState).when(&[stop_if(&[IsNoneOf(0, HARMLESS_ARCH_PRCTL)])])),
     (&[
-        SYS_personality, SYS_seccomp, SYS_landlock_restrict_self, SYS_umount2, SYS_mount_setattr,
-        SYS_modify_ldt, SYS_iopl, SYS_ioperm,
+        SYS_personality, SYS_seccomp, SYS_landlock_restrict_self, SYS_modify_ldt, SYS_iopl,
+        SYS_ioperm,
     ], observed(KernelState)),
     (&[
         SYS_sched_yield, SYS_sched_get_priority_max, SYS_sched_get_priority_min, SYS_getcpu,
@@ -259,7 +259,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], observed(Credentials)),
     (&[
         SYS_unshare, SYS_setns, SYS_chroot, SYS_pivot_root, SYS_mount, SYS_move_mount,
-        abi::SYS_lsm_set_self_attr,
+        SYS_umount2, SYS_mount_setattr, abi::SYS_lsm_set_self_attr,
     ], observed(Confinement)),
     (&[
         SYS_getuid, SYS_geteuid, SYS_getresuid, SYS_getgid, SYS_getegid, SYS_getresgid,
@@ -277,8 +277,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_rt_sigtimedwait, SYS_rt_sigpending, SYS_signalfd, SYS_signalfd4],
         observed(InspectSignals)),
     (&[SYS_rt_sigreturn], translated(SignalFrame).when(&[stop_in(MixedCpus, &[])])),
-    (&[SYS_rt_sigaction, SYS_rt_sigprocmask, SYS_rt_sigsuspend, SYS_sigaltstack, SYS_pause],
-        Policy::PASSES),
+    (&[SYS_rt_sigaction], observed(FaultAction).when(&[
+        stop_in(MaskedCpu, &[IsOneOf(0, &[SIGSEGV])]),
+    ])),
+    (&[SYS_rt_sigprocmask, SYS_rt_sigsuspend, SYS_sigaltstack, SYS_pause], Policy::PASSES),
 
     // Clocks and timers.
     (&[SYS_getrusage, SYS_times], translated(CpuTime).when(&[

@@ -18,6 +18,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::{Backing, SHARED_MEMORY_NAMES, is_system_file};
+use crate::container::Found;
 use crate::error::{Result, device_remedy, unsupported};
 use crate::files::{Location, NamedFile, is_unlinked};
 use crate::image::open_files::unnamed::is_write_sealed;
@@ -125,17 +126,41 @@ fn file_backing(
         return Ok(unnamed_backing(vma, unnamed));
     }
 
+    // The name is that in the mount namespace in which the file was opened.
+    let path = match find_in_containers(process, vma) {
+        Some(found) if found.on_host.is_none() && vma.is_shared && found.kind == "tmpfs" => {
+            return Ok(unnamed_backing(vma, unnamed));
+        }
+        // The undo log could not back up such a file.
+        Some(found) if found.on_host.is_none() && is_writable => return refuse(vma),
+        Some(found) => found.preferred_path(),
+        None => vma.name.clone(),
+    };
+
     let is_code = executable_files.contains(&ObjectId::without_name(vma));
     if !is_writable && (is_code || is_system_file(vma)) {
         // This keeps the file open in `process.code`, from where the checkpoint reads it. It fails
         // if the name no longer leads to the mapped inode, or if too many files are open.
-        if process.code.try_open(&id) {
+        if process.code.try_open(&id, &path) {
             return Ok(Backing::Code(id));
         }
         return Ok(Backing::Copy);
     }
 
-    named_backing(process, vma, hard_link, is_writable)
+    let location = hard_link.unwrap_or_else(|| process.files.root().locate(&path));
+    named_backing(process, vma, location, is_writable)
+}
+
+/// Finds the named file of `vma` if the job has containers with mounts of their own.
+fn find_in_containers(process: &Target<'_>, vma: &Vma) -> Option<Found> {
+    let views = &process.containers.views;
+    if views.all.is_empty() {
+        return None;
+    }
+    // For an overlay, some kernels show the inode number that the file has in its layer.
+    views
+        .find(process.pid, &vma.name, |file| file.ino() == vma.inode)
+        .or_else(|| views.in_view(views.of(process.pid)?, &vma.name))
 }
 
 /// Returns another hard link to the file of `vma`, if the mapped name has been deleted.
@@ -145,18 +170,14 @@ fn surviving_hard_link(process: &Target<'_>, vma: &Vma) -> Option<Location> {
     (is_unlinked(&vma.name) && maps_file(vma, &root.resolve(&link))).then_some(link)
 }
 
-/// Describes a file that the restore maps again, through `hard_link` or else by the name of `vma`.
-/// Refuses a device, and falls back to copying the pages if the name leads nowhere.
+/// Lets a restore map the file of `vma` again from `location`, or copies its pages if it is gone.
 fn named_backing(
     process: &Target<'_>,
     vma: &Vma,
-    hard_link: Option<Location>,
+    location: Location,
     is_writable: bool,
 ) -> Result<Backing> {
-    // `root` is the job's directory: `locate` makes a path inside it relative, and `resolve` does
-    // the reverse.
     let root = process.files.root();
-    let location = hard_link.unwrap_or_else(|| root.locate(&vma.name));
     match fs::metadata(root.resolve(&location)) {
         Ok(metadata) if metadata.is_file() => {
             let file = NamedFile::new(location);

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::ProcessFd;
+use crate::container::Views;
 use crate::error::{Context as _, Result, device_remedy, unsupported};
+use crate::files::is_unlinked;
 use crate::procfs;
 use crate::sys::Pid;
 use crate::tracer::Target;
@@ -49,6 +51,26 @@ impl OpenFile {
             })
         };
         Ok(entries.filter_map(describe).collect())
+    }
+
+    /// If the file was opened in a container, replaces `path` with one that is valid for this
+    /// process. Refuses the checkpoint if there is none.
+    pub(crate) fn convert_container_path(&mut self, views: &Views) -> Result<()> {
+        if views.all.is_empty() || !self.path.is_absolute() || is_unlinked(&self.path) {
+            return Ok(());
+        }
+        self.path = match views.find_open(self.pid, &self.path, &self.metadata) {
+            // Paths that start at a directory must still see the container's mounts.
+            Some(found) if self.metadata.is_dir() => found.path,
+            // Only the host's pseudo-terminals are restored.
+            Some(found) if found.on_host.is_none() && found.kind == "devpts" => {
+                return self.refuse();
+            }
+            Some(found) => found.preferred_path(),
+            None if views.of(self.pid).is_none() => return Ok(()),
+            None => return self.refuse(),
+        };
+        Ok(())
     }
 
     /// Iterates over the descriptors of all processes in the job of `process`.
@@ -124,9 +146,12 @@ pub(crate) fn readiness(file: &File) -> PollFlags {
     files[0].revents()
 }
 
-/// Returns whether `path` is in the directory of a process in `/proc`.
+/// Returns whether `path` is in the directory of a process in `/proc`, other than a file of a
+/// container that is reached through `/proc/PID/root`.
 pub(crate) fn is_of_process(path: &Path) -> bool {
     let path = path.to_string_lossy();
-    path.strip_prefix("/proc/")
-        .is_some_and(|it| it.starts_with(char::is_numeric))
+    let Some(below_proc) = path.strip_prefix("/proc/") else {
+        return false;
+    };
+    below_proc.starts_with(char::is_numeric) && below_proc.split('/').nth(1) != Some("root")
 }

@@ -14,11 +14,13 @@ use libc::{CLONE_NEWIPC, IPC_PRIVATE, SYS_msgget, SYS_semget, SYS_shmat, SYS_shm
 
 use super::{Object, list_visible, open_table, read_table};
 use crate::Host;
+use crate::container::Namespace;
 use crate::error::{Context as _, Result};
 use crate::sys::ipc::Class;
 use crate::sys::ipc_cleanup::IpcCleanup;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{lock, namespaces};
+use crate::tracer::Tracee;
 
 const SHARE_VARIABLE: &str = "PLURIX_HOST_IPC=1";
 const ACTION: &str = "record the program's System V objects";
@@ -159,6 +161,12 @@ impl Name {
     fn is_absent(self, class: Class) -> bool {
         list_visible(class).is_ok_and(|objects| !self.is_among(&objects))
     }
+}
+
+/// Returns whether `call` names an object in the IPC namespace of a container that `tracee` is in.
+/// The same id may denote an unrelated object here.
+pub(crate) fn is_in_other_namespace(tracee: Tracee, call: &Syscall) -> bool {
+    Name::in_call(call).is_some() && Namespace::Ipc.is_private(tracee.tid)
 }
 
 /// Notes whether a `call` that is about to start would create its object. Warns if it asks for an

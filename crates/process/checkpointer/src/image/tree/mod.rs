@@ -8,29 +8,31 @@
 //! process that stands in for a parent or leader that has exited. A job is *paused* by `ptrace` for
 //! a checkpoint, whereas a *suspended* process is in a job control stop.
 
+mod pid_namespaces;
 mod plan;
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
 
 use libc::*;
 use procfs_core::process::Stat;
 use serde::{Deserialize, Serialize};
 
 use super::Terminals;
+use super::containers::Prepared;
 use super::signals::SIGSET_BYTES;
 use crate::arch::stub;
+use crate::container::nested_ids;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::procfs;
 use crate::sys::abi::{SignalInfo, Time};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
 use crate::tracer::translation::{Permutation, on_restored, restored as restored_id};
-use crate::tracer::{Batch, Events, ProcessTree, RESERVED, Tracee, fork_with_id};
+use crate::tracer::{
+    Batch, Events, FIRST_PID, ProcessTree, RESERVED, Tracee, fork_with_id, fork_with_nested_id,
+};
 use plan::{Action, INIT, Member};
 
-const NAMESPACES: [&str; 6] = ["user", "ipc", "pid", "mnt", "net", "uts"];
 const ACTION: &str = "restore the program's process tree";
 
 /// All processes of a job.
@@ -48,6 +50,8 @@ pub(super) struct Hierarchy {
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedProcess {
     parent: Pid,
+    /// The id in the PID namespace of a container.
+    inner_id: Option<Pid>,
     exit_signal: c_int,
     /// In clock ticks since the boot.
     start_time: u64,
@@ -94,20 +98,21 @@ impl SavedProcess {
 }
 
 impl State {
+    /// Returns the id that process `pid`, which is in this state, has in a nested PID namespace.
+    fn inner_id(&self, pid: Pid) -> Option<Pid> {
+        match (self, nested_ids::inner_id(pid)) {
+            // The namespace has ended with its first process.
+            (Self::Zombie { .. }, Some(nested_ids::INIT)) => None,
+            (_, id) => id,
+        }
+    }
+
     /// Returns the state of `stat`, a descendant of the `companion`, or `None` if a checkpoint
     /// omits that process. `job_namespaces` are the only namespaces that a restore can provide.
-    fn capture(
-        tree: &mut ProcessTree,
-        stat: &Stat,
-        companion: &Stat,
-        job_namespaces: &NamespaceIds,
-    ) -> Result<Option<Self>> {
+    fn capture(tree: &mut ProcessTree, stat: &Stat, companion: &Stat) -> Result<Option<Self>> {
         // All live processes of the job are traced.
         let is_traced = tree.processes.by_id.contains_key(&stat.pid);
         if is_traced {
-            if namespaces(stat.pid) != *job_namespaces {
-                return unsupported(format!("has started {} in another namespace", stat.comm));
-            }
             return Self::of_traced(tree, stat).map(Some);
         }
 
@@ -153,15 +158,13 @@ impl Hierarchy {
     /// Describes the process tree of a paused job, including its zombies, and plans the calls with
     /// which a restore reconstructs its parents, process groups and sessions.
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
-        // The job has started in this thread's namespaces.
-        let job_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         let companion = procfs::stat(std::process::id() as Pid)?;
         let mut relations = BTreeMap::new();
         let mut processes = BTreeMap::new();
         // These are the companion's descendants.
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
-            let Some(state) = State::capture(tree, &stat, &companion, &job_namespaces)? else {
+            let Some(state) = State::capture(tree, &stat, &companion)? else {
                 continue;
             };
             let parent = recorded_parent(&stat, &companion);
@@ -174,6 +177,7 @@ impl Hierarchy {
             };
             let process = SavedProcess {
                 parent,
+                inner_id: state.inner_id(pid),
                 exit_signal: stat.exit_signal.unwrap_or(SIGCHLD),
                 // For a process that was restored earlier, this is its original start time.
                 start_time: tree.start_times.get(pid, stat.starttime),
@@ -184,7 +188,10 @@ impl Hierarchy {
         }
 
         let root = tree.id();
-        let Some(actions) = plan::plan(root, &relations) else {
+        let inner_ids = processes
+            .iter()
+            .filter_map(|(pid, it)| Some((*pid, it.inner_id?)));
+        let Some(actions) = pid_namespaces::plan(root, &relations, &inner_ids.collect()) else {
             return unsupported("has sessions or process groups that cannot be constructed again");
         };
         Ok(Self {
@@ -193,6 +200,17 @@ impl Hierarchy {
             actions,
             nodes: processes,
         })
+    }
+
+    /// Iterates over the ids that the construction of the tree does not need.
+    pub(super) fn unused_ids(&self) -> impl Iterator<Item = Pid> + use<> {
+        let mut used = BTreeSet::from([self.root]);
+        for (_, action) in &self.actions {
+            if let Action::Fork(child) = action {
+                used.insert(*child);
+            }
+        }
+        (FIRST_PID as Pid..).filter(move |id| !used.contains(id))
     }
 
     /// Iterates over the ids of the processes that are not zombies.
@@ -211,6 +229,7 @@ impl Hierarchy {
         &self,
         tree: &mut ProcessTree,
         terminals: &Terminals,
+        containers: &Prepared<'_>,
         ids: &Permutation,
     ) -> Result<()> {
         // `on_restored` records which new process replaces a saved id, and `restored_id` looks that
@@ -222,7 +241,13 @@ impl Hierarchy {
         // The root leads a session from the start. `acquire` finds the terminal by the saved id.
         terminals.acquire(&mut tree.events, self.root)?;
         for &(saved_pid, action) in &self.actions {
-            self.perform(&mut tree.events, restored_id(saved_pid), action, ids)?;
+            self.perform(
+                &mut tree.events,
+                restored_id(saved_pid),
+                action,
+                containers,
+                ids,
+            )?;
             if let Action::StartSession = action {
                 terminals.acquire(&mut tree.events, saved_pid)?;
             }
@@ -278,24 +303,33 @@ impl Hierarchy {
         events: &mut Events,
         pid: Pid,
         action: Action,
+        containers: &Prepared<'_>,
         ids: &Permutation,
     ) -> Result<()> {
         match action {
             Action::Fork(saved_child) => {
                 // A temporary helper process has no saved state, and gets the usual exit signal.
-                let signal = self
-                    .nodes
-                    .get(&saved_child)
-                    .map_or(SIGCHLD, |it| it.exit_signal);
+                let saved = self.nodes.get(&saved_child);
+                let signal = saved.map_or(SIGCHLD, |it| it.exit_signal);
                 let wanted_id = ids.visible(saved_child);
-                let new_child = fork_with_id(events, pid, signal, wanted_id)?;
+                let new_child = match saved.and_then(|it| it.inner_id) {
+                    None => fork_with_id(events, pid, signal, wanted_id)?,
+                    Some(nested_ids::INIT) => {
+                        containers.fork_init(events, pid, wanted_id, signal)?
+                    }
+                    Some(inner_id) => {
+                        fork_with_nested_id(events, pid, signal, wanted_id, inner_id)?
+                    }
+                };
                 on_restored(saved_child, new_child);
                 Ok(())
             }
-            Action::Exit(saved_parent) => exit_helper(events, pid, saved_parent),
+            Action::Exit(INIT) => exit_and_reap(events, pid, std::process::id() as Pid),
+            Action::Exit(saved_parent) => exit_and_reap(events, pid, restored_id(saved_parent)),
             Action::StartSession => run_call(events, pid, SYS_setsid, &[]),
             Action::JoinGroup(saved_group) => {
-                let arguments = [0, restored_id(saved_group) as u64];
+                let group = nested_ids::id_for(pid, restored_id(saved_group));
+                let arguments = [0, group as u64];
                 run_call(events, pid, SYS_setpgid, &arguments)
             }
             Action::SetSubreaper(is_set) => {
@@ -317,14 +351,11 @@ fn forget_exited(tree: &mut ProcessTree, saved: &BTreeMap<Pid, &SavedProcess>) {
     tree.tasks.by_id.clear();
 }
 
-/// Makes the helper `pid` exit. A parent in the job is made to reap it, so that no zombie remains.
-fn exit_helper(events: &mut Events, pid: Pid, saved_parent: Pid) -> Result<()> {
+/// Makes the temporary process `pid` exit, and its `parent` wait for it, so that no zombie remains.
+pub(super) fn exit_and_reap(events: &mut Events, pid: Pid, parent: Pid) -> Result<()> {
     let (status, name) = (0, "");
     make_zombie(events, pid, status, name)?;
-    if saved_parent != INIT {
-        wait_as_parent(events, restored_id(saved_parent), pid, WEXITED)?;
-    }
-    Ok(())
+    wait_as_parent(events, parent, pid, WEXITED).map(drop)
 }
 
 /// Makes the stopped process `pid` run the system call `number`, which must succeed.
@@ -343,14 +374,6 @@ fn recorded_parent(stat: &Stat, companion: &Stat) -> Pid {
     }
 }
 
-/// The targets of a process's links in `/proc/PID/ns`, in the order of [`NAMESPACES`].
-type NamespaceIds = [Option<PathBuf>; NAMESPACES.len()];
-
-/// Returns the identities of the namespaces of a process or thread.
-fn namespaces(pid: Pid) -> NamespaceIds {
-    NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
-}
-
 /// Makes the stopped process `parent` call `waitid(2)` for `child` with `flags`, without blocking.
 /// Returns the reported `si_status`, or `None` if there is nothing to report.
 fn wait_as_parent(
@@ -364,6 +387,7 @@ fn wait_as_parent(
         return Ok(None);
     }
 
+    let child = nested_ids::id_for(parent, child);
     let mut batch = Batch::default();
     let flags = (flags | WNOHANG | __WALL) as u64;
     let arguments = [P_PID.into(), child as u64, 0, flags];

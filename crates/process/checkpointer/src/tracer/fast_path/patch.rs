@@ -25,6 +25,7 @@ use super::output_buffer::{self, OutputBuffer};
 use super::{FastPath, Mailbox};
 use crate::arch::call_site::{self, Instruction, REACH, Surroundings, TRAMPOLINE_BYTES};
 use crate::arch::{SYSCALL_BYTES, handler, stub, syscall_table};
+use crate::container::is_contained;
 use crate::error::{Context as _, Error, Result};
 use crate::memory::PAGE_BYTES;
 use crate::procfs::{self, Vma};
@@ -232,6 +233,8 @@ impl ProcessTree {
         self.processes.get(pid).vfork_child_since.is_none()
             && self.tasks.check_loaded().is_ok()
             && self.tasks.check_obstacles(pid).is_ok()
+            // The fast path maps memory of the tracer, which a container cannot open.
+            && !is_contained(pid)
     }
 
     /// Applies `patch`, which redirects a call site to the fast path's injected handler, and sets

@@ -22,6 +22,7 @@ use rustix::net::{self, SocketAddrUnix};
 use serde::{Deserialize, Serialize};
 
 use super::{Address, SocketNotes};
+use crate::container::Views;
 use crate::files::{Location, is_unlinked};
 use crate::tracer::Target;
 use crate::{procfs, sys};
@@ -84,6 +85,7 @@ impl SocketFile {
         };
         let file_name = Path::new(bound_path).file_name()?;
         let root = process.files.root();
+        let in_containers = paths_in_containers(bound_path.as_ref(), &process.containers.views);
 
         // Search the directories in which the job has bound sockets, and the job's own directory.
         // Forget those that no longer exist.
@@ -99,7 +101,7 @@ impl SocketFile {
             .flat_map(|entries| entries.flatten())
             .filter(|entry| entry.ino() as u32 == inode)
             .map(|entry| entry.path());
-        for path in original.chain(renamed) {
+        for path in in_containers.chain(original).chain(renamed) {
             if let Some(mode) = mode_if_socket_file(&path, inode) {
                 let location = root.locate(&path);
                 return Some(Self { location, mode });
@@ -312,4 +314,22 @@ fn is_stale(path: &Path) -> bool {
     let probe = UnixDatagram::unbound().and_then(|it| it.connect(path));
     probe.is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
         && path.metadata().is_ok_and(|it| it.file_type().is_socket())
+}
+
+/// Iterates over the files to which `bound_path` leads for the processes in containers.
+fn paths_in_containers(bound_path: &Path, views: &Views) -> impl Iterator<Item = PathBuf> {
+    let members = views
+        .all
+        .iter()
+        .flat_map(|view| view.members.iter().map(move |pid| (view, pid)));
+    members.filter_map(move |(view, pid)| {
+        let base = if bound_path.is_absolute() {
+            "root"
+        } else {
+            "cwd"
+        };
+        let directory = fs::read_link(format!("/proc/{pid}/{base}")).ok()?;
+        let shown = directory.join(bound_path.strip_prefix("/").unwrap_or(bound_path));
+        Some(views.in_view(view, &shown)?.preferred_path())
+    })
 }
