@@ -151,8 +151,12 @@ fn run(options: &str, phases: &str, faults: &str) -> Run {
 
 /// Asserts that the job succeeded and printed each line exactly once, in the expected order.
 #[track_caller]
-fn assert_complete(mut run: Run, phases: u64) {
+fn assert_complete(run: Run, phases: u64) {
     assert_eq!(run.code, Some(0), "{}", run.stderr);
+    assert_output_is_complete(run, phases);
+}
+
+fn assert_output_is_complete(mut run: Run, phases: u64) {
     let mut expected = vec!["start".to_owned()];
     for phase in 0..=phases {
         expected.extend((0..WORKERS).map(|worker| format!("phase {phase} worker {worker}")));
@@ -249,7 +253,9 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
     let whole = run("6");
     assert!(whole.lines.starts_with(&killed.lines) && whole.lines.ends_with(&resumed.lines));
     assert!(killed.lines.len() + resumed.lines.len() >= whole.lines.len());
-    assert_complete(whole, 6);
+    assert_eq!(whole.code, Some(1), "{}", whole.stderr);
+    assert!(whole.stderr.contains("already finished"));
+    assert_output_is_complete(whole, 6);
     write_input("modified");
     assert_refused(run("6"), "the file input");
 }

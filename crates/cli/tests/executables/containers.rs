@@ -39,9 +39,7 @@ fn changes_below_a_bind_mount_are_rolled_back() {
     let sandbox = Sandbox::new();
     let mut run = sandbox.start(&format!("{setup}; {RUN} {program}"));
     run.wait_for_log("point 1");
-    sandbox
-        .native("$PLURIX checkpoint ../heap && touch ../1")
-        .assert_fails(0, "");
+    run.checkpoint_and_release();
     run.wait_for_log("point 2");
     let outcome = run.kill_and_finish();
     outcome.assert_logs(RESTORED, true);

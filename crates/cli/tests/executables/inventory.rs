@@ -200,14 +200,21 @@ fn lost_staged_files_stop_a_program_that_uses_them() {
 }
 
 #[test]
-fn supplementary_group_is_kept_or_reported() {
+fn supplementary_group_is_kept_or_reported_after_a_restore() {
     if !is_root() {
         return;
     }
-    let script = "touch a b; chown 4242:5000 a; chown 4242:4242 b
-        setpriv --reuid 4242 --regid 4242 --groups 5000 $PLURIX run -- \
-        sh -c 'chgrp --reference a a && ! chgrp --reference a b' && chgrp 5001 b &&
-        ! setpriv --reuid 4242 --regid 4242 --groups 5000,5001 $PLURIX run chgrp --reference b a";
+    // Only a restored job has a user namespace, in which supplementary groups have no id.
+    let script = r#"touch a b; chown 4242:5000 a; chown 4242:4242 b
+        run() {
+            user="setpriv --reuid 4242 --regid 4242 --groups $1"; rm -f ../1 ../held
+            job="$user $PLURIX run --dir ../$1 sh -c"
+            program="touch ../held; until [ -e ../1 ]; do sleep 0.05; done; $2"
+            $job "$program" & until [ -e ../held ]; do sleep 0.05; done
+            kill $!; wait; touch ../1; $job "$program"
+        }
+        run 5000 'chgrp --reference a a && ! chgrp --reference a b' && chgrp 5001 b &&
+        run 5000,5001 '! chgrp --reference b a'"#;
     let sandbox = Sandbox::new();
     let mut command = sandbox.shell("job", script);
     command.uid(0);

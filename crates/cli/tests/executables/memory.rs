@@ -83,10 +83,10 @@ fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
             assert!(sizes[index] < (1 << 20) * 12 / 10, "{generation}: {log}");
         }
         sandbox.release(1);
-        for message in [RESTORED, "already finished"] {
+        for (code, message) in [(0, RESTORED), (1, "already finished")] {
             let outcome = start().finish();
             assert_contains(&outcome.log, message);
-            assert_eq!((outcome.code, outcome.text()), (Some(0), "intact\n"));
+            assert_eq!((outcome.code, outcome.text()), (Some(code), "intact\n"));
             let files = read_tree(&sandbox.0.join("heap"));
             let sizes = Vec::from_iter(files.iter().map(|(path, it)| (path, it.1.len())));
             let total: usize = sizes.iter().map(|it| it.1).sum();

@@ -2,6 +2,7 @@
 //!
 //! All programs run as an unprivileged user, unless they need several hosts.
 
+mod container_recovery;
 mod containers;
 mod control;
 mod distributed;
@@ -17,6 +18,7 @@ mod scripts;
 mod sharing;
 mod stops;
 mod streams;
+mod surroundings;
 mod suspension;
 mod undo;
 mod versions;
@@ -227,6 +229,14 @@ impl Run<'_> {
         self.wait_for_checkpoint();
         self.sandbox.release(1);
         self.wait_for_log("point 2");
+    }
+
+    /// Requests a checkpoint, and then lets the program pass its first hold point.
+    #[track_caller]
+    fn checkpoint_and_release(&self) {
+        let request = self.sandbox.native("$PLURIX checkpoint ../heap");
+        assert_eq!(request.code, Some(0), "{}{}", request.log, self.log());
+        self.sandbox.release(1);
     }
 
     /// Waits for a checkpoint that starts after this call.

@@ -81,6 +81,25 @@ fn checkpoint_depends_neither_on_the_xsave_area_nor_on_the_vdso() {
     assert_eq!(outcome.code, Some(0), "{}", outcome.log);
 }
 
+#[test]
+fn cpu_level_hides_extensions_or_is_refused() {
+    let sandbox = Sandbox::with_program("cpu_level.c", "");
+    let command = format!("exec {RUN} --cpu x86-64-v2 sh -c ../cpu_level");
+    let mut run = sandbox.start(&command);
+    let cpus = fs::read_to_string("/proc/cpuinfo").unwrap();
+    if !cpus.contains(" cpuid_fault") {
+        return run.finish().assert_fails(1, "lacks CPUID faulting");
+    }
+    run.wait_for_log("point 1");
+    run.preempt();
+    sandbox.release(1);
+    let outcome = sandbox.run(&command);
+    outcome.assert_fails(0, RESTORED);
+    outcome.assert_prints(
+        "start: hidden\nrestored: hidden\nthread: hidden\nblocked: hidden\nfault handled\n",
+    );
+}
+
 /// Returns the option for a remote shell with which each host has one additional CPU extension.
 fn with_extensions(sandbox: &Sandbox, extensions: [&str; 3]) -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap();

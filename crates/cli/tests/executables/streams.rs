@@ -121,16 +121,18 @@ fn slow_large_output_passes_through_and_a_closed_pipe_ends_the_job() {
 #[test]
 fn spooled_output_moves_with_the_heap_and_is_verified() {
     let sandbox = Sandbox::new();
-    let run = |before: &str, options: &str| {
-        sandbox.native(&format!("{before} && $PLURIX run {options} seq 500000"))
+    let resume = |before: &str, options: &str| {
+        sandbox.native(&format!("{before} && $PLURIX resume {options}"))
     };
     let native = sandbox.native("seq 500000");
-    run(":", "--dir ../a").assert_equals(&native);
-    run("mv ../a ../b", "--dir ../b").assert_equals(&native);
+    let first = sandbox.native("$PLURIX run --dir ../a seq 500000");
+    first.assert_equals(&native);
+    resume("mv ../a ../b", "../b").assert_equals(&native);
     let corrupt = "cp -a ../b ../c; for f in ../c/output.spool/*; do echo x 1<>$f; done";
-    run(corrupt, "--dir ../c").assert_fails(1, "checksum");
-    run(":", "--dir ../b --backup-to ../backup").assert_equals(&native);
-    run("rm -r ../b/output.spool", "--dir ../b").assert_equals(&native);
+    resume(corrupt, "../c").assert_fails(1, "checksum");
+    let backup = sandbox.native("$PLURIX run --dir ../b --backup-to ../backup seq 500000");
+    backup.assert_fails(1, "already finished");
+    resume("rm -r ../b/output.spool", "../b").assert_equals(&native);
 }
 
 #[test]

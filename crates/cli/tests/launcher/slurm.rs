@@ -49,7 +49,8 @@ impl Slurm {
         for (number, host) in network.hosts().iter().enumerate() {
             config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
         }
-        config += "PartitionName=all Nodes=ALL Default=YES State=UP\n";
+        config += "PartitionName=all Nodes=ALL Default=YES State=UP\n\
+                   PartitionName=shared Nodes=node0 OverSubscribe=FORCE:4 State=UP\n";
         write_file(&path, "slurm.conf", config.as_bytes());
         let key = write_file(&path, "munge.key", &[7; 32]);
         set_mode(&key, 0o600);
@@ -67,7 +68,9 @@ impl Slurm {
         slurm.daemon(None, "slurmctld", "-D");
         (0..NODES).for_each(|it| slurm.daemon(Some(it), "slurmd", &format!("-D -N node{it}")));
         wait_until("idle nodes", || {
-            let states = slurm.client("sinfo", "--noheader --format=%D-%t").output();
+            let states = slurm
+                .client("sinfo", "--noheader --partition=all --format=%D-%t")
+                .output();
             states.unwrap().stdout == format!("{NODES}-idle\n").as_bytes()
         });
         Some(slurm)
@@ -93,6 +96,14 @@ impl Slurm {
         let jobs = self.client("squeue", "--noheader").output().unwrap();
         std::thread::sleep(Duration::from_millis(100));
         jobs.status.success() && jobs.stdout.is_empty()
+    }
+
+    /// Waits until the queue is empty. `progress` must keep changing meanwhile.
+    fn wait_until_idle<T: PartialEq>(&self, progress: impl Fn() -> T) {
+        while !self.is_idle() {
+            let before = progress();
+            wait_until("progress", || progress() != before || self.is_idle());
+        }
     }
 
     fn daemon(&mut self, node: Option<usize>, program: &str, arguments: &str) {
@@ -165,12 +176,7 @@ fn requeued_array_tasks_outlast_their_time_limit_or_stop_without_progress() {
     let options = "--array=1-3 --time=1 --output=out-%a --error=err-%a job.sh";
     assert_succeeds(&mut slurm.client("sbatch", options));
     let read = |name: &str, task| fs::read_to_string(dir.join(format!("{name}-{task}")));
-    // Each step must make progress within the timeout.
-    let progress = || [1, 2].map(|it| read("file", it).unwrap_or_default().len());
-    while !slurm.is_idle() {
-        let before = progress();
-        wait_until("progress", || progress() != before || slurm.is_idle());
-    }
+    slurm.wait_until_idle(|| [1, 2].map(|it| read("file", it).unwrap_or_default().len()));
     let numbers = String::from_iter((1..=180).map(|it| format!("{it}\n")));
     for task in [1, 2] {
         let errors = read("err", task).unwrap();
@@ -181,4 +187,68 @@ fn requeued_array_tasks_outlast_their_time_limit_or_stop_without_progress() {
     }
     assert!(read("err", 3).unwrap().contains("is not requeued"));
     assert_eq!(read("allocations", 3).unwrap().len(), 1);
+}
+
+/// Four tasks of an unprivileged user share one node and its `/tmp`. Each needs 100 seconds.
+#[test]
+#[ignore = "needs Apptainer, and takes four minutes"]
+fn apptainer_tasks_of_an_array_outlast_two_time_limits() {
+    let has_apptainer = require_program("apptainer", &["--version"]);
+    let Some(slurm) = has_apptainer.then(Slurm::start).flatten() else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    set_mode(dir, 0o777);
+    set_mode(&slurm.tmp(), 0o777);
+    // The build directory may not be accessible to other users.
+    fs::copy(PLURIX, dir.join("plurix")).unwrap();
+    let script = r#"#!/bin/bash
+        task=$SLURM_ARRAY_TASK_ID; echo >>allocations-$task; export HOME=$PWD
+        mkdir -p image/usr; for name in bin lib lib64; do ln -sT usr/$name image/$name; done
+        ./plurix run --requeue apptainer --silent exec -B /usr,$PWD image bash -c 'for i in $(seq 100)
+            do sh -c "echo $0-$i >>/tmp/part.\$\$; sleep 1; cat /tmp/part.\$\$; rm /tmp/part.\$\$"
+            done >result-$0' $task
+        echo "exit $?""#;
+    write_file(dir, "job.sh", script.as_bytes());
+    let submit = "--reuid 65534 --regid 65534 --clear-groups sbatch --partition=shared \
+                  --array=1-4 --time=1 --output=out-%a --error=err-%a job.sh";
+    assert_succeeds(&mut slurm.client("setpriv", submit));
+    let read = |name: &str, task| fs::read_to_string(dir.join(format!("{name}-{task}")));
+    slurm.wait_until_idle(|| [1, 2, 3, 4].map(|it| read("result", it).unwrap_or_default()));
+
+    for task in 1..=4 {
+        let errors = read("err", task).unwrap();
+        let lines = String::from_iter((1..=100).map(|it| format!("{task}-{it}\n")));
+        assert_eq!(read("out", task).unwrap(), "exit 0\n", "{errors}");
+        assert_eq!(read("result", task).unwrap(), lines, "{errors}");
+        assert!(read("allocations", task).unwrap().len() >= 3, "{errors}");
+    }
+}
+
+/// The job has started on a CPU with an extension that only the last node has.
+#[test]
+#[ignore = "slow"]
+fn slow_requeue_excludes_nodes_with_an_unsuitable_cpu() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    let script = r#"#!/bin/bash
+        echo $SLURMD_NODENAME >>nodes
+        (echo flags : avx9000; cat /proc/cpuinfo) >cpuinfo
+        new_cpu=(unshare --mount sh -c 'mount --bind cpuinfo /proc/cpuinfo; exec "$@"' -)
+        program=(sh -c 'touch held; until [ -e released ]; do sleep 0.1; done; echo done >result')
+        if [ ! -e released ]; then
+            "${new_cpu[@]}" plurix run --dir job "${program[@]}" &
+            until [ -e held ]; do sleep 0.1; done; kill $!; wait; touch released
+        fi
+        [ $SLURMD_NODENAME = node3 ] || new_cpu=()
+        "${new_cpu[@]}" plurix run --requeue --dir job "${program[@]}""#;
+    write_file(dir, "job.sh", script.as_bytes());
+    let options = "--time=10 --open-mode=append --output=out job.sh";
+    assert_succeeds(&mut slurm.client("sbatch", options));
+    let read = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
+    slurm.wait_until_idle(|| read("nodes"));
+    assert_eq!(read("result"), "done\n", "{}", read("out"));
+    assert_eq!(read("nodes"), "node0\nnode1\nnode2\nnode3\n");
 }

@@ -252,9 +252,9 @@ impl Delivery {
     pub(super) fn check_intact(&self) -> Result<(), AppError> {
         let history = &self.destinations[0].history;
         let problem = if history.is_damaged {
-            "was truncated or overwritten meanwhile; repeat the command to write it again"
+            "was truncated or overwritten meanwhile; use 'plurix resume' to write it again"
         } else if history.has_diverged {
-            "also has data that this older copy of --dir has not reproduced; repeat the command \
+            "also has data that this older copy of --dir has not reproduced; use 'plurix resume' \
              with a new output file"
         } else {
             return Ok(());
@@ -394,7 +394,7 @@ fn describe_loss(record: &Record) -> String {
 fn warn_of_rest(old: &History, retained: u64) {
     let place = old.path.as_deref().unwrap_or("a pipe or a device");
     let remedy = if retained == 0 {
-        "; to get all of it, repeat the command after the job has finished"
+        "; to get all of it, use 'plurix resume' after the job has finished"
     } else {
         ""
     };

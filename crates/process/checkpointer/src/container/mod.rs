@@ -108,7 +108,7 @@ impl Containers {
         Namespace::Mount.is_private(tid).then(|| {
             format!(
                 "may use the job's {} file system; use a SIF file or a sandbox directory, without \
-                 an overlay image",
+                 an overlay image or --writable-tmpfs",
                 mount.kind
             )
         })

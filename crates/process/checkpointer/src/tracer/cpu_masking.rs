@@ -1,4 +1,5 @@
-//! Applies a job's [`CpuLevel`](crate::CpuLevel) to its processes, and answers their `cpuid` instructions.
+//! Applies a job's [`CpuLevel`](crate::CpuLevel) to its processes, and answers their `cpuid`
+//! instructions.
 
 use libc::{SA_RESETHAND, SI_KERNEL, SIG_DFL, SIG_IGN, SIGSEGV, SYS_rt_sigaction};
 use rustix::thread::{self, sched_getaffinity, sched_setaffinity};

@@ -199,8 +199,8 @@ impl ProcessTree {
             self.record_kernel_state(tracee, call, result);
         }
         if !had_persistent_overlay && self.containers.private_mounts.has_persistent_overlay() {
-            let text = "changes to a container's persistent overlay cannot be rolled back; use \
-                        --writable-tmpfs or a bind mount instead";
+            let text = "changes to a container's persistent overlay cannot be rolled back; use a \
+                        bind mount instead";
             self.files.recorder.warn(text.to_owned());
         }
         Ok(())

@@ -208,7 +208,7 @@ impl<'a> FileSystemCollector<'a> {
         if let Some([Source::Host(_), _]) = writable {
             return unsupported(
                 "has a container with a persistent overlay, whose changes cannot be rolled back; \
-                 use --writable-tmpfs or a bind mount instead",
+                 use a bind mount instead",
             );
         }
         Ok(Some(State::Overlay {
