@@ -3,8 +3,11 @@
 use std::fs;
 use std::os::unix::process::CommandExt;
 
+use rustix::process::Signal;
+
 use super::{NOBODY, RESTORED, Run, Sandbox};
-use crate::common::{concurrently, require_root};
+use crate::common::signals::{process_tree, signal_all};
+use crate::common::{Logged, concurrently, require_root};
 use crate::launcher::script;
 use crate::launcher::sshd::Cluster;
 
@@ -14,7 +17,8 @@ const RUN: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h --require-
 /// It prints `first` only if it has not started over.
 const STEP: &str = r#"
     hold() { echo point $1 >&2; until [ -e /control/$1 ]; do sleep 0.05; done; }
-    identity() { echo $$ $(uname -n) $(id -u) $(grep Cap /proc/self/status); }
+    identity() { echo $$ $(uname -n) $(id -u) $(grep Cap /proc/self/status) $(cat /tmp/data 2>&1)
+        read id name rest </proc/$$/stat; echo $id $name; }
     cd /data; attempt=$(cat /control/attempt); before=$(identity); scratch=$(mktemp -d)
     seq 100000 >$scratch/large; echo old >$scratch/small; exec 7>>log; echo a >&7
     hold 1
@@ -107,7 +111,8 @@ fn bubblewrap_survives_a_kill_and_a_stop() {
     if !has_bubblewrap() {
         return;
     }
-    let isolated = "--unshare-all --die-with-parent --hostname box --uid 7";
+    let isolated = "--unshare-all --die-with-parent --hostname box --uid 7 \
+                    --ro-bind-data 8 /tmp/data 8</etc/passwd";
     concurrently(["", isolated], |options| {
         let sandbox = sandbox_for(&format!("{BUBBLEWRAP} {options}"));
         kill_stop_and_finish(&sandbox, "../step");
@@ -124,7 +129,7 @@ fn apptainer_survives_a_kill_and_a_stop() {
         "../image",
         "../image.sif",
         "--containall ../image.sif",
-        "--unsquash ../image.sif",
+        "--unsquash --writable-tmpfs ../image.sif",
     ] {
         println!("{options}");
         let sandbox = sandbox_for(&format!("{APPTAINER} {options}"));
@@ -142,8 +147,7 @@ fn lose_host_and_finish(runtime: &str) {
     run.wait_for_log("point 1");
     fs::write(sandbox.0.join("attempt"), "later").unwrap();
     let request = format!("checkpoint {}", sandbox.0.join("heap"));
-    let status = cluster.command(cluster.network.switch(), &request).status();
-    assert!(status.unwrap().success(), "{}", run.log());
+    Logged::spawn(cluster.command(cluster.network.switch(), &request)).assert_exits(0);
     sandbox.release(1);
     run.wait_for_log("point 2");
     run.crash_host(&cluster);
@@ -154,7 +158,8 @@ fn lose_host_and_finish(runtime: &str) {
 #[ignore = "slow"]
 fn slow_bubblewrap_survives_the_loss_of_its_host() {
     if has_bubblewrap() {
-        lose_host_and_finish(&format!("{BUBBLEWRAP} --unshare-all"));
+        // A job on several hosts runs as root here, for whom bubblewrap creates no user namespace.
+        lose_host_and_finish(&format!("unshare -r {BUBBLEWRAP} --unshare-pid"));
     }
 }
 
@@ -173,4 +178,79 @@ fn a_container_outside_the_job_is_reported() {
     let client = "cp /bin/sh ../docker; echo 'while :; do sleep 1; done' >run";
     let outcome = sandbox.run(&format!("{client}; {RUN} ../docker run image"));
     outcome.assert_fails(1, "apptainer exec docker://");
+}
+
+#[test]
+#[ignore = "needs Apptainer"]
+fn apptainer_keeps_its_work_when_a_scheduler_warns_all_processes() {
+    if !has_apptainer() {
+        return;
+    }
+    let sandbox = sandbox_for(&format!("{APPTAINER} --containall ../image.sif"));
+    let command = format!("exec {RUN} sh -c \"trap : USR1; . ../step\"");
+    let mut run = start(&sandbox, "job", &command);
+    run.wait_for_log("point 1");
+    fs::write(sandbox.0.join("attempt"), "later").unwrap();
+    signal_all(&process_tree(run.pid()), Signal::USR1);
+    run.finish().assert_fails(85, "");
+    assert_finishes_natively(start(&sandbox, "job", &command));
+}
+
+#[test]
+#[ignore = "needs Apptainer"]
+fn apptainer_prints_nothing_extra_and_is_refused_a_writable_fuse_mount() {
+    if !has_apptainer() {
+        return;
+    }
+    let sandbox = sandbox_for("image.sif");
+    let run = |options: &str| {
+        let command = format!("apptainer exec --no-home {options} ../image.sif sh -c :");
+        start(
+            &sandbox,
+            "job",
+            &format!("HOME=$TMPDIR $PLURIX run {command}"),
+        )
+        .finish()
+    };
+    let outcome = run("");
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+    outcome.assert_logs("fusermount", false);
+    run("--writable-tmpfs").assert_logs("add --unsquash", true);
+}
+
+#[test]
+fn a_mounted_file_that_has_been_replaced_pauses_checkpoints() {
+    if !has_bubblewrap() {
+        return;
+    }
+    let program = "bwrap --dev-bind / / --bind a b sh -c 'sed -i s/old/new/ a; sleep 999'";
+    let run = RUN.replace("1h", "50ms");
+    let outcome = Sandbox::new().run(&format!("echo old | tee a b; {run} {program}"));
+    outcome.assert_fails(1, "deleted or replaced");
+}
+
+#[test]
+fn a_directory_in_use_is_not_mistaken_for_its_replacement() {
+    if !has_bubblewrap() {
+        return;
+    }
+    let users = [
+        "cd a; sh",
+        "bwrap --dev-bind / / --bind a /mnt --chdir /mnt sh",
+    ];
+    concurrently(users, |user| {
+        let sandbox = Sandbox::new();
+        let step = "echo point 1 >&2; until [ -e $TMPDIR/1 ]; do sleep 0.05; done; rm -f data";
+        let program = script(&sandbox.0, "step", &format!("{user} -c '{step}'"));
+        let mut run = sandbox.start(&format!("mkdir a; exec {RUN} {program}"));
+        run.wait_for_log("point 1");
+        run.preempt();
+        sandbox.release(1);
+
+        let outcome = sandbox.run("mv a b; mkdir a; touch a/data; $PLURIX resume ../heap");
+        outcome.assert_fails(1, "another directory has taken its place");
+        assert!(sandbox.0.join("job/a/data").exists());
+        let outcome = sandbox.run("rm -r a; mv b a; $PLURIX resume ../heap");
+        outcome.assert_fails(0, RESTORED);
+    });
 }

@@ -101,6 +101,27 @@ fn a_signal_to_all_processes_reaches_a_handler_once() {
 }
 
 #[test]
+fn a_fatal_signal_that_a_wrapper_relays_gives_a_final_checkpoint() {
+    let wrapper = format!("trap \"kill -USR1 \\$!\" USR1; ({HOLD}; echo done) & wait; wait");
+    let command = format!("exec {JOB} sh -c '{wrapper}'");
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(&command);
+    run.wait_for_log("point 1");
+    run.signal(Signal::USR1);
+    run.finish().assert_fails(85, "");
+    sandbox.release(1);
+    sandbox.run(&command).assert_prints("done\n");
+}
+
+#[test]
+fn the_parent_of_a_restored_program_still_exists() {
+    let command = format!("exec {JOB} sh -c '{HOLD}; kill -0 $PPID'");
+    let sandbox = Sandbox::new();
+    stop_at_hold_point(&sandbox, &command);
+    sandbox.run(&command).assert_fails(0, RESTORED);
+}
+
+#[test]
 fn a_batch_job_ends_with_its_script() {
     let sandbox = Sandbox::new();
     let job = "JobState=RUNNING Requeue=1 BatchFlag=1 RunTime=00:00:00 TimeLimit=01:00:00";

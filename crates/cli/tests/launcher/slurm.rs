@@ -2,6 +2,7 @@
 //! four nodes each run in their own.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -44,6 +45,7 @@ impl Slurm {
              SlurmdPidFile={dir}/%n.pid\nSlurmctldLogFile={dir}/slurmctld.log\n\
              SlurmdLogFile={dir}/%n.log\nProctrackType=proctrack/linuxproc\n\
              TaskPlugin=task/none\nMpiDefault=none\nSelectType=select/cons_tres\n\
+             SelectTypeParameters=CR_CPU\n\
              SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0,sched_interval=2\n"
         );
         for (number, host) in network.hosts().iter().enumerate() {
@@ -204,16 +206,24 @@ fn apptainer_tasks_of_an_array_outlast_two_time_limits() {
     fs::copy(PLURIX, dir.join("plurix")).unwrap();
     let script = r#"#!/bin/bash
         task=$SLURM_ARRAY_TASK_ID; echo >>allocations-$task; export HOME=$PWD
-        mkdir -p image/usr; for name in bin lib lib64; do ln -sT usr/$name image/$name; done
         ./plurix run --requeue apptainer --silent exec -B /usr,$PWD image bash -c 'for i in $(seq 100)
             do sh -c "echo $0-$i >>/tmp/part.\$\$; sleep 1; cat /tmp/part.\$\$; rm /tmp/part.\$\$"
             done >result-$0' $task
         echo "exit $?""#;
     write_file(dir, "job.sh", script.as_bytes());
+    // The container uses the host's programs.
+    fs::create_dir_all(dir.join("image/usr")).unwrap();
+    for name in ["bin", "lib", "lib64"] {
+        symlink(format!("usr/{name}"), dir.join("image").join(name)).unwrap();
+    }
     let submit = "--reuid 65534 --regid 65534 --clear-groups sbatch --partition=shared \
                   --array=1-4 --time=1 --output=out-%a --error=err-%a job.sh";
     assert_succeeds(&mut slurm.client("setpriv", submit));
     let read = |name: &str, task| fs::read_to_string(dir.join(format!("{name}-{task}")));
+    wait_until("four concurrent tasks", || {
+        let states = slurm.client("squeue", "--noheader --format=%t").output();
+        states.unwrap().stdout == b"R\nR\nR\nR\n"
+    });
     slurm.wait_until_idle(|| [1, 2, 3, 4].map(|it| read("result", it).unwrap_or_default()));
 
     for task in 1..=4 {

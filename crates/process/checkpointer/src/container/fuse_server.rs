@@ -7,6 +7,8 @@
 //!
 //! The original stays in the job, because the container runtime watches it. It waits for requests
 //! that never come, which makes it an ordinary process for checkpoints.
+//!
+//! The job cannot mount any other FUSE file system.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -16,7 +18,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use libc::{O_CLOEXEC, SYS_close, SYS_dup3, SYS_eventfd2, SYS_mount};
+use libc::{
+    AT_FDCWD, MS_BIND, MS_MOVE, MS_REMOUNT, O_CLOEXEC, O_WRONLY, STDERR_FILENO, SYS_close,
+    SYS_dup3, SYS_eventfd2, SYS_mount, SYS_openat,
+};
 use serde::{Deserialize, Serialize};
 
 use super::fuse_mount::DetachedMount;
@@ -167,26 +172,23 @@ impl FuseServers {
         Ok(())
     }
 
-    /// If `call` is about to mount an image for the server `original`, makes the mount for a copy of
-    /// that server instead, and returns `true`. Any other FUSE mount is left to its own server, and
-    /// prevents checkpoints.
+    /// If `call`, with which the server `original` mounts a FUSE file system of `subtype`, mounts an
+    /// image, makes the mount for a copy of that server instead, and returns `true`.
     pub(crate) fn take_over(
         &mut self,
         events: &mut Events,
         original: Tracee,
         call: &Syscall,
+        subtype: &str,
     ) -> Result<bool> {
-        let [_source, point, kind, ..] = call.arguments;
-        if call.number == SYS_mount
-            && let Ok(kind) = original.read_path(kind)
-            && let Some(subtype) = kind.to_str().and_then(|it| it.strip_prefix("fuse."))
-            && subtype.starts_with(IMAGE_SUBTYPE)
+        let [_source, point, ..] = call.arguments;
+        if subtype.starts_with(IMAGE_SUBTYPE)
             && let Ok(point) = original.read_path(point)
             && let Some(command) = FuseCommand::of_process(original.pid, subtype, &point)
             && let Some(number) = find_connection(original.pid)
         {
             self.mount(events, original, command, &point)?;
-            replace_with_idle_descriptor(events, original, number)?;
+            make_idle(events, original, number)?;
             return Ok(true);
         }
         Ok(false)
@@ -207,19 +209,42 @@ fn find_connection(pid: Pid) -> Option<i32> {
         .and_then(|link| link.file_name().to_str()?.parse().ok())
 }
 
-/// Makes descriptor `number` of `tracee` an eventfd, on which a `read` blocks forever.
-fn replace_with_idle_descriptor(events: &mut Events, tracee: Tracee, number: i32) -> Result<()> {
-    let mut batch = Batch::default();
-    let call = batch.call(ACTION, SYS_eventfd2, &[]);
-    events.run(tracee, &mut batch)?;
-    let eventfd = batch.result(call).context(ACTION)?;
+/// If `call` of `tracee` makes a new FUSE mount, returns the part of its type after `fuse.`.
+pub(crate) fn fuse_subtype(tracee: Tracee, call: &Syscall) -> Option<String> {
+    let [_source, _point, kind, flags, ..] = call.arguments;
+    let changes_existing_mount = flags & (MS_REMOUNT | MS_BIND | MS_MOVE) != 0;
+    if call.number != SYS_mount || changes_existing_mount {
+        return None;
+    }
+    let kind = tracee.read_path(kind).ok()?;
+    match kind.to_str()? {
+        "fuse" => Some("FUSE".to_owned()),
+        kind => kind.strip_prefix("fuse.").map(str::to_owned),
+    }
+}
 
+/// Replaces descriptor `connection` of the server `original` with an eventfd, on which a `read`
+/// blocks forever. Also discards its standard error, on which it would finally report that it
+/// cannot unmount the image.
+fn make_idle(events: &mut Events, original: Tracee, connection: i32) -> Result<()> {
     let mut batch = Batch::default();
-    batch.call(
-        ACTION,
-        SYS_dup3,
-        &[eventfd, number as u64, O_CLOEXEC as u64],
-    );
-    batch.call(ACTION, SYS_close, &[eventfd]);
-    events.run(tracee, &mut batch)
+    let null = [
+        AT_FDCWD as u64,
+        batch.put_string("/dev/null"),
+        O_WRONLY as u64,
+    ];
+    let opened = [
+        (batch.call(ACTION, SYS_eventfd2, &[]), connection),
+        (batch.try_call(SYS_openat, &null), STDERR_FILENO),
+    ];
+    events.run(original, &mut batch)?;
+
+    let mut replacements = Batch::default();
+    for (call, number) in opened {
+        if let Ok(new) = batch.result(call) {
+            replacements.call(ACTION, SYS_dup3, &[new, number as u64, O_CLOEXEC as u64]);
+            replacements.call(ACTION, SYS_close, &[new]);
+        }
+    }
+    events.run(original, &mut replacements)
 }

@@ -24,7 +24,7 @@ use crate::error::Result;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, abi};
 use crate::tracer::{Events, Host, Tracee};
-pub(crate) use fuse_server::{FuseCommand, FuseServers};
+pub(crate) use fuse_server::{FuseCommand, FuseServers, fuse_subtype};
 pub(crate) use membership::{Membership, Namespace, is_contained};
 pub(crate) use mount_table::{Mount, MountTable, Subtree};
 pub(crate) use private_mounts::{Contents, PrivateMounts};
@@ -97,20 +97,5 @@ impl Containers {
         if self.private_mounts.depends_on(pid) {
             self.private_mounts.release_unused(&remaining());
         }
-    }
-
-    /// Returns an obstacle to checkpoints if thread `tid` may depend on a FUSE server that is itself
-    /// traced. The tracer must then not touch the thread's code, because the server may be waiting
-    /// for the tracer. The text continues a sentence that starts with "the program".
-    pub(crate) fn traced_fuse_server(&self, tid: Pid) -> Option<String> {
-        let mut mounts = self.private_mounts.fuse_mounts();
-        let mount = mounts.find(|mount| self.fuse_servers.command(mount.device).is_none())?;
-        Namespace::Mount.is_private(tid).then(|| {
-            format!(
-                "may use the job's {} file system; use a SIF file or a sandbox directory, without \
-                 an overlay image or --writable-tmpfs",
-                mount.kind
-            )
-        })
     }
 }

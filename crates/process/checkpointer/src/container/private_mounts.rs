@@ -58,13 +58,6 @@ impl PrivateMounts {
         Some((&record.mount, &record.contents))
     }
 
-    pub(super) fn fuse_mounts(&self) -> impl Iterator<Item = &Mount> {
-        self.by_device
-            .values()
-            .filter(|record| matches!(record.contents, Contents::Fuse))
-            .map(|record| &record.mount)
-    }
-
     /// Returns whether an overlay writes to a directory that outlives its container. The undo log
     /// does not see those writes.
     pub(crate) fn has_persistent_overlay(&self) -> bool {

@@ -158,13 +158,15 @@ impl Image {
         self.processes.iter().flat_map(|it| &it.mappings)
     }
 
-    /// Iterates over the host's files that the job has open or mapped, and its working directories.
+    /// Iterates over the host's files that the job has open or mapped, its working directories,
+    /// and the directories that its containers have mounted.
     pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
         let mapped = self.mappings().filter_map(Mapping::named_file);
         let directories = self
             .processes
             .iter()
             .filter_map(|process| process.resources.working_directory.location())
+            .chain(self.containers.host_directories())
             .filter(|directory| !directory.is_root());
         let all = self.open_files.named().chain(mapped).chain(directories);
         all.filter(|location| !location.is_in_container())

@@ -6,7 +6,10 @@
 //!    instead. SIGKILL cannot be intercepted, and causes a rollback.
 //! 2. A scheduler may signal every process. The program then gets the signal directly, and a copy
 //!    that `plurix run` forwards. Only the first of the two is delivered.
+//! 3. Invariant 1 also holds for a signal that a process of the job *relays* to its children, as
+//!    Apptainer and `mpirun` do.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -34,6 +37,8 @@ enum Route {
     Direct,
     /// Through `plurix run` and the companion.
     Forwarded,
+    /// Through a process of the job.
+    Relayed,
 }
 
 /// Whether a process gets a signal.
@@ -65,14 +70,15 @@ impl Arrival {
 struct Deliveries {
     /// Those whose copy may still arrive on the other route.
     unpaired: Vec<Arrival>,
-    latest: Option<Instant>,
+    /// The time of the latest delivery of each signal.
+    latest_by_signal: BTreeMap<i32, Instant>,
 }
 
 impl Deliveries {
     const fn new() -> Self {
         Self {
             unpaired: Vec::new(),
-            latest: None,
+            latest_by_signal: BTreeMap::new(),
         }
     }
 
@@ -86,8 +92,14 @@ impl Deliveries {
             return Verdict::Withhold;
         }
         self.unpaired.push(arrival);
-        self.latest = Some(arrival.time);
+        self.latest_by_signal.insert(arrival.signal, arrival.time);
         Verdict::Deliver
+    }
+
+    /// Returns whether a process of the job that sends `signal` now is presumably relaying it.
+    fn is_relayed(&self, signal: i32) -> bool {
+        let latest = self.latest_by_signal.get(&signal);
+        latest.is_some_and(|time| time.elapsed() < COPY_DELAY_MAX)
     }
 }
 
@@ -103,10 +115,23 @@ pub(crate) fn intercept(recipient: Pid, info: &SignalInfo) -> bool {
     if !is_from_kill_or_sigqueue || NON_FATAL_SIGNALS.contains(&info.signal) {
         return false;
     }
-    if !signal_origin::is_outside(recipient, info.sender) {
+    let route = if signal_origin::is_outside(recipient, info.sender) {
+        Route::Direct
+    } else if lock(&DELIVERIES).is_relayed(info.signal) && !is_own(recipient, info) {
+        Route::Relayed
+    } else {
         return false;
-    }
-    decide(recipient, info.signal, Route::Direct) == Verdict::Withhold
+    };
+    decide(recipient, info.signal, route) == Verdict::Withhold
+}
+
+/// Returns whether the process of thread `recipient` has sent the signal `info` to itself. A handler
+/// does that in order to die of the signal after it has cleaned up, and cannot continue.
+fn is_own(recipient: Pid, info: &SignalInfo) -> bool {
+    let ids = procfs::status(recipient)
+        .ok()
+        .and_then(|status| status.nstgid);
+    ids.is_some_and(|ids| ids.last() == Some(&info.sender))
 }
 
 /// Sends process `pid` a `signal` that `plurix run` has received, unless it must be withheld.
@@ -119,7 +144,7 @@ pub(crate) fn forward(pid: Pid, signal: i32) {
 
 /// Returns when a process of the job has last received a signal from outside.
 pub(crate) fn latest_delivery() -> Option<Instant> {
-    lock(&DELIVERIES).latest
+    lock(&DELIVERIES).latest_by_signal.values().copied().max()
 }
 
 /// Decides whether thread `recipient` gets `signal`, and records a delivery. If the signal would
@@ -135,6 +160,9 @@ fn decide(recipient: Pid, signal: i32, route: Route) -> Verdict {
     if !is_survivable {
         termination_signals::send_to_parent(SIGTERM);
         return Verdict::Withhold;
+    }
+    if route == Route::Relayed {
+        return Verdict::Deliver;
     }
     lock(&DELIVERIES).deduplicate(Arrival {
         process: status.tgid,

@@ -10,6 +10,7 @@ use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 use std::path::Path;
 use std::sync::LazyLock;
+use std::thread;
 
 use libc::{O_ACCMODE, O_RDONLY, SYS_openat, utsname};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -17,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Tracee, translation};
 use crate::container::is_contained;
-use crate::sys::Pid;
 use crate::sys::ptrace::Syscall;
+use crate::sys::{Pid, namespaces};
 use crate::{arch, procfs};
 
 /// A field of `struct utsname`, padded with zeros.
@@ -50,6 +51,25 @@ impl Identity {
     /// Returns whether the job has started on a host with another name.
     pub(super) fn has_moved(&self) -> bool {
         self.host_name != *HOST_NAME
+    }
+
+    /// Gives the id of the job's original parent to an idle thread, so that a watchdog such as
+    /// `kill -0 $PPID` still finds it. Does nothing in the host's PID namespace.
+    pub(super) fn impersonate_parent(&self) -> io::Result<()> {
+        let parent = self.parent;
+        if !namespaces::is_isolated() || Path::new(&format!("/proc/{parent}")).exists() {
+            return Ok(());
+        }
+        namespaces::set_last_pid(parent - 1)?;
+        let idle = move || {
+            // The id may exceed this host's `kernel.pid_max`.
+            if rustix::thread::gettid().as_raw_nonzero().get() == parent {
+                loop {
+                    thread::park();
+                }
+            }
+        };
+        thread::Builder::new().spawn(idle).map(drop)
     }
 
     /// Returns the result of `getppid` for process `pid`, or `None` if the kernel's is right.

@@ -279,6 +279,7 @@ impl ProcessTree {
             note_host_register_layout(process.state);
             confine_process(process, launch, start, &identity)
         })?;
+        (identity.impersonate_parent()).context("start a thread")?;
         self.namespaces
             .choose_new_ids(self.tasks.by_id.keys().copied())?;
         // The companion changes files on the program's behalf, so it must have the same rights.

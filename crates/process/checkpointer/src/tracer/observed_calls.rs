@@ -13,6 +13,7 @@ use libc::{
 use super::syscall_policy::Observed;
 use super::termination_signals::{after_sigpending, before_sigtimedwait};
 use super::{Host, ProcessTree, Tracee, fast_path, kernel_state, translation};
+use crate::container::fuse_subtype;
 use crate::container::{Namespace, nested_ids};
 use crate::error::{Context as _, Error, Result};
 use crate::files::FollowUp;
@@ -176,17 +177,30 @@ impl ProcessTree {
     }
 
     /// Lets `tracee` start a `call` that changes its namespaces, its mounts or its root directory.
-    /// The tracer itself completes the mount of a container's image.
     fn before_confinement(&mut self, tracee: Tracee, call: Syscall) -> Result<()> {
+        if let Some(subtype) = fuse_subtype(tracee, &call) {
+            return self.before_fuse_mount(tracee, &call, &subtype);
+        }
+        self.await_result(tracee, call);
+        Ok(())
+    }
+
+    /// Completes the `call` with which `tracee` mounts a container's image, and refuses any other
+    /// FUSE mount. The tracer would deadlock when it uses a file whose server is waiting for it.
+    fn before_fuse_mount(&mut self, tracee: Tracee, call: &Syscall, subtype: &str) -> Result<()> {
+        const ACTION: &str = "complete a mount of the program";
         let has_mounted = self.can_follow_containers(tracee)
             && Namespace::Mount.is_private(tracee.tid)
-            && (self.containers.fuse_servers).take_over(&mut self.events, tracee, &call)?;
-        if !has_mounted {
-            self.await_result(tracee, call);
-            return Ok(());
+            && (self.containers.fuse_servers).take_over(&mut self.events, tracee, call, subtype)?;
+        if has_mounted {
+            ptrace::skip_syscall(tracee.tid, 0).context(ACTION)?;
+            return self.record_confinement(tracee, call, 0);
         }
-        ptrace::skip_syscall(tracee.tid, 0).context("complete a mount of the program")?;
-        self.record_confinement(tracee, &call, 0)
+        self.files.recorder.warn(format!(
+            "a job cannot serve a {subtype} file system; mount it before the job, or add \
+             --unsquash to the apptainer command and use no overlay image"
+        ));
+        ptrace::skip_syscall(tracee.tid, -i64::from(libc::ENODEV)).context(ACTION)
     }
 
     /// Records the namespace, mount or root directory that `call` has given to `tracee`.

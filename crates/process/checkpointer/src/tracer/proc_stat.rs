@@ -9,8 +9,9 @@
 //! its former id, the job still sees that *visible* id, while the kernel has another, *real* one.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use libc::*;
@@ -19,6 +20,7 @@ use super::processes::Processes;
 use super::task::Task;
 use super::{Tasks, Tracee, translation};
 use crate::arch::{self, Registers};
+use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
 use crate::image::{CpuTime, TICK};
 use crate::procfs;
@@ -216,7 +218,7 @@ impl StartTimes {
         // latest text for the whole process.
         let text = match tasks.get(tracee.pid).stat_text.take() {
             Some(previous) if start > 0 && previous.path == path => previous.text,
-            _ => self.corrected_text(tasks, processes, &path)?,
+            _ => self.corrected_text(tasks, processes, tracee, &file, &path)?,
         };
         let unread = text.get(start as usize..).unwrap_or_default();
         let corrected_bytes = overwrite_read_buffers(tracee, registers, unread)?;
@@ -227,14 +229,27 @@ impl StartTimes {
         Some(corrected_bytes as i64)
     }
 
-    /// Returns the contents that the `/proc/PID/stat` or `status` file at `path` would have if the
-    /// job had never been restored: with the ids that the job knows and, in `stat`, the original
-    /// start time and the CPU time from before the restore. Returns `None` if the file cannot be
-    /// read or parsed.
-    fn corrected_text(&self, tasks: &Tasks, processes: &Processes, path: &Path) -> Option<Vec<u8>> {
+    /// Returns the contents that a `/proc/PID/stat` or `status` `file`, which `reader` has open as
+    /// `path`, would have if the job had never been restored: with the ids that the job knows and,
+    /// in `stat`, the original start time and the CPU time from before the restore. Returns `None`
+    /// if the file cannot be read or parsed.
+    fn corrected_text(
+        &self,
+        tasks: &Tasks,
+        processes: &Processes,
+        reader: Tracee,
+        file: &File,
+        path: &Path,
+    ) -> Option<Vec<u8>> {
         // The file's directory is named after the real id of the process or thread.
-        let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
-        let contents = fs::read(path).ok()?;
+        let id_in_path = path.parent()?.file_name()?.to_str()?.parse().ok()?;
+        // A container may have its own `/proc`, in which that is an inner id.
+        let id = if file.metadata().ok()?.dev() == fs::metadata("/proc").ok()?.dev() {
+            id_in_path
+        } else {
+            nested_ids::outer_id(reader.tid, id_in_path, tasks.by_id.keys().copied())
+        };
+        let contents = fs::read(procfs::path_of(file)).ok()?;
         if path.ends_with("status") {
             return Some(status_text(&String::from_utf8_lossy(&contents)).into());
         }
@@ -258,7 +273,7 @@ impl StartTimes {
         }
 
         // Reassemble the text. `name` includes the spaces around it.
-        let visible_id = translation::visible(id).to_string();
+        let visible_id = translation::visible(id_in_path).to_string();
         Some([visible_id.as_bytes(), name, fields.join(" ").as_bytes()].concat())
     }
 }

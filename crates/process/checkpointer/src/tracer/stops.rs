@@ -228,8 +228,7 @@ impl ProcessTree {
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
-        let obstacle = self.tasks.get(pid).obstacle.clone();
-        match obstacle.or_else(|| self.containers.traced_fuse_server(pid)) {
+        match self.tasks.get(pid).obstacle.clone() {
             // Prepare the process: inject the tracer's code, and record the new memory layout.
             None => {
                 self.processes.on_executed(pid, &mut self.events)?;

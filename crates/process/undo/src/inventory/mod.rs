@@ -239,6 +239,10 @@ impl Entry {
     fn is_needed_non_file(&self, location: &Location, metadata: &Metadata) -> bool {
         let can_be_recreated =
             metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
+        // A restore must notice if a directory that is in use has been replaced.
+        if metadata.is_dir() && self.usage != Usage::Closed && location.path().is_relative() {
+            return true;
+        }
         let is_mere_input = self.role == Role::Input && !self.is_staged;
         if !can_be_recreated || is_mere_input {
             return false;

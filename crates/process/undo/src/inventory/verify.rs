@@ -157,7 +157,8 @@ impl Recovery {
     ) -> Result<Vec<String>> {
         let root = context.root;
         self.catalog.warn_of_foreign_directories(root, context.host);
-        let conflicts = self.check_outputs(context, scan)?;
+        let mut conflicts = self.check_outputs(context, scan)?;
+        conflicts.extend(self.check_open_directories(root)?);
 
         // Unless the user forces their rollback, the files that another process has changed too
         // would stay as they are. Fail if one of them is part of an open SQLite database.
@@ -202,6 +203,28 @@ impl Recovery {
             }
         }
         Ok(())
+    }
+
+    /// Returns a conflict for each subdirectory of the job that is open, mounted or a working
+    /// directory, and whose name now leads to another one. The program would change that one's files.
+    fn check_open_directories(&self, root: &Root) -> Result<Vec<String>> {
+        let keeps_inodes = !root.is_copy_of_original && !root.is_unrelated;
+        let mut conflicts = Vec::new();
+        for (directory, entry) in &self.catalog.entries {
+            let is_open = entry.status.kind() == libc::S_IFDIR && entry.usage != Usage::Closed;
+            // The restore brings back scratch directories, and those that the job has removed.
+            if !is_open || entry.is_scratch || self.is_renamed_or_deleted(directory) {
+                continue;
+            }
+            let Some(now) = Status::at(&root.resolve(directory)) else {
+                return Err(root.unavailable(directory, "it does not exist"));
+            };
+            if keeps_inodes && !now.id.is_same_inode(entry.status.id) {
+                let name = root.describe(directory);
+                conflicts.push(format!("{name}: another directory has taken its place"));
+            }
+        }
+        Ok(conflicts)
     }
 
     /// Records in `findings` that the `examined` file, once re-created, no longer shares its inode

@@ -130,8 +130,8 @@ impl<'a> FileSystemCollector<'a> {
     }
 
     /// Describes the file or directory that `mount` shows, and captures its file system if that is
-    /// private.
-    pub(super) fn source_of_mount(&mut self, mount: &Mount) -> Result<Source> {
+    /// private. `point` leads this process to the mount.
+    pub(super) fn source_of_mount(&mut self, mount: &Mount, point: &Path) -> Result<Source> {
         let is_on_host = |other: &Mount| other.device == mount.device;
         if KERNEL_TYPES.contains(&mount.kind.as_str())
             && !self.indexes.contains_key(&mount.device)
@@ -140,14 +140,26 @@ impl<'a> FileSystemCollector<'a> {
             self.insert(mount, State::Kernel);
         }
         match self.source_of(&mount.subtree())? {
-            Some(source) => Ok(source),
-            None => unsupported(format!(
+            Some(source) if self.include_if_deleted(&source, point)? => Ok(source),
+            _ => unsupported(format!(
                 "has a container whose {} mount at {} cannot be made again; bind a directory of \
                  the host instead",
                 mount.kind,
                 mount.point.display()
             )),
         }
+    }
+
+    /// Saves the file that is mounted at `point` if its `source` has been deleted from a tmpfs, as
+    /// after `bwrap --ro-bind-data`. Returns whether a restore can provide `source`.
+    fn include_if_deleted(&mut self, source: &Source, point: &Path) -> Result<bool> {
+        if let Source::Private { file_system, path } = source
+            && let State::Tmpfs(tmpfs) = &mut self.saved[*file_system].state
+            && !tmpfs.contains(path.as_ref())
+        {
+            return tmpfs.add_deleted(path.as_ref(), point, &mut self.paged);
+        }
+        Ok(true)
     }
 
     /// Describes `subtree`, or returns `None` if a restore could not provide it.
@@ -164,12 +176,6 @@ impl<'a> FileSystemCollector<'a> {
         let Some(&file_system) = self.indexes.get(&subtree.device) else {
             return Ok(None);
         };
-        // A mount keeps a file alive that has been deleted from its tmpfs.
-        if let State::Tmpfs(tmpfs) = &self.saved[file_system].state
-            && !tmpfs.contains(&subtree.path)
-        {
-            return Ok(None);
-        }
         let path = subtree.path.clone().into();
         Ok(Some(Source::Private { file_system, path }))
     }
@@ -183,6 +189,7 @@ impl<'a> FileSystemCollector<'a> {
             } => self.capture_overlay(lower, writable.as_ref()),
             Contents::Fuse => {
                 let server = self.containers.fuse_servers.command(mount.device);
+                let server = server.filter(|server| Path::new(&server.image).exists());
                 Ok(server.map(|server| State::Image {
                     file: self.files().root().locate(server.image.as_ref()),
                     server: server.clone(),

@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::container::{Membership, Namespace, nested_ids};
 use crate::error::{Error, NAMESPACE_REMEDY, Result, unsupported};
+use crate::files::Location;
 use crate::procfs;
 use crate::sys::{self, Pid};
 use crate::tracer::translation::{restored as restored_id, translates_ids};
@@ -101,6 +102,12 @@ impl Containers {
     pub(super) fn paged_files(&self) -> impl Iterator<Item = usize> {
         let file_systems = self.0.iter().flat_map(|it| &it.file_systems);
         file_systems.flat_map(FileSystem::paged_files)
+    }
+
+    /// Iterates over the host's directories that the containers have mounted.
+    pub(super) fn host_directories(&self) -> impl Iterator<Item = &Location> {
+        let views = self.0.iter().flat_map(|it| &it.views);
+        views.flat_map(SavedView::host_directories)
     }
 
     /// Creates the user namespaces and the private file systems. `tree` has only its first, empty

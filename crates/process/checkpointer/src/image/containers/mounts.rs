@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use libc::*;
+use rustix::fs::Access;
 use serde::{Deserialize, Serialize};
 
 use super::ACTION;
@@ -18,6 +19,7 @@ use super::file_systems::{FileSystem, FileSystemCollector, Source};
 use super::scaffold::{NEW_ROOT, Scaffold, add_mount, below, join};
 use crate::container::{Mount, MountTable, Namespace, View, nested_ids};
 use crate::error::{Context as _, Result, unsupported};
+use crate::files::Location;
 use crate::sys::Pid;
 use crate::tracer::{Batch, Events, ProcessTree, Tracee};
 
@@ -41,6 +43,8 @@ struct SavedMount {
     source: Option<Source>,
     /// The [`RESTRICTIONS`] that the container has added to those of the source.
     restrictions: u64,
+    /// Whether the source is a directory of the host.
+    is_directory: bool,
 }
 
 impl SavedView {
@@ -70,14 +74,15 @@ impl SavedView {
                 None
             } else {
                 if let Some(path) = &on_host {
-                    check_is_same_kind(&view.reach(&mount.point), path)?;
+                    check_is_still_named(&view.reach(&mount.point), path)?;
                 }
-                Some(collector.source_of_mount(mount)?)
+                Some(collector.source_of_mount(mount, &view.reach(&mount.point))?)
             };
-            let host_mount = on_host.and_then(|path| host.containing(&path));
+            let host_mount = on_host.as_ref().and_then(|path| host.containing(path));
             mounts.push(SavedMount {
                 point: mount.point.clone().into(),
                 source,
+                is_directory: on_host.as_ref().is_some_and(|path| path.is_dir()),
                 restrictions: mount.restrictions & !host_mount.map_or(0, |it| it.restrictions),
             });
         }
@@ -89,6 +94,14 @@ impl SavedView {
             builder: other_members.remove(position),
             other_members,
             mounts,
+        })
+    }
+
+    /// Iterates over the host's directories that are mounted in this view.
+    pub(super) fn host_directories(&self) -> impl Iterator<Item = &Location> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            Some(Source::Host(location)) if mount.is_directory => Some(location),
+            _ => None,
         })
     }
 
@@ -189,14 +202,16 @@ fn comes_with_parent(mount: &Mount, view: &MountTable, host: &MountTable) -> boo
     })
 }
 
-/// Refuses the checkpoint if the host has since deleted the file or directory `mounted`, and `path`
-/// does not lead to a replacement. A replaced file, such as `/etc/resolv.conf`, is accepted.
-fn check_is_same_kind(mounted: &Path, path: &Path) -> Result<()> {
-    let kind = |path| fs::metadata(path).ok().map(|it| it.mode() & S_IFMT);
-    if kind(path).is_none() || kind(path) != kind(mounted) {
+/// Refuses the checkpoint if `path` on the host no longer leads to the file or directory `mounted`.
+/// The new version of a file that only the system changes, such as `/etc/resolv.conf`, is accepted.
+fn check_is_still_named(mounted: &Path, path: &Path) -> Result<()> {
+    let identity = |path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let is_same = identity(path).is_some() && identity(path) == identity(mounted);
+    let is_system_file = path.is_file() && rustix::fs::access(path, Access::WRITE_OK).is_err();
+    if !is_same && !is_system_file {
         let path = path.display();
         return unsupported(format!(
-            "has a container that has mounted the deleted {path}"
+            "has a container that has mounted {path}, which has since been deleted or replaced"
         ));
     }
     Ok(())

@@ -306,12 +306,15 @@ fn read_network(members: &[Pid]) -> Result<State> {
         .any(is_socket);
     // Below its heading, this file lists the routes of all interfaces but the loopback device.
     let has_route = procfs::read_text(members[0], "net/route")?.lines().count() > 1;
-    if has_socket || has_route {
+    // This file has a line `|-- ADDRESS` for each local IPv4 address.
+    let local_addresses = procfs::read_text(members[0], "net/fib_trie")?;
+    let mut addresses = local_addresses.split("|-- ").skip(1);
+    let has_other_address = addresses.any(|address| !address.starts_with("127."));
+    if has_socket || has_route || has_other_address {
         return unsupported(
             "uses the network namespace of a container; let the container share that of the host",
         );
     }
-    let local_addresses = procfs::read_text(members[0], "net/fib_trie")?;
     Ok(State::Network {
         is_loopback_up: local_addresses.contains("127.0.0.1"),
     })

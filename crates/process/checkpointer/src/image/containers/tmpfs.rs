@@ -12,6 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, OFlags, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Result, unsupported};
@@ -39,6 +40,8 @@ struct Entry {
     /// The names and values of the extended attributes, in which an overlay keeps its state.
     attributes: Vec<(OsString, Vec<u8>)>,
     contents: Contents,
+    /// Whether the file has no name any more, and exists only as the source of a bind mount.
+    is_deleted: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -102,6 +105,30 @@ impl Tmpfs {
     pub(super) fn contains(&self, path: &Path) -> bool {
         let relative = path.strip_prefix("/").unwrap_or(path);
         self.0.iter().any(|entry| entry.path == relative)
+    }
+
+    /// Adds the deleted file that had the absolute `path`, and is still mounted at `point`. Returns
+    /// `false` if it is no regular file, or its directory is gone too.
+    pub(super) fn add_deleted(
+        &mut self,
+        path: &Path,
+        point: &Path,
+        paged: &mut PagedFiles<'_>,
+    ) -> Result<bool> {
+        let metadata = point.metadata().context(CAPTURE)?;
+        if !metadata.is_file() || !path.parent().is_some_and(|parent| self.contains(parent)) {
+            return Ok(false);
+        }
+        let contents = File::open(point).and_then(|file| paged.save(file, &metadata));
+        self.0.push(Entry {
+            path: path.strip_prefix("/").unwrap_or(path).into(),
+            mode: metadata.mode(),
+            modified: [metadata.mtime(), metadata.mtime_nsec()],
+            attributes: read_attributes(point).context(CAPTURE)?,
+            contents: contents.context(CAPTURE)?,
+            is_deleted: true,
+        });
+        Ok(true)
     }
 
     pub(super) fn paged_files(&self) -> impl Iterator<Item = usize> {
@@ -180,6 +207,7 @@ impl Walk<'_, '_> {
             modified: [metadata.mtime(), metadata.mtime_nsec()],
             attributes: read_attributes(path)?,
             contents,
+            is_deleted: false,
         })
     }
 }
@@ -205,11 +233,13 @@ fn with_read_permission(
 
 /// Reads the extended attributes in the `user` namespace, which a tmpfs has since Linux 6.6.
 fn read_attributes(path: &Path) -> io::Result<Vec<(OsString, Vec<u8>)>> {
-    let no_buffer: &mut [u8] = &mut [];
-    let mut names = vec![0; rustix::fs::llistxattr(path, no_buffer).unwrap_or(0)];
-    if !names.is_empty() {
-        rustix::fs::llistxattr(path, &mut names[..])?;
+    // Most files have no attribute, and need no large buffer.
+    if rustix::fs::llistxattr(path, &mut [0_u8; 1]) != Err(Errno::RANGE) {
+        return Ok(Vec::new());
     }
+    let mut names = vec![0; ATTRIBUTE_BYTES_MAX];
+    let length = rustix::fs::llistxattr(path, &mut names[..])?;
+    names.truncate(length);
     let mut attributes = Vec::new();
     for name in names.split(|byte| *byte == 0) {
         if name.starts_with(b"user.") {
@@ -258,7 +288,7 @@ impl Entry {
         Ok(())
     }
 
-    /// Gives the new entry below `root` its saved time and mode.
+    /// Gives the new entry below `root` its saved time and mode, and removes a temporary name.
     fn restore_metadata(&self, root: &Path) -> io::Result<()> {
         let path = root.join(&self.path);
         let [tv_sec, tv_nsec] = self.modified;
@@ -269,6 +299,9 @@ impl Entry {
         rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
         if FileType::from_raw_mode(self.mode) != FileType::Symlink {
             fs::set_permissions(&path, Permissions::from_mode(self.mode))?;
+        }
+        if self.is_deleted {
+            fs::remove_file(path)?;
         }
         Ok(())
     }
@@ -293,5 +326,18 @@ impl Unfinished<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extended_attributes_are_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let set = rustix::fs::setxattr(file.path(), "user.a", b"1", XattrFlags::empty());
+        let expected = Vec::from_iter(set.map(|()| ("user.a".into(), b"1".to_vec())));
+        assert_eq!(read_attributes(file.path()).unwrap(), expected);
     }
 }
