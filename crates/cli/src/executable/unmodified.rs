@@ -218,7 +218,7 @@ impl Unmodified {
 }
 
 /// Fails if an argument such as `/dev/fd/63` names a descriptor that the job does not get, as with
-/// process substitution. Warns of other pipes that it does not get.
+/// process substitution. Warns of other pipes that it does not get, and of truncated files.
 fn check_descriptors(
     descriptors: &InheritedDescriptors,
     arguments: &[OsString],
@@ -239,6 +239,12 @@ fn check_descriptors(
         output::eprint_line(format_args!(
             "warning: the job does not inherit descriptor {number}, which is a pipe; if the \
              program needs it, {REMEDY}"
+        ));
+    }
+    if let Some(number) = descriptors.first_truncated_file() {
+        output::eprint_line(format_args!(
+            "warning: repeating this command would truncate the file of '{number}>', without which \
+             the job cannot continue; use '{number}>>' instead"
         ));
     }
     Ok(())

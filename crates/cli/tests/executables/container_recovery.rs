@@ -223,7 +223,7 @@ fn a_mounted_file_that_has_been_replaced_pauses_checkpoints() {
     if !has_bubblewrap() {
         return;
     }
-    let program = "bwrap --dev-bind / / --bind a b sh -c 'sed -i s/old/new/ a; sleep 999'";
+    let program = "bwrap --dev-bind / / --bind a $PWD/b sh -c 'sed -i s/old/new/ a; sleep 999'";
     let run = RUN.replace("1h", "50ms");
     let outcome = Sandbox::new().run(&format!("echo old | tee a b; {run} {program}"));
     outcome.assert_fails(1, "deleted or replaced");

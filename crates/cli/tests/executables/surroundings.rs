@@ -122,6 +122,16 @@ fn the_parent_of_a_restored_program_still_exists() {
 }
 
 #[test]
+fn a_forbidden_change_of_owner_fails_as_natively_after_a_restore() {
+    let program = format!("sh -c '{HOLD}; touch file; chown 0 file 2>&1'");
+    let (sandbox, command) = (Sandbox::new(), format!("exec {JOB} {program}"));
+    stop_at_hold_point(&sandbox, &command);
+    sandbox
+        .run(&command)
+        .assert_equals(&sandbox.native(&program));
+}
+
+#[test]
 fn a_batch_job_ends_with_its_script() {
     let sandbox = Sandbox::new();
     let job = "JobState=RUNNING Requeue=1 BatchFlag=1 RunTime=00:00:00 TimeLimit=01:00:00";
@@ -184,6 +194,9 @@ fn inherited_files_reach_the_program_and_roll_back() {
     run.wait_for_log("point 2");
     let outcome = run.kill_and_finish();
     outcome.assert_equals(&sandbox.native(&format!("seq 3 >input; {program}")));
+
+    let truncating = sandbox.run("$PLURIX run true 3>log");
+    truncating.assert_fails(0, "use '3>>' instead");
 }
 
 #[test]

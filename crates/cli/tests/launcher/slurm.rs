@@ -235,7 +235,8 @@ fn apptainer_tasks_of_an_array_outlast_two_time_limits() {
     }
 }
 
-/// The job has started on a CPU with an extension that only the last node has.
+/// The job has started on a CPU with an extension that only the last node has. Each node's daemon
+/// has its own mount namespace.
 #[test]
 #[ignore = "slow"]
 fn slow_requeue_excludes_nodes_with_an_unsuitable_cpu() {
@@ -246,14 +247,15 @@ fn slow_requeue_excludes_nodes_with_an_unsuitable_cpu() {
     let script = r#"#!/bin/bash
         echo $SLURMD_NODENAME >>nodes
         (echo flags : avx9000; cat /proc/cpuinfo) >cpuinfo
-        new_cpu=(unshare --mount sh -c 'mount --bind cpuinfo /proc/cpuinfo; exec "$@"' -)
         program=(sh -c 'touch held; until [ -e released ]; do sleep 0.1; done; echo done >result')
         if [ ! -e released ]; then
-            "${new_cpu[@]}" plurix run --dir job "${program[@]}" &
+            mount --bind cpuinfo /proc/cpuinfo
+            plurix run --dir job "${program[@]}" &
             until [ -e held ]; do sleep 0.1; done; kill $!; wait; touch released
+            umount --lazy /proc/cpuinfo
         fi
-        [ $SLURMD_NODENAME = node3 ] || new_cpu=()
-        "${new_cpu[@]}" plurix run --requeue --dir job "${program[@]}""#;
+        [ $SLURMD_NODENAME != node3 ] || mount --bind cpuinfo /proc/cpuinfo
+        plurix run --requeue --dir job "${program[@]}""#;
     write_file(dir, "job.sh", script.as_bytes());
     let options = "--time=10 --open-mode=append --output=out job.sh";
     assert_succeeds(&mut slurm.client("sbatch", options));

@@ -87,6 +87,21 @@ impl InheritedDescriptors {
         &self.omitted_pipes
     }
 
+    /// Returns the number of a file that a redirection such as `3>log` has truncated.
+    #[must_use]
+    pub fn first_truncated_file(&self) -> Option<i32> {
+        let is_truncated = |source: &Source| match source {
+            Source::File { path, flags, .. } => {
+                let flags = OFlags::from_bits_retain(*flags);
+                let is_regular = fs::metadata(path).is_ok_and(|it| it.is_file());
+                is_regular && flags.contains(OFlags::WRONLY) && !flags.contains(OFlags::APPEND)
+            }
+            Source::Duplicate(_) => false,
+        };
+        let mut redirected = self.passed.iter().filter(|it| it.0 <= REDIRECTED_MAX);
+        redirected.find_map(|(number, source)| is_truncated(source).then_some(*number))
+    }
+
     /// Moves this process's write-only descriptors to the ends of their files, so that the shell,
     /// which shares them, does not overwrite what the job has written.
     pub fn skip_written_bytes(&self) -> io::Result<()> {

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use libc::{CLONE_NEWTIME, SYS_chroot, SYS_setns, SYS_unshare, c_int};
 
 use crate::error::Result;
+use crate::files::Location;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, abi};
 use crate::tracer::{Events, Host, Tracee};
@@ -37,6 +38,8 @@ pub(crate) struct Containers {
     pub(crate) members: BTreeMap<Pid, Membership>,
     /// Their mounts at that time.
     pub(crate) views: Views,
+    /// The host's directories that they have mounted, according to the latest checkpoint attempt.
+    pub(crate) host_directories: Vec<Location>,
     pub(crate) private_mounts: PrivateMounts,
     pub(crate) fuse_servers: FuseServers,
     pub(crate) pid_namespaces: nested_ids::PidNamespaces,

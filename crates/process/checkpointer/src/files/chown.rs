@@ -22,6 +22,14 @@ pub(crate) struct Owner {
     group: u32,
 }
 
+impl Owner {
+    /// Returns whether the job's user namespace has both ids.
+    pub(crate) fn is_mapped(self) -> bool {
+        [UNCHANGED, geteuid().as_raw()].contains(&self.user)
+            && [UNCHANGED, getegid().as_raw()].contains(&self.group)
+    }
+}
+
 /// Returns the owner that `call` assigns, if it is of the `chown` family.
 pub(crate) fn new_owner(call: &Syscall) -> Option<Owner> {
     let call = arch::to_portable(call);
@@ -36,7 +44,7 @@ pub(crate) fn new_owner(call: &Syscall) -> Option<Owner> {
 /// Returns whether a `chown` of `file` to `owner` would change nothing, but would still fail in the
 /// program's user namespace. The caller then skips the call and reports success.
 ///
-/// If the call may really assign an unmapped group, it is left to fail, and the user is warned once
+/// If the call may really assign an unmapped group, it must fail, and the user is warned once
 /// through `recorder`.
 pub(crate) fn is_redundant_or_warn(recorder: &Recorder, file: &File, owner: Owner) -> bool {
     let Ok(metadata) = file.metadata() else {

@@ -31,7 +31,7 @@ pub(crate) use plurix_undo::{
     Unsynced, is_unlinked,
 };
 
-use crate::container::Views;
+use crate::container::Containers;
 use crate::image::{Mapping, Mappings};
 use crate::procfs::{self, Vma};
 use crate::sys::ptrace::Syscall;
@@ -226,8 +226,10 @@ pub(crate) fn note_open_and_mapped(files: &mut Files, processes: &[Pid]) -> Resu
 }
 
 /// Reports to the inventory in `files` which files the paused processes use: their descriptors,
-/// their working directories, and the named and the writable files among their `mappings`.
-pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings, views: &Views) {
+/// their working directories, the named and the writable files among their `mappings`, and the
+/// directories that are mounted in their `containers`.
+pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings, containers: &Containers) {
+    let views = &containers.views;
     let path_on_host = |link: &Path| {
         let shown = fs::read_link(link).ok()?;
         if views.all.is_empty() || !shown.is_absolute() || is_unlinked(&shown) {
@@ -245,7 +247,8 @@ pub(crate) fn update_inventory(files: &mut Files, mappings: &Mappings, views: &V
         mappings.keys().map(|pid| format!("/proc/{pid}/cwd").into()),
         all()
             .filter_map(Mapping::named_file)
-            .filter(|file| !file.is_in_container()),
+            .filter(|file| !file.is_in_container())
+            .chain(&containers.host_directories),
         all().filter_map(Mapping::writable_file),
         &path_on_host,
     );

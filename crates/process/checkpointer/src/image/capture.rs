@@ -79,6 +79,7 @@ impl Image {
         };
         image.assert_consistent();
 
+        tree.containers.host_directories = image.containers.host_directories().cloned().collect();
         files::note_open_and_mapped(&mut tree.files, &tree.processes.ids())?;
         let mappings = image.mappings_by_process();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));

@@ -117,7 +117,7 @@ impl Tracker {
         }
 
         // Record which files the job now has open or mapped.
-        files::update_inventory(&mut tree.files, mappings, &tree.containers.views);
+        files::update_inventory(&mut tree.files, mappings, &tree.containers);
 
         // Give addresses to the mapped objects. Shared memory is read through `/proc/PID/mem`.
         let mappings_with_proc_mem = self.spaces.values().flat_map(|space| {

@@ -94,10 +94,11 @@ impl ProcessTree {
                 // The call will fail, or change nothing.
                 return Ok(Outcome::Proceed);
             };
-            // In the job's user namespace, a `chown` to a supplementary group fails. If the file
-            // has that owner already, skip the call and report success, as it would natively.
-            if is_in_user_namespace && is_redundant_chown(recorder, thread, &call, &operation) {
-                return Ok(Outcome::Return(0));
+            // The job's user namespace lacks most ids, so a `chown` would fail with `EINVAL`.
+            if is_in_user_namespace
+                && let Some(result) = chown_result(recorder, thread, &call, &operation)
+            {
+                return Ok(Outcome::Return(result));
             }
             Ok(recorder.perform(thread, &operation)?)
         })
@@ -362,21 +363,25 @@ impl ProcessTree {
     }
 }
 
-/// Returns whether `call`, resolved to `operation`, is a `chown` that leaves the owner unchanged,
-/// by a `thread` that has the tracer's rights.
-fn is_redundant_chown(
+/// If `call`, resolved to `operation`, is a `chown` to an unmapped id by a `thread` that has the
+/// tracer's rights, returns the result that it gets instead of being executed.
+fn chown_result(
     recorder: &Recorder,
     thread: &mut Thread<'_>,
     call: &Syscall,
     operation: &Operation,
-) -> bool {
+) -> Option<i64> {
     let Operation::SetAttributes(file) = operation else {
-        return false;
+        return None;
     };
-    let Some(owner) = files::chown::new_owner(call) else {
-        return false;
-    };
-    thread.has_same_rights() && files::chown::is_redundant_or_warn(recorder, file, owner)
+    let owner = files::chown::new_owner(call)?;
+    if owner.is_mapped() || !thread.has_same_rights() {
+        None
+    } else if files::chown::is_redundant_or_warn(recorder, file, owner) {
+        Some(0)
+    } else {
+        Some(-i64::from(EPERM))
+    }
 }
 
 /// Returns the outcome for a call such as `sendfile` whose descriptors or other arguments the

@@ -241,8 +241,8 @@ impl Files {
     /// that the paused program uses and with its changes since the last call.
     ///
     /// `descriptors` are the entries of `/proc/PID/fd`, and `directories` the `/proc` links to
-    /// working directories. `mapped` are all mapped files, and `writable` those that are mapped for
-    /// writing.
+    /// working directories. `mapped` are all mapped files and mounted directories, and `writable`
+    /// the files that are mapped for writing.
     ///
     /// `path_on_host` reads a link in `/proc/PID`. It converts the path of a file that was opened in
     /// a container, and returns `None` if only the container has the file.
@@ -394,13 +394,21 @@ impl Inventory {
     pub(super) fn apply(
         &mut self,
         mut changes: Changes,
-        used: BTreeMap<Location, Used>,
+        mut used: BTreeMap<Location, Used>,
         directories: Vec<Location>,
     ) {
         // A restore must know which link counts include the backups of deleted names.
         self.catalog.backed_up.extend(&changes.backed_up);
         for QueuedEvent { event, .. } in std::mem::take(&mut changes.events) {
             self.catalog.apply_event(event);
+        }
+        // A restore must notice if one of these directories has been replaced.
+        for directory in &directories {
+            if !self.catalog.scratch_space.is_scratch(directory) {
+                used.entry(directory.clone())
+                    .or_default()
+                    .add(Usage::Open, S_IRUSR);
+            }
         }
         self.catalog.add_scratch_directories(directories);
 

@@ -213,7 +213,11 @@ impl Entry {
         if metadata.is_symlink() {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
-        if metadata.is_file() || self.is_needed_non_file(location, &metadata) {
+        let is_open_directory = metadata.is_dir() && self.usage != Usage::Closed;
+        if metadata.is_file()
+            || self.is_needed_non_file(location, &metadata)
+            || (is_open_directory && scratch_space.is_permanent_user_data(location, &path))
+        {
             Refreshed::Needed
         } else {
             Refreshed::Unneeded
@@ -239,10 +243,6 @@ impl Entry {
     fn is_needed_non_file(&self, location: &Location, metadata: &Metadata) -> bool {
         let can_be_recreated =
             metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
-        // A restore must notice if a directory that is in use has been replaced.
-        if metadata.is_dir() && self.usage != Usage::Closed && location.path().is_relative() {
-            return true;
-        }
         let is_mere_input = self.role == Role::Input && !self.is_staged;
         if !can_be_recreated || is_mere_input {
             return false;

@@ -133,6 +133,12 @@ impl ScratchSpace {
         let is_outside_job_directory = file.path().has_root();
         self.is_root_remote && is_outside_job_directory && is_on_local_file_system(file.path())
     }
+
+    /// Returns whether `file`, which is at `path`, is the user's and the same on every host.
+    pub(super) fn is_permanent_user_data(&self, file: &Location, path: &Path) -> bool {
+        let is_users = file.path().is_relative() || (super::is_own(path) && !is_system(file));
+        is_users && !self.is_scratch(file)
+    }
 }
 
 /// Returns whether each host may have its own version of `file`.

@@ -247,6 +247,18 @@ impl FileSystem {
         }
     }
 
+    /// Iterates over the host's directories that are layers of this file system.
+    pub(super) fn host_layers(&self) -> impl Iterator<Item = &Location> {
+        let layers = match &self.state {
+            State::Overlay { lower, .. } => &lower[..],
+            _ => &[],
+        };
+        layers.iter().filter_map(|layer| match layer {
+            Source::Host(location) => Some(location),
+            Source::Private { .. } => None,
+        })
+    }
+
     /// Makes `scaffold` mount this file system under `index`. For a tmpfs, adds the files that have
     /// yet to be loaded from pages to `paged`, and returns the work that must follow that.
     pub(super) fn create(

@@ -107,7 +107,9 @@ impl Containers {
     /// Iterates over the host's directories that the containers have mounted.
     pub(super) fn host_directories(&self) -> impl Iterator<Item = &Location> {
         let views = self.0.iter().flat_map(|it| &it.views);
-        views.flat_map(SavedView::host_directories)
+        let file_systems = self.0.iter().flat_map(|it| &it.file_systems);
+        let layers = file_systems.flat_map(FileSystem::host_layers);
+        views.flat_map(SavedView::host_directories).chain(layers)
     }
 
     /// Creates the user namespaces and the private file systems. `tree` has only its first, empty
