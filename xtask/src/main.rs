@@ -3,6 +3,7 @@
 
 mod check;
 mod compare;
+mod conformance;
 mod dist;
 mod doc_commands;
 mod fuzz;
@@ -101,6 +102,9 @@ enum Task {
     /// Check that team applications give the same result under every consistency model, with and
     /// without a kill.
     Compare(compare::Options),
+    /// Run third-party test suites natively, with checkpoints and with a kill, and compare the
+    /// results.
+    Conformance(conformance::Options),
     /// Run mutation tests: enable one known bug at a time in the simulator, and fail if it goes
     /// undetected.
     #[command(disable_help_flag = true)]
@@ -142,6 +146,7 @@ fn run(task: Task) -> Result<()> {
         Task::Model { filter } => runners::models(&root, filter),
         Task::Chaos { arguments } => runners::chaos(&root, &arguments),
         Task::Compare(options) => compare::compare(&root, &options),
+        Task::Conformance(options) => conformance::run(&root, &options),
         Task::Mutants { arguments } => runners::mutants(&root, &arguments),
     }
 }
