@@ -19,10 +19,7 @@ use crate::{executable, run};
 /// The options of `plurix run` by heading. `-h` shows only the first group.
 const OPTIONS: [(&str, &str); 7] = [
     ("Common options", "dir requeue hosts checkpoint-interval"),
-    (
-        "Checkpoints",
-        "checkpoint-overhead backup-to require-checkpoints cpu",
-    ),
+    ("Checkpoints", "backup-to require-checkpoints cpu"),
     ("Files", "shared on-conflict"),
     ("Output", "hold-output json quiet verbose"),
     ("Several hosts", "ssh page-servers failure-timeout"),
@@ -35,7 +32,7 @@ const OPTIONS: [(&str, &str); 7] = [
 const ADVANCED: &str = "Advanced";
 
 /// Help texts that replace the launcher's, which describe a cluster instead of a job.
-const HELP: [(&str, &str); 10] = [
+const HELP: [(&str, &str); 9] = [
     (
         "hosts",
         "Run on these hosts, or on those in @FILE, over SSH. With three or more, the job survives \
@@ -45,11 +42,6 @@ const HELP: [(&str, &str); 10] = [
     (
         "checkpoint-interval",
         "Time between checkpoints, or `auto` to adapt it to their cost",
-    ),
-    (
-        "checkpoint-overhead",
-        "With --checkpoint-interval auto, the share of the run time that checkpoints may take \
-         [default: 3%, or more to keep at most 30 minutes of work at risk]",
     ),
     (
         "page-servers",
@@ -243,7 +235,8 @@ fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
 
 /// Converts a value of `--server-option` to the option that it names.
 fn expand_server_option(text: &str) -> Result<String, String> {
-    let server = Command::new("").arg(Arg::new("listen").long("listen"));
+    let further = ["listen", "checkpoint-overhead"].map(|name| Arg::new(name).long(name));
+    let server = Command::new("").args(further);
     let server = RestoreArgs::augment_args(server);
     let server = BackupArgs::augment_args(ServerSettings::augment_args(server));
     if find_option(&server, text.split('=').next().unwrap_or_default()).is_none() {

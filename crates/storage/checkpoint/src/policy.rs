@@ -46,7 +46,8 @@ impl Schedule {
         (self == Self::Auto && is_excessive).then(|| {
             format!(
                 "a checkpoint takes {} s, so limiting the work at risk to {} min costs up to {:.1} \
-                 % of the run time; use --checkpoint-overhead 3% for fewer checkpoints",
+                 % of the run time; set checkpoint-overhead=3% with --server-option for fewer \
+                 checkpoints",
                 cost.as_secs(),
                 (interval + cost).as_secs() / 60,
                 100.0 * cost.div_duration_f64(interval)

@@ -195,7 +195,8 @@ fn has_request(connection: &File) -> bool {
 
 /// Reads the next request from `connection`, and answers that it is not implemented.
 fn answer_with_enosys(mut connection: &File) -> io::Result<()> {
-    // The headers of a request and of an answer have 8 bytes of their own, and then the request's id.
+    // The headers of a request and of an answer have 8 bytes of their own, and then the request's
+    // id.
     let mut request = vec![0; REQUEST_BYTES_MAX];
     let length = connection.read(&mut request)?;
     let id = request[..length]

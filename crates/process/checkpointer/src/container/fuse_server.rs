@@ -150,8 +150,8 @@ impl FuseServers {
         self.commands.get(self.by_device.get(&device)?)
     }
 
-    /// Makes the stopped thread `mounter` mount the image of `command` at `point`, and starts a copy
-    /// to serve it.
+    /// Makes the stopped thread `mounter` mount the image of `command` at `point`, and starts a
+    /// copy to serve it.
     pub(crate) fn mount(
         &mut self,
         events: &mut Events,
@@ -172,8 +172,8 @@ impl FuseServers {
         Ok(())
     }
 
-    /// If `call`, with which the server `original` mounts a FUSE file system of `subtype`, mounts an
-    /// image, makes the mount for a copy of that server instead, and returns `true`.
+    /// If `call`, with which the server `original` mounts a FUSE file system of `subtype`, mounts
+    /// an image, makes the mount for a copy of that server instead, and returns `true`.
     pub(crate) fn take_over(
         &mut self,
         events: &mut Events,

@@ -1,8 +1,8 @@
 //! Finds the files of contained processes.
 //!
 //! `/proc` shows the path of an open or mapped file within its own mount namespace. For this
-//! process, that path may lead to another file, or to none. A *view* is the tree of mounts that some
-//! contained processes see, and the *host* is the one that this process sees.
+//! process, that path may lead to another file, or to none. A *view* is the tree of mounts that
+//! some contained processes see, and the *host* is the one that this process sees.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -122,8 +122,8 @@ impl Views {
         self.find(pid, shown, |candidate| is_same_file(candidate, metadata))
     }
 
-    /// Finds a file that process `pid` uses, and that `/proc` shows as `shown`. The process may have
-    /// inherited it from another view or from the host, so `is_match` must recognize the file.
+    /// Finds a file that process `pid` uses, and that `/proc` shows as `shown`. The process may
+    /// have inherited it from another view or from the host, so `is_match` must recognize the file.
     pub(crate) fn find(
         &self,
         pid: Pid,

@@ -125,8 +125,8 @@ pub(crate) fn intercept(recipient: Pid, info: &SignalInfo) -> bool {
     decide(recipient, info.signal, route) == Verdict::Withhold
 }
 
-/// Returns whether the process of thread `recipient` has sent the signal `info` to itself. A handler
-/// does that in order to die of the signal after it has cleaned up, and cannot continue.
+/// Returns whether the process of thread `recipient` has sent the signal `info` to itself. A
+/// handler does that in order to die of the signal after it has cleaned up, and cannot continue.
 fn is_own(recipient: Pid, info: &SignalInfo) -> bool {
     let ids = procfs::status(recipient)
         .ok()

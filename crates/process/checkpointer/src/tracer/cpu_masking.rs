@@ -76,7 +76,7 @@ impl ProcessTree {
 
     /// If the signal `info` is the fault of a `cpuid` instruction in `tracee`, completes that
     /// instruction and returns `true`. The signal must then not be delivered.
-    pub(super) fn try_to_emulate_cpuid(
+    pub(super) fn try_to_emulate_cpu_query(
         &mut self,
         tracee: Tracee,
         info: &SignalInfo,
@@ -144,8 +144,8 @@ impl Process {
     }
 }
 
-/// Runs `query` on the CPU to which thread `tid` is pinned, if it is. Libraries pin a thread to each
-/// CPU in turn, in order to learn the topology from `cpuid`.
+/// Runs `query` on the CPU to which thread `tid` is pinned, if it is. Libraries pin a thread to
+/// each CPU in turn, in order to learn the topology from `cpuid`.
 fn on_cpu_of(tid: Pid, query: impl FnOnce()) {
     if let Ok(cpus) = sched_getaffinity(thread::Pid::from_raw(tid))
         && cpus.count() == 1

@@ -448,6 +448,9 @@ impl Obstacle {
             (SYS_mount | SYS_umount2 | SYS_move_mount | SYS_mount_setattr, _) => {
                 Self::of_process("has changed its mounts")
             }
+            // Shared memory without a descriptor is read through its mappings, which may now lack
+            // some of its pages.
+            (SYS_remap_file_pages, _) => Self::of_process("has used remap_file_pages"),
             // The rest is no obstacle, except for some calls of this architecture, such as `iopl`.
             _ => return arch::obstacle(call),
         })

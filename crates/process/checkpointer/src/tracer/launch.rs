@@ -59,7 +59,8 @@ pub struct Launch {
     pub descriptors: Vec<(i32, OwnedFd)>,
     /// What becomes of the processes that outlive the program.
     pub orphans: Orphans,
-    /// Hides the CPU's extensions above this level. It requires that the program is not distributed.
+    /// Hides the CPU's extensions above this level. It requires that the program is not
+    /// distributed.
     pub cpu_level: Option<CpuLevel>,
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
@@ -203,12 +204,13 @@ impl ProcessTree {
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
         // `/proc` shows start times on the boot clock, which is shifted after a restore.
-        let [_, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
+        let [monotonic_shift, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
         Ok(Self {
             first_pid: pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
             start_times: StartTimes::new(boot_clock_shift),
+            monotonic_shift,
             paused_processes: Vec::new(),
             was_refused: false,
             restored: Default::default(),

@@ -101,6 +101,8 @@ pub struct ProcessTree {
     pub(crate) processes: Processes,
     hot_sites: HotSites,
     pub(crate) start_times: StartTimes,
+    /// The nanoseconds by which the job's monotonic clock is ahead of the companion's.
+    monotonic_shift: i64,
     /// The processes at the latest pause.
     paused_processes: Vec<Pid>,
     /// Whether the last capture has failed.
@@ -247,6 +249,7 @@ impl ProcessTree {
             file_calls: &mut self.file_calls,
             streams: self.streams,
             is_unprivileged: self.namespaces.is_unprivileged,
+            monotonic_shift: self.monotonic_shift,
         }
     }
 }

@@ -82,7 +82,8 @@ pub(crate) struct Executable {
     pub(crate) mmap_base: Option<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
-    /// The action for SIGSEGV, unless it is the default. It is known only if the job has a CPU level.
+    /// The action for SIGSEGV, unless it is the default. It is known only if the job has a CPU
+    /// level.
     pub(super) fault_action: Option<SignalAction>,
     /// The distinct register layouts of the hosts that the process has been on.
     pub(crate) register_layouts: Vec<RegisterLayout>,
@@ -297,6 +298,8 @@ pub(crate) struct Target<'a> {
     pub(crate) streams: [Option<FileId>; 3],
     /// Whether the job runs in a user namespace of its own.
     pub(crate) is_unprivileged: bool,
+    /// The nanoseconds by which the job's monotonic clock is ahead of the companion's.
+    pub(crate) monotonic_shift: i64,
 }
 
 impl Target<'_> {

@@ -193,7 +193,8 @@ impl ProcessTree {
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        if self.try_to_emulate_cpuid(tracee, &info)? || sys::outside_signals::intercept(tid, &info)
+        if self.try_to_emulate_cpu_query(tracee, &info)?
+            || sys::outside_signals::intercept(tid, &info)
         {
             return self.tasks.resume_interrupted(tid, NO_SIGNAL);
         }

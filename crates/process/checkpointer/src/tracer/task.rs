@@ -88,7 +88,8 @@ impl Task {
             || self.is_opening_stat
     }
 
-    /// Recognizes interpreters and launches outside the job, after this thread has executed a program.
+    /// Recognizes interpreters and launches outside the job, after this thread has executed a
+    /// program.
     pub(super) fn recognize_command(&mut self) {
         let line = procfs::read_text(self.id.pid, "cmdline").unwrap_or_default();
         let (path, arguments) = line.split_once('\0').unwrap_or_default();

@@ -244,8 +244,8 @@ impl Files {
     /// working directories. `mapped` are all mapped files and mounted directories, and `writable`
     /// the files that are mapped for writing.
     ///
-    /// `path_on_host` reads a link in `/proc/PID`. It converts the path of a file that was opened in
-    /// a container, and returns `None` if only the container has the file.
+    /// `path_on_host` reads a link in `/proc/PID`. It converts the path of a file that was opened
+    /// in a container, and returns `None` if only the container has the file.
     pub fn update_inventory<'a>(
         &mut self,
         descriptors: impl Iterator<Item = fs::DirEntry>,

@@ -206,7 +206,8 @@ impl Recovery {
     }
 
     /// Returns a conflict for each directory of the user that is open, mounted or a working
-    /// directory, and whose name now leads to another one. The program would change that one's files.
+    /// directory, and whose name now leads to another one. The program would change that one's
+    /// files.
     fn check_open_directories(&self, root: &Root) -> Result<Vec<String>> {
         let keeps_inodes = !root.is_copy_of_original && !root.is_unrelated;
         let mut conflicts = Vec::new();

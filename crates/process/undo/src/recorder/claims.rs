@@ -171,8 +171,8 @@ impl Recorder {
             return Some(location);
         }
 
-        // A checkpoint restores a container's own tmpfs and its overlays as a whole, and a change to
-        // a read-only image is about to fail.
+        // A checkpoint restores a container's own tmpfs and its overlays as a whole, and a change
+        // to a read-only image is about to fail.
         let needs_no_rollback = rustix::fs::fstatfs(file).is_ok_and(|it| {
             matches!(it.f_type, libc::TMPFS_MAGIC | libc::OVERLAYFS_SUPER_MAGIC)
                 || it.f_flags as u64 & libc::ST_RDONLY != 0

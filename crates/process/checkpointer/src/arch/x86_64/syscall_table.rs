@@ -176,10 +176,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_membarrier], observed(KernelState).when(&[stop_if(&[IsOneOf(0, BARRIER_SETUP)])])),
     (&[
         SYS_mlock, SYS_mlock2, SYS_mlockall, SYS_munlockall, SYS_mseal, SYS_process_madvise,
-        SYS_mbind, SYS_set_mempolicy, SYS_pkey_alloc, SYS_pkey_free,
+        SYS_mbind, SYS_set_mempolicy, SYS_pkey_alloc, SYS_pkey_free, SYS_remap_file_pages,
     ], observed(KernelState)),
     (&[
-        SYS_munlock, SYS_msync, SYS_mincore, SYS_remap_file_pages, SYS_get_mempolicy,
+        SYS_munlock, SYS_msync, SYS_mincore, SYS_get_mempolicy,
         SYS_set_mempolicy_home_node, SYS_process_mrelease, SYS_map_shadow_stack,
     ], Policy::PASSES),
 

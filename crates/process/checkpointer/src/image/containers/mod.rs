@@ -50,7 +50,8 @@ pub(super) struct Containers(Vec<Container>);
 #[derive(Debug, Serialize, Deserialize)]
 struct Container {
     members: Vec<Pid>,
-    /// `None` if the members have the job's user namespace, as in a container that root has started.
+    /// `None` if the members have the job's user namespace, as in a container that root has
+    /// started.
     ids: Option<IdMaps>,
     namespaces: Vec<SavedNamespace>,
     /// Each follows those that it is made of.

@@ -146,7 +146,8 @@ pub(super) fn below(directory: impl AsRef<Path>, path: &Path) -> PathBuf {
     directory.as_ref().iter().chain(components).collect()
 }
 
-/// Makes the stopped process `pid` join the namespace of the given `kind` that process `member` has.
+/// Makes the stopped process `pid` join the namespace of the given `kind` that process `member`
+/// has.
 pub(super) fn join(events: &mut Events, pid: Pid, kind: Namespace, member: Pid) -> Result<()> {
     let number = open_in(events, pid, &kind.link(member), O_RDONLY)?;
     let mut batch = Batch::default();

@@ -138,8 +138,8 @@ impl Tmpfs {
         })
     }
 
-    /// Creates the files in the empty tmpfs at `root`. The paged ones stay without contents, and are
-    /// added to `paged`.
+    /// Creates the files in the empty tmpfs at `root`. The paged ones stay without contents, and
+    /// are added to `paged`.
     pub(super) fn fill(
         &self,
         root: &Path,
@@ -276,7 +276,8 @@ impl Entry {
                 rustix::fs::mknodat(CWD, &path, kind, 0.into(), *device)?;
             }
         }
-        // An overlay caches the modes of its layers, so they must be nearly final when it is mounted.
+        // An overlay caches the modes of its layers, so they must be nearly final when it is
+        // mounted.
         let owner = match self.contents {
             Contents::Directory => libc::S_IRWXU,
             _ => libc::S_IRUSR | libc::S_IWUSR,

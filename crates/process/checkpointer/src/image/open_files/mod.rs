@@ -96,6 +96,8 @@ struct Creation<'a> {
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     sockets: &'a socket::Restorer<'a>,
+    /// The nanoseconds by which the job's monotonic clock is ahead of this process's.
+    monotonic_shift: i64,
 }
 
 type Capture = fn(&OpenFile, &mut Target<'_>) -> Result<Object>;
@@ -478,6 +480,7 @@ impl<'a> Opener<'a> {
             streams: self.streams,
             unnamed: self.unnamed,
             sockets: &self.sockets,
+            monotonic_shift: process.monotonic_shift,
         })?;
 
         for (access_mode, original) in new_originals.take() {

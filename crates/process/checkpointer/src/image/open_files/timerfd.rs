@@ -1,6 +1,7 @@
 //! The setting of a `timerfd_create(2)` timer, and its unread expirations.
 //!
-//! An absolute timer retains its deadline, so it may expire between a checkpoint and the restore.
+//! An absolute timer retains its deadline, so it may expire between a checkpoint and the restore,
+//! unless it uses the monotonic clock, which [excludes](crate::image::clocks) that time.
 //! A relative timer retains its remaining time, like the [other timers](crate::image::timers).
 
 use std::io;
@@ -32,6 +33,8 @@ pub(super) struct Timerfd {
     remaining: Duration,
     interval: Duration,
     captured_at: SystemTime,
+    /// The job's monotonic clock at that time, in nanoseconds.
+    monotonic_at_capture: i64,
 }
 
 impl Kind for Timerfd {
@@ -41,7 +44,7 @@ impl Kind for Timerfd {
 
     /// Saves the clock, the remaining time, the interval and the unread expirations (`ticks`) of
     /// the timerfd `file`. The timer keeps running meanwhile.
-    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
         let Some(clock) = clock_index(&file.info) else {
             return unsupported("has a timerfd for an alarm clock open");
         };
@@ -63,19 +66,20 @@ impl Kind for Timerfd {
             remaining,
             interval,
             captured_at: SystemTime::now(),
+            monotonic_at_capture: monotonic_clock(process.monotonic_shift),
         })
     }
 
     /// Creates and arms a timer. A relative timer continues with its remaining time. An absolute
     /// timer keeps its deadline, and counts the expirations that it has missed.
-    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let (clock, timerfd_clock) = CLOCKS[self.clock];
         let flags = TimerfdTimerFlags::from_bits_retain(self.flags);
         let has_deadline = flags.contains(TimerfdTimerFlags::ABSTIME) && !self.remaining.is_zero();
         // `value` is a time on `clock` for an absolute timer, and a duration for a relative one.
         // Zero leaves either disarmed.
         let (missed_ticks, value) = if has_deadline {
-            self.next_deadline(clock)
+            self.next_deadline(clock, context.monotonic_shift)
         } else {
             (0, self.remaining)
         };
@@ -100,13 +104,24 @@ impl Timerfd {
     /// For an absolute timer, returns how many expirations it has missed since the checkpoint, and
     /// the time of its next one on `clock`, which is zero if there is none. The kernel cannot count
     /// the missed ones from the old deadline, because that may precede this host's boot.
-    fn next_deadline(&self, clock: ClockId) -> (u64, Duration) {
-        let elapsed = self.captured_at.elapsed().unwrap_or_default();
+    fn next_deadline(&self, clock: ClockId, monotonic_shift: i64) -> (u64, Duration) {
+        let (elapsed, remaining) = if clock == ClockId::Monotonic {
+            // The job's clock continues from a reading that may slightly precede the capture.
+            let difference = monotonic_clock(monotonic_shift) - self.monotonic_at_capture;
+            let [elapsed, extra] =
+                [difference, -difference].map(|it| Duration::from_nanos(it.max(0) as u64));
+            (elapsed, self.remaining + extra)
+        } else {
+            (
+                self.captured_at.elapsed().unwrap_or_default(),
+                self.remaining,
+            )
+        };
         let period = self.interval.as_nanos();
         let now = duration(clock_gettime(clock));
-        match elapsed.checked_sub(self.remaining).map(|it| it.as_nanos()) {
+        match elapsed.checked_sub(remaining).map(|it| it.as_nanos()) {
             // The deadline is still ahead.
-            None => (0, now + self.remaining - elapsed),
+            None => (0, now + remaining - elapsed),
             // A one-shot timer has expired, and stays disarmed.
             Some(_) if period == 0 => (1, Duration::ZERO),
             // A periodic timer has expired at the deadline, and once in each full period since.
@@ -116,6 +131,11 @@ impl Timerfd {
             }
         }
     }
+}
+
+/// Reads the job's monotonic clock, which is ahead of this process's by `shift`, in nanoseconds.
+fn monotonic_clock(shift: i64) -> i64 {
+    duration(clock_gettime(ClockId::Monotonic)).as_nanos() as i64 + shift
 }
 
 /// Returns the index in [`CLOCKS`] of the clock that a timerfd's `fdinfo` shows.
