@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use super::{RUN, Sandbox};
+use super::{Outcome, RUN, Sandbox};
 use crate::common::{assert_contains, concurrently};
 
 const SUM: &str = "200000 items, sum 20000100000\n";
@@ -121,18 +121,20 @@ fn slow_large_output_passes_through_and_a_closed_pipe_ends_the_job() {
 #[test]
 fn spooled_output_moves_with_the_heap_and_is_verified() {
     let sandbox = Sandbox::new();
-    let resume = |before: &str, options: &str| {
-        sandbox.native(&format!("{before} && $PLURIX resume {options}"))
+    let run = |before: &str, options: &str| {
+        sandbox.native(&format!("{before} && $PLURIX run {options} seq 500000"))
     };
     let native = sandbox.native("seq 500000");
-    let first = sandbox.native("$PLURIX run --dir ../a seq 500000");
-    first.assert_equals(&native);
-    resume("mv ../a ../b", "../b").assert_equals(&native);
+    let assert_repeats = |outcome: Outcome| {
+        outcome.assert_fails(1, "its stored result may be out of date");
+        assert!(outcome.output == native.output, "{}", outcome.log);
+    };
+    run(":", "--dir ../a").assert_equals(&native);
+    assert_repeats(run("mv ../a ../b", "--dir ../b"));
     let corrupt = "cp -a ../b ../c; for f in ../c/output.spool/*; do echo x 1<>$f; done";
-    resume(corrupt, "../c").assert_fails(1, "checksum");
-    let backup = sandbox.native("$PLURIX run --dir ../b --backup-to ../backup seq 500000");
-    backup.assert_fails(1, "already finished");
-    resume("rm -r ../b/output.spool", "../b").assert_equals(&native);
+    run(corrupt, "--dir ../c").assert_fails(1, "checksum");
+    assert_repeats(run(":", "--dir ../b --backup-to ../backup"));
+    assert_repeats(run("rm -r ../b/output.spool", "--dir ../b"));
 }
 
 #[test]

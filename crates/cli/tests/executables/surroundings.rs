@@ -123,7 +123,7 @@ fn the_parent_of_a_restored_program_still_exists() {
 
 #[test]
 fn a_forbidden_change_of_owner_fails_as_natively_after_a_restore() {
-    let program = format!("sh -c '{HOLD}; touch file; chown 0 file 2>&1'");
+    let program = format!("sh -c '{HOLD}; touch file; ! chown 0 file 2>&1'");
     let (sandbox, command) = (Sandbox::new(), format!("exec {JOB} {program}"));
     stop_at_hold_point(&sandbox, &command);
     sandbox
