@@ -136,10 +136,15 @@ fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
         run.finish();
         wait_for_members(launcher, 0);
         release_all(&sandbox);
-        // The last two commands repeat the finished job.
-        for (change, redirection) in [(change, redirection), ("true", ">>out"), ("true", ">out")] {
+        // The last two commands repeat the finished job, which is an error.
+        let commands = [
+            (change, redirection, 0),
+            ("true", ">>out", 1),
+            ("true", ">out", 1),
+        ];
+        for (change, redirection, code) in commands {
             let script = format!("{change}; {JOB} {RELAYED} ../stops default {redirection}");
-            sandbox.run(&script).assert_fails(0, "");
+            sandbox.run(&script).assert_fails(code, "");
             let output = read_output(&sandbox);
             let lines = output.split_inclusive('\n');
             let lines = lines.filter(|it| it.contains("step"));
@@ -317,7 +322,7 @@ fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
         // The second run gives up if the first takes too long.
         let second = second.finish();
         if second.code != Some(0) && !second.log.contains("already finished") {
-            start().finish();
+            start().finish().assert_fails(1, "already finished");
         }
         let output = read_output(&sandbox);
         let numbers = output.lines().flat_map(str::parse::<u32>);

@@ -72,6 +72,7 @@ impl Image {
             open_files: collector.files,
             listings: tree.file_calls.listings.capture(&tree.processes.ids())?,
             identity: tree.identity.clone(),
+            clock_shifts: Default::default(),
             // This converts real process ids to those that the job knows.
             ids: Permutation::current(),
             // This placeholder is replaced below, once the new epoch has started.

@@ -65,6 +65,7 @@ mod vdso;
 mod working_directory;
 
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
@@ -111,6 +112,8 @@ pub struct Image {
     /// The ids in the image are real ones. This converts them to those that the job knows.
     ids: Permutation,
     files: files::Snapshot,
+    #[serde(skip)]
+    clock_shifts: OnceLock<[i64; 2]>,
 }
 
 /// The part of an [`Image`] that a process does not share with other processes.
@@ -132,9 +135,10 @@ impl Image {
     }
 
     /// Returns by how much the monotonic clocks of the restored process are ahead of this one's.
+    /// The job's clocks continue from the first call, so that all of its stations agree on them.
     pub(crate) fn clock_shifts(&self) -> [i64; 2] {
         let shifts = self.processes.iter().map(|it| it.resources.clocks.shifts());
-        shifts.max().unwrap_or_default()
+        *(self.clock_shifts).get_or_init(|| shifts.max().unwrap_or_default())
     }
 
     /// Returns the features of the CPU on which the job's first process has started.
