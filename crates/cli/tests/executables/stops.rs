@@ -320,10 +320,9 @@ fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
         sandbox.release(1);
         first.finish();
         // The second run gives up if the first takes too long.
-        let second = second.finish();
-        if second.code != Some(0) && !second.log.contains("already finished") {
-            start().finish().assert_fails(1, "already finished");
-        }
+        let finds_result =
+            |run: Run<'_>| (run.finish().log + &read_output(&sandbox)).contains("already finished");
+        assert!(finds_result(second) || finds_result(start()));
         let output = read_output(&sandbox);
         let numbers = output.lines().flat_map(str::parse::<u32>);
         assert!(numbers.eq(1..=200) && !output.contains('\0'), "{output}");
