@@ -1,4 +1,4 @@
-//! Extends the [plan](super::plan) of a process tree to the PID namespaces of containers.
+//! Extends the [plan](mod@super::plan) of a process tree to the PID namespaces of containers.
 //!
 //! A process is forked into its namespace, and cannot name a session or a group outside it. So the
 //! processes of the host's namespace are planned first, and each container then gets a plan of its
