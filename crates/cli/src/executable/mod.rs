@@ -427,6 +427,9 @@ impl App for JobApp {
             return Ok(Report::default());
         }
         self.output.close(station)?;
+        // The job's output may have been written through another descriptor for the same file, and
+        // further messages must not overwrite it. This fails for a pipe or a terminal.
+        let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
         if let Some(code) = station.transaction(|tx| suspension(tx, self.number))? {
             let mut report = Report::default()
                 .with("exit_code", code)
