@@ -104,7 +104,9 @@ impl Catalog {
     }
 
     /// Iterates over the scratch directories. Each precedes its subdirectories.
-    fn scratch_directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
+    pub(super) fn scratch_directories(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
         self.entries
             .iter()
             .filter(|(_, entry)| entry.is_scratch && entry.status.kind() == libc::S_IFDIR)

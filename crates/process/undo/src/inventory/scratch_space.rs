@@ -6,7 +6,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -134,11 +134,20 @@ impl ScratchSpace {
         self.is_root_remote && is_outside_job_directory && is_on_local_file_system(file.path())
     }
 
-    /// Returns whether `file`, which is at `path`, is the user's and the same on every host.
+    /// Returns whether `file`, which is at `path`, is the same on every host, and belongs to the
+    /// user or to a project that the user shares.
     pub(super) fn is_permanent_user_data(&self, file: &Location, path: &Path) -> bool {
-        let is_users = file.path().is_relative() || (super::is_own(path) && !is_system(file));
+        let is_users = file.path().is_relative()
+            || ((super::is_own(path) || is_shared_project(path)) && !is_system(file));
         is_users && !self.is_scratch(file)
     }
+}
+
+/// Returns whether the user may change the directory at `path`, which is not a public one such as
+/// a host's `/scratch`.
+fn is_shared_project(path: &Path) -> bool {
+    let is_public = fs::metadata(path).is_ok_and(|it| it.mode() & libc::S_ISVTX != 0);
+    !is_public && rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok()
 }
 
 /// Returns whether each host may have its own version of `file`.

@@ -12,6 +12,8 @@
 //! local to one host, as in `/tmp`.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 
 use rustix::fs::OFlags;
 
@@ -19,6 +21,7 @@ use super::checksums::Likeness;
 use super::recreate::AbandonedCopy;
 use super::verdict::{Comparison, Present, REFUSE_OTHER_FILE, Verdict, judge_missing};
 use super::{Entry, RangeLock, Recovery, Status, Usage, is_own, open, read_padded};
+use crate::access::readable_entries;
 use crate::error::{Context as _, Error, Result};
 use crate::rollback::Context;
 use crate::rollback::conflict_plan::Plan;
@@ -27,6 +30,7 @@ use crate::shared_paths::summarize;
 use crate::warnings::name_first;
 use crate::{FileId, Location, OnConflict, RangeSet, Root};
 
+const REPLACED_DIRECTORY: &str = "another directory has taken its place";
 const LOST_HARD_LINKS: &str =
     "it is missing, and writes to a copy would not reach its other hard links";
 
@@ -159,6 +163,7 @@ impl Recovery {
         self.catalog.warn_of_foreign_directories(root, context.host);
         let mut conflicts = self.check_outputs(context, scan)?;
         conflicts.extend(self.check_open_directories(root)?);
+        conflicts.extend(self.check_scratch_directories(root));
 
         // Unless the user forces their rollback, the files that another process has changed too
         // would stay as they are. Fail if one of them is part of an open SQLite database.
@@ -222,10 +227,39 @@ impl Recovery {
             };
             if keeps_inodes && !now.id.is_same_inode(entry.status.id) {
                 let name = root.describe(directory);
-                conflicts.push(format!("{name}: another directory has taken its place"));
+                conflicts.push(format!("{name}: {REPLACED_DIRECTORY}"));
             }
         }
         Ok(conflicts)
+    }
+
+    /// Returns a conflict for each scratch directory that another process has renamed, in order to
+    /// put one with other files in its place.
+    ///
+    /// Another inode alone proves nothing, because each host has its own scratch space, and a batch
+    /// script may create the directory again.
+    fn check_scratch_directories(&self, root: &Root) -> Vec<String> {
+        let mut conflicts = Vec::new();
+        for (directory, entry) in self.catalog.scratch_directories() {
+            let path = root.resolve(directory);
+            let is_original = |path: &Path| {
+                Status::at(path).is_some_and(|it| it.id.is_same_inode(entry.status.id))
+            };
+            if is_original(&path) || self.is_renamed_or_deleted(directory) {
+                continue;
+            }
+            let is_unknown = |child: fs::DirEntry| {
+                let location = root.locate(&child.path());
+                !self.catalog.entries.contains_key(&location)
+            };
+            let mut siblings = readable_entries(root.resolve(&directory.parent()));
+            if readable_entries(&path).any(is_unknown) && siblings.any(|it| is_original(&it.path()))
+            {
+                let name = root.describe(directory);
+                conflicts.push(format!("{name}: {REPLACED_DIRECTORY}"));
+            }
+        }
+        conflicts
     }
 
     /// Records in `findings` that the `examined` file, once re-created, no longer shares its inode
