@@ -52,7 +52,10 @@ fn concurrent_jobs_get_different_process_ids_also_after_a_restore() {
     for run in runs {
         let sandbox = run.sandbox;
         sandbox.release(2);
-        run.finish().assert_fails(0, "");
+        let is_restored = !std::ptr::eq(sandbox, &sandboxes[2]);
+        let outcome = run.finish();
+        outcome.assert_fails(0, "");
+        outcome.assert_logs(RESTORED, is_restored);
         let text = fs::read_to_string(sandbox.0.join("ids")).unwrap();
         ids.extend(text.lines().map(str::to_owned));
     }
@@ -110,7 +113,9 @@ fn a_fatal_signal_that_a_wrapper_relays_gives_a_final_checkpoint() {
     run.signal(Signal::USR1);
     run.finish().assert_fails(85, "");
     sandbox.release(1);
-    sandbox.run(&command).assert_prints("done\n");
+    let outcome = sandbox.run(&command);
+    outcome.assert_fails(0, RESTORED);
+    outcome.assert_prints("done\n");
 }
 
 #[test]
@@ -126,9 +131,9 @@ fn a_forbidden_change_of_owner_fails_as_natively_after_a_restore() {
     let program = format!("sh -c '{HOLD}; touch file; ! chown 0 file 2>&1'");
     let (sandbox, command) = (Sandbox::new(), format!("exec {JOB} {program}"));
     stop_at_hold_point(&sandbox, &command);
-    sandbox
-        .run(&command)
-        .assert_equals(&sandbox.native(&program));
+    let outcome = sandbox.run(&command);
+    outcome.assert_logs(RESTORED, true);
+    outcome.assert_equals(&sandbox.native(&program));
 }
 
 #[test]
@@ -154,6 +159,7 @@ fn only_the_wall_clock_counts_the_time_in_the_queue() {
     std::thread::sleep(WAIT);
 
     let outcome = sandbox.run(&command);
+    outcome.assert_logs(RESTORED, true);
     let fields = outcome.text().split_whitespace();
     let times = Vec::from_iter(fields.map(|it| it.parse::<f64>().unwrap()));
     assert_eq!(times.len(), 4, "{}", outcome.log);
@@ -219,6 +225,7 @@ fn a_job_keeps_its_host_name_and_warns_of_stale_credentials() {
 
     let outcome = start_on("second").finish();
     outcome.assert_fails(0, "keeps its original KRB5CCNAME");
+    outcome.assert_logs(RESTORED, true);
     outcome.assert_prints("first\n");
 }
 
@@ -244,6 +251,7 @@ fn a_stopped_job_repeats_no_work() {
     let sandbox = Sandbox::new();
     stop_at_hold_point(&sandbox, &command);
     let outcome = sandbox.run(&command);
+    outcome.assert_logs(RESTORED, true);
     outcome.assert_logs("warning", false);
     sandbox.native("wc -l <../job/out").assert_prints("300\n");
 }
