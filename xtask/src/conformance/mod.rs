@@ -94,6 +94,8 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
         let timeout = Duration::from_secs(30) + native.elapsed * 10;
         let run = sandbox.run_with_plurix(unit, None, timeout)?;
         let kill_at = kill_time(unit, run.elapsed, options.random("kill", unit));
+        // The kill can make the job repeat all of its work.
+        let timeout = timeout + run.elapsed * 2;
         checkpoints.add(unit, &native, run, &accepted);
         let run = sandbox.run_with_plurix(unit, Some(kill_at), timeout)?;
         kill.add(unit, &native, run, &accepted);

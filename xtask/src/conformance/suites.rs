@@ -15,11 +15,12 @@ const SHORT_MODULES: &str = "\
     test_fcntl test_select test_epoll test_pty test_time test_resource test_dbm \
     test_dbm_dumb test_shelve test_gzip test_posixpath test_fileinput \
     test_asyncio.test_unix_events test_asyncio.test_selector_events test_asyncio.test_sendfile \
-    test_asyncio.test_streams";
+    test_asyncio.test_streams test_sqlite3 test_bz2 test_socketserver";
 
 /// CPython test modules that take too long for a sample.
 const SLOW_MODULES: &str = "\
-    test_socket test_subprocess test_io test_tarfile test_mailbox test_threading test_signal";
+    test_socket test_subprocess test_io test_tarfile test_mailbox test_threading test_signal \
+    test_zipfile test_logging test_asyncio.test_events test_asyncio.test_subprocess";
 
 /// Stressors that need no privileges, and neither exhaust the host nor affect other processes.
 const STRESSORS: &str = "\
