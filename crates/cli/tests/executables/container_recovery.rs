@@ -29,13 +29,30 @@ const STEP: &str = r#"
 
 /// Builds `image`, a root directory with the programs of [`STEP`].
 const BUILD_IMAGE: &str = r#"mkdir -p ../image/bin; cd ../image; mkdir data control tmp proc dev
-    for name in sh cat cksum grep id ls mkdir mktemp rm seq sleep touch uname; do
+    for name in sh bash cat cksum grep id ls mkdir mktemp rm seq sleep touch uname; do
         cp $(which $name) bin; cp --parents $(ldd bin/$name | grep -o '/[^ ]*') . || exit
     done"#;
 
 const BUBBLEWRAP: &str = "bwrap --ro-bind ../image / --proc /proc --dev /dev --tmpfs /tmp \
                           --bind . /data --bind .. /control --setenv TMPDIR /tmp";
 const APPTAINER: &str = "apptainer --silent exec --no-home --cleanenv -B .:/data,..:/control";
+
+/// A workflow whose two rules run in containers. The first one is [`STEP`].
+const SNAKEFILE: &str = r#"
+container: "../image.sif"
+rule summarize:
+    input: "result"
+    output: "summary"
+    shell: "cat {input}; cksum {input} >{output}"
+rule compute:
+    output: "result"
+    shell: "sh /control/inner >/data/{output}"
+"#;
+/// Runs [`SNAKEFILE`], and removes Snakemake's own files, which contain times.
+const SNAKEMAKE: &str = "HOME=$(mktemp -d) snakemake --snakefile ../Snakefile --cores 1 --quiet all \
+                         --software-deployment-method apptainer \
+                         --apptainer-args '--userns --cleanenv -B .:/data,..:/control' \
+                         && rm -r .snakemake";
 
 fn has_bubblewrap() -> bool {
     plurix_skip::require_program("bwrap", &["--dev-bind", "/", "/", "true"])
@@ -129,6 +146,7 @@ fn apptainer_survives_a_kill_and_a_stop() {
         "../image",
         "../image.sif",
         "--containall ../image.sif",
+        "--writable-tmpfs ../image.sif",
         "--unsquash --writable-tmpfs ../image.sif",
     ] {
         println!("{options}");
@@ -138,11 +156,10 @@ fn apptainer_survives_a_kill_and_a_stop() {
 }
 
 /// Makes the host of the job vanish after a checkpoint in the middle of the step.
-fn lose_host_and_finish(runtime: &str) {
+fn lose_host_and_finish(sandbox: &Sandbox) {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };
-    let sandbox = sandbox_for(runtime);
     let mut run = sandbox.start_on(&cluster, "--checkpoint-interval 1h ../step");
     run.wait_for_log("point 1");
     fs::write(sandbox.0.join("attempt"), "later").unwrap();
@@ -159,7 +176,8 @@ fn lose_host_and_finish(runtime: &str) {
 fn slow_bubblewrap_survives_the_loss_of_its_host() {
     if has_bubblewrap() {
         // A job on several hosts runs as root here, for whom bubblewrap creates no user namespace.
-        lose_host_and_finish(&format!("unshare -r {BUBBLEWRAP} --unshare-pid"));
+        let runtime = format!("unshare -r {BUBBLEWRAP} --unshare-pid");
+        lose_host_and_finish(&sandbox_for(&runtime));
     }
 }
 
@@ -167,9 +185,29 @@ fn slow_bubblewrap_survives_the_loss_of_its_host() {
 #[ignore = "needs Apptainer"]
 fn apptainer_survives_the_loss_of_its_host() {
     if has_apptainer() {
-        lose_host_and_finish(&format!("{APPTAINER} --userns ../image"));
-        lose_host_and_finish(&format!("{APPTAINER} --userns ../image.sif"));
+        for image in ["../image", "../image.sif"] {
+            lose_host_and_finish(&sandbox_for(&format!("{APPTAINER} --userns {image}")));
+        }
     }
+}
+
+#[test]
+#[ignore = "needs Apptainer and Snakemake"]
+fn apptainer_under_snakemake_survives_a_kill_a_stop_and_the_loss_of_its_host() {
+    if !has_apptainer() || !plurix_skip::require_program("snakemake", &["--version"]) {
+        return;
+    }
+    let workflow = |sandbox: &Sandbox| {
+        fs::write(sandbox.0.join("Snakefile"), SNAKEFILE).unwrap();
+        script(&sandbox.0, "step", SNAKEMAKE);
+    };
+    let sandbox = sandbox_for("image.sif");
+    workflow(&sandbox);
+    kill_stop_and_finish(&sandbox, "../step");
+
+    let sandbox = sandbox_for("image.sif");
+    workflow(&sandbox);
+    lose_host_and_finish(&sandbox);
 }
 
 #[test]
@@ -198,7 +236,7 @@ fn apptainer_keeps_its_work_when_a_scheduler_warns_all_processes() {
 
 #[test]
 #[ignore = "needs Apptainer"]
-fn apptainer_prints_nothing_extra_and_is_refused_a_writable_fuse_mount() {
+fn apptainer_prints_nothing_extra_and_is_refused_a_persistent_fuse_overlay() {
     if !has_apptainer() {
         return;
     }
@@ -212,10 +250,33 @@ fn apptainer_prints_nothing_extra_and_is_refused_a_writable_fuse_mount() {
         )
         .finish()
     };
-    let outcome = run("");
-    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
-    outcome.assert_logs("fusermount", false);
-    run("--writable-tmpfs").assert_logs("add --unsquash", true);
+    for options in ["", "--writable-tmpfs"] {
+        let outcome = run(options);
+        assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+        outcome.assert_logs("fusermount", false);
+        outcome.assert_logs("Terminating", false);
+    }
+    sandbox.native("mkdir ../layer").assert_fails(0, "");
+    run("--overlay ../layer").assert_logs("add --unsquash", true);
+}
+
+#[test]
+#[ignore = "needs Apptainer"]
+fn apptainer_can_start_containers_while_checkpoints_are_required() {
+    if !has_apptainer() {
+        return;
+    }
+    let sandbox = sandbox_for("image.sif");
+    let step = format!("HOME=$TMPDIR {APPTAINER} --pid ../image.sif sh -c :");
+    script(
+        &sandbox.0,
+        "step",
+        &format!("for i in 1 2 3 4 5 6; do {step} || exit; done"),
+    );
+    let command = format!("exec {} ../step", RUN.replace("1h", "50ms"));
+    let outcome = start(&sandbox, "job", &command).finish();
+    outcome.assert_fails(0, "");
+    outcome.assert_logs("paused", false);
 }
 
 #[test]
@@ -238,19 +299,27 @@ fn a_directory_in_use_is_not_mistaken_for_its_replacement() {
         "cd a; sh",
         "bwrap --dev-bind / / --bind a /mnt --chdir /mnt sh",
     ];
-    concurrently(users, |user| {
+    // The second directory is scratch space.
+    let cases = users.map(|user| [(user, "job"), (user, "scratch")]);
+    concurrently(cases.concat(), |(user, parent)| {
         let sandbox = Sandbox::new();
+        let user = format!("cd ../{parent}; {user}");
         let step = "echo point 1 >&2; until [ -e $TMPDIR/1 ]; do sleep 0.05; done; rm -f data";
         let program = script(&sandbox.0, "step", &format!("{user} -c '{step}'"));
-        let mut run = sandbox.start(&format!("mkdir a; exec {RUN} {program}"));
+        let mut run = sandbox.start(&format!("mkdir -p ../{parent}/a; exec {RUN} {program}"));
         run.wait_for_log("point 1");
         run.preempt();
         sandbox.release(1);
 
-        let outcome = sandbox.run("mv a b; mkdir a; touch a/data; $PLURIX resume ../heap");
+        let resume_after = |changes: &str| {
+            sandbox.run(&format!(
+                "(cd ../{parent}; {changes}); $PLURIX resume ../heap"
+            ))
+        };
+        let outcome = resume_after("mv a b; mkdir a; touch a/data");
         outcome.assert_fails(1, "another directory has taken its place");
-        assert!(sandbox.0.join("job/a/data").exists());
-        let outcome = sandbox.run("rm -r a; mv b a; $PLURIX resume ../heap");
+        assert!(sandbox.0.join(parent).join("a/data").exists());
+        let outcome = resume_after("rm -r a; mv b a");
         outcome.assert_fails(0, RESTORED);
     });
 }

@@ -42,7 +42,9 @@ pub use arch::{CpuFeatures, CpuLevel};
 pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
-pub use memory::{Digests, Loader, PAGE_BYTES, PageIndex, PageSource, Snapshot, Tracker};
+pub use memory::{
+    Digests, Loader, PAGE_BYTES, PAGES_END, PageIndex, PageSource, Snapshot, Tracker,
+};
 pub use plurix_undo::{
     Diverged, Files, History, LineOrder, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,
 };

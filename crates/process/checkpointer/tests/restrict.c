@@ -22,7 +22,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-enum { GET_SYSCALL_INFO = 0x420e, NEW_TIME = 0x80, EXIT_SKIPPED = 77 };
+enum { GET_SYSCALL_INFO = 0x420e, GET_RSEQ = 0x420f, NEW_TIME = 0x80, EXIT_SKIPPED = 77 };
 
 #define LOAD(field) BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, field))
 #define UNLESS(value, skipped) BPF_JUMP(BPF_JMP | BPF_JEQ, value, 0, skipped)
@@ -35,7 +35,8 @@ enum { GET_SYSCALL_INFO = 0x420e, NEW_TIME = 0x80, EXIT_SKIPPED = 77 };
 static struct sock_filter RHEL8[] = {
     DENY(pidfd_open, ENOSYS), DENY(pidfd_getfd, ENOSYS), DENY(clone3, ENOSYS),
     DENY(close_range, ENOSYS), DENY(openat2, ENOSYS), DENY(faccessat2, ENOSYS),
-    DENY(userfaultfd, EINVAL), DENY_WITH(ptrace, GET_SYSCALL_INFO, EIO), ALLOW,
+    DENY(userfaultfd, EINVAL), DENY_WITH(ptrace, GET_SYSCALL_INFO, EIO),
+    DENY_WITH(ptrace, GET_RSEQ, EIO), ALLOW,
 };
 static struct sock_filter DOCKER[] = {
     DENY(unshare, EPERM), DENY(setns, EPERM), DENY(mount, EPERM), DENY(clone3, ENOSYS),

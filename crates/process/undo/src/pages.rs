@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::{PAGE_BYTES, RangeSet, Result};
 
 /// The first address of the contents of named files.
-pub const NAMED_FILES: u64 = 1 << 62;
+pub const NAMED_FILES: u64 = 3 << 62;
 
 /// Extends `range` to whole pages.
 pub fn whole_pages(range: Range<u64>) -> Range<u64> {

@@ -17,15 +17,15 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use plurix::checkpoint::Extent;
-use plurix_checkpointer::{Digests, Error, PAGE_BYTES, RangeSet, Result};
+use plurix_checkpointer::{Digests, Error, PAGE_BYTES, PAGES_END, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
 const CHUNK_PAGES: u32 = 512;
 const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
 /// Number of chunks for the table, which suffices for 2 TiB of memory.
 const MAP_CHUNKS: u32 = 4;
-/// The address of the table. It is above the addresses of a process and of its unnamed files.
-pub(crate) const MAP_ADDRESS: u64 = 1 << 63;
+/// The address of the table. It is above the addresses of all pages of the job.
+pub(crate) const MAP_ADDRESS: u64 = PAGES_END;
 /// The address of the encoded state that a checkpoint has in addition to the program's pages.
 pub(crate) const STATE_ADDRESS: u64 = MAP_ADDRESS + MAP_CHUNKS as u64 * CHUNK_BYTES;
 /// The layer of the chunks that are not in the overlay.

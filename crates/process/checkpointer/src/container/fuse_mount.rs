@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use libc::*;
 use linux_raw_sys::general::fsconfig_command::{
@@ -25,6 +25,8 @@ use crate::tracer::{Batch, Events, Tracee};
 
 const ACTION: &str = "mount the image of a container";
 const POLL_PERIOD: Duration = Duration::from_millis(1);
+/// Maximum time for a server to open its image, which may be on a busy file server.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The kernel refuses to read a request into a buffer that could not hold the largest one.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 
@@ -111,12 +113,11 @@ impl DetachedMount {
     /// the file system.
     pub(super) fn wait_until_served(&self, server: Pid, connection: File) -> io::Result<u64> {
         let first_request = self.query_in_background(StatxFlags::TYPE)?;
-        while !first_request.is_finished() {
-            if procfs::stat(server).is_ok_and(|stat| stat.state == 'Z') {
-                // Closing the connection ends the request.
-                return Err(io::Error::other("its server has exited"));
-            }
-            thread::sleep(POLL_PERIOD);
+        let has_exited = || procfs::stat(server).is_ok_and(|stat| stat.state == 'Z');
+        wait_until(|| first_request.is_finished() || has_exited())?;
+        if !first_request.is_finished() {
+            // Closing the connection ends the request.
+            return Err(io::Error::other("its server has exited"));
         }
         let device = join(first_request)?;
         self.disable_statx(server, &connection)?;
@@ -132,11 +133,9 @@ impl DetachedMount {
         // While the server is stopped, it cannot take the request.
         sys::kill(server, SIGSTOP)?;
         let is_running = |tid| procfs::stat(tid).is_ok_and(|stat| !matches!(stat.state, 'T' | 'Z'));
-        while procfs::ids_in(format!("/proc/{server}/task")).any(is_running) {
-            thread::sleep(POLL_PERIOD);
-        }
+        wait_until(|| !procfs::ids_in(format!("/proc/{server}/task")).any(is_running))?;
         let query = self.query_in_background(StatxFlags::BTIME)?;
-        while !query.is_finished() && !has_request(connection) {}
+        wait_until(|| query.is_finished() || has_request(connection))?;
         let answered = if query.is_finished() {
             Ok(())
         } else {
@@ -178,19 +177,28 @@ impl DetachedMount {
     }
 }
 
+/// Polls until `condition`, which depends on the server, holds.
+fn wait_until(mut condition: impl FnMut() -> bool) -> io::Result<()> {
+    let start = Instant::now();
+    while !condition() {
+        if start.elapsed() >= SERVER_TIMEOUT {
+            let text = format!("its server has not responded for {SERVER_TIMEOUT:?}");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+        thread::sleep(POLL_PERIOD);
+    }
+    Ok(())
+}
+
 fn join(query: JoinHandle<io::Result<u64>>) -> io::Result<u64> {
     query
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Waits briefly for a request on `connection`, and returns whether there is one.
 fn has_request(connection: &File) -> bool {
-    let timeout = Timespec::try_from(POLL_PERIOD).unwrap_or_default();
-    poll(
-        &mut [PollFd::new(connection, PollFlags::IN)],
-        Some(&timeout),
-    ) == Ok(1)
+    let mut sources = [PollFd::new(connection, PollFlags::IN)];
+    poll(&mut sources, Some(&Timespec::default())) == Ok(1)
 }
 
 /// Reads the next request from `connection`, and answers that it is not implemented.

@@ -8,7 +8,8 @@
 //! The original stays in the job, because the container runtime watches it. It waits for requests
 //! that never come, which makes it an ordinary process for checkpoints.
 //!
-//! The job cannot mount any other FUSE file system.
+//! The job cannot serve any other FUSE file system, but the kernel can replace an
+//! [overlay](super::fuse_overlay).
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -20,7 +21,7 @@ use std::process::{Command, Stdio};
 
 use libc::{
     AT_FDCWD, MS_BIND, MS_MOVE, MS_REMOUNT, O_CLOEXEC, O_WRONLY, STDERR_FILENO, SYS_close,
-    SYS_dup3, SYS_eventfd2, SYS_mount, SYS_openat,
+    SYS_dup3, SYS_eventfd2, SYS_fsopen, SYS_mount, SYS_openat,
 };
 use serde::{Deserialize, Serialize};
 
@@ -115,7 +116,7 @@ impl FuseCommand {
 }
 
 /// Reads the NUL-terminated strings in the file `name` of process `pid`.
-fn read_words(pid: Pid, name: &str) -> Option<Vec<OsString>> {
+pub(super) fn read_words(pid: Pid, name: &str) -> Option<Vec<OsString>> {
     let bytes = procfs::read(pid, name).ok()?;
     let words = bytes
         .strip_suffix(&[0])
@@ -163,9 +164,12 @@ impl FuseServers {
         let (mount, connection) = DetachedMount::create(events, mounter, &command.subtype)?;
         let server = connection.try_clone().and_then(|copy| command.spawn(copy));
         let server = server.context(&action)?;
-        let device = mount
-            .wait_until_served(server, connection)
-            .context(&action)?;
+        let served = mount.wait_until_served(server, connection);
+        if served.is_err() {
+            // This closes the connection, which ends the requests that wait for an answer.
+            let _ = sys::kill(server, libc::SIGKILL);
+        }
+        let device = served.context(&action)?;
         mount.attach(events, point)?;
         self.by_device.insert(device, server);
         self.commands.insert(server, command);
@@ -203,10 +207,16 @@ impl FuseServers {
 }
 
 /// Returns the descriptor with which process `pid` has `/dev/fuse` open.
-fn find_connection(pid: Pid) -> Option<i32> {
+pub(super) fn find_connection(pid: Pid) -> Option<i32> {
     procfs::descriptors(pid)
         .find(|link| fs::read_link(link.path()).is_ok_and(|path| path == *"/dev/fuse"))
         .and_then(|link| link.file_name().to_str()?.parse().ok())
+}
+
+/// Returns whether `call` of `tracee` starts to create a FUSE file system with `fsopen(2)`.
+pub(crate) fn opens_fuse_context(tracee: Tracee, call: &Syscall) -> bool {
+    let is_fuse = |kind: PathBuf| kind.as_os_str().as_bytes().starts_with(b"fuse");
+    call.number == SYS_fsopen && tracee.read_path(call.arguments[0]).is_ok_and(is_fuse)
 }
 
 /// If `call` of `tracee` makes a new FUSE mount, returns the part of its type after `fuse.`.
@@ -226,7 +236,7 @@ pub(crate) fn fuse_subtype(tracee: Tracee, call: &Syscall) -> Option<String> {
 /// Replaces descriptor `connection` of the server `original` with an eventfd, on which a `read`
 /// blocks forever. Also discards its standard error, on which it would finally report that it
 /// cannot unmount the image.
-fn make_idle(events: &mut Events, original: Tracee, connection: i32) -> Result<()> {
+pub(super) fn make_idle(events: &mut Events, original: Tracee, connection: i32) -> Result<()> {
     let mut batch = Batch::default();
     let null = [
         AT_FDCWD as u64,

@@ -8,6 +8,7 @@
 //! `image::containers` describes.
 
 mod fuse_mount;
+mod fuse_overlay;
 mod fuse_server;
 mod membership;
 mod mount_table;
@@ -18,16 +19,16 @@ mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use libc::{CLONE_NEWTIME, SYS_chroot, SYS_setns, SYS_unshare, c_int};
+use libc::{CLONE_NEWTIME, SYS_chroot, SYS_setns, SYS_umount2, SYS_unshare, c_int};
 
 use crate::error::Result;
 use crate::files::Location;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, abi};
 use crate::tracer::{Events, Host, Tracee};
-pub(crate) use fuse_server::{FuseCommand, FuseServers, fuse_subtype};
+pub(crate) use fuse_server::{FuseCommand, FuseServers, fuse_subtype, opens_fuse_context};
 pub(crate) use membership::{Membership, Namespace, is_contained};
-pub(crate) use mount_table::{Mount, MountTable, Subtree};
+pub(crate) use mount_table::{Mount, MountTable, Subtree, set_job_directory};
 pub(crate) use private_mounts::{Contents, PrivateMounts};
 pub(crate) use views::{Found, View, Views};
 
@@ -78,10 +79,30 @@ impl Containers {
             // The remaining calls change mounts. Those of the host are not the job's to restore.
             _ if !Namespace::Mount.is_private(tracee.tid) => Ok(false),
             _ => {
+                if call.number == SYS_umount2 {
+                    fuse_overlay::after_unmount(processes, tracee, call);
+                }
                 self.private_mounts.add_new(events, tracee)?;
                 self.private_mounts.release_unused(processes);
                 Ok(true)
             }
+        }
+    }
+
+    /// Replaces the `call` with which `server` mounts a FUSE file system of `subtype` by a mount
+    /// that needs no traced server. Returns whether that was possible.
+    pub(crate) fn take_over_fuse_mount(
+        &mut self,
+        events: &mut Events,
+        server: Tracee,
+        call: &Syscall,
+        subtype: &str,
+    ) -> Result<bool> {
+        match subtype {
+            fuse_overlay::NAME => {
+                fuse_overlay::take_over(events, &self.private_mounts, server, call)
+            }
+            _ => self.fuse_servers.take_over(events, server, call, subtype),
         }
     }
 

@@ -2,12 +2,22 @@
 //!
 //! `procfs-core` has a parser for that file, but it neither unescapes paths nor accepts all bytes.
 
+use std::cmp::Reverse;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use libc::{MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_RDONLY};
+
+/// The directory in which the job has started. A process traces only one job.
+static JOB_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes [`MountTable::path_of`] prefer the paths below `directory`.
+pub(crate) fn set_job_directory(directory: PathBuf) {
+    JOB_DIRECTORY.get_or_init(|| directory);
+}
 
 /// A file or directory, named in a way that is the same in all mount namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,6 +117,11 @@ impl Mount {
             device: self.device,
             path: self.root.clone(),
         }
+    }
+
+    /// Returns a key by which a mount of a directory sorts after the mounts of its subdirectories.
+    pub(crate) fn breadth(&self) -> Reverse<usize> {
+        Reverse(self.root.iter().count())
     }
 
     /// Returns the path of `subtree` in this mount, if the mount contains it.
@@ -216,9 +231,28 @@ impl MountTable {
 
     /// Returns a path that leads to `subtree`, if there is one.
     pub(crate) fn path_of(&self, subtree: &Subtree) -> Option<PathBuf> {
-        self.iter()
-            .filter_map(|mount| mount.path_of(subtree))
-            .find(|path| self.subtree_at(path).as_ref() == Some(subtree))
+        self.preferred_path_of(subtree, JOB_DIRECTORY.get().map(PathBuf::as_path))
+    }
+
+    /// Chooses among the paths to `subtree`, of which bind mounts create several. Plurix classifies
+    /// files by their paths, so it prefers one in the `job_directory`, and otherwise the one in the
+    /// narrowest mount, such as a `/tmp` that Slurm has bound for the job.
+    fn preferred_path_of(
+        &self,
+        subtree: &Subtree,
+        job_directory: Option<&Path>,
+    ) -> Option<PathBuf> {
+        let mut candidates = Vec::new();
+        for mount in self.iter() {
+            if let Some(path) = mount.path_of(subtree)
+                && self.subtree_at(&path).as_ref() == Some(subtree)
+            {
+                let is_outside = !job_directory.is_some_and(|it| path.starts_with(it));
+                candidates.push(((is_outside, mount.breadth()), path));
+            }
+        }
+        let best = candidates.into_iter().min_by_key(|(rank, _)| *rank);
+        best.map(|(_, path)| path)
     }
 }
 
@@ -252,6 +286,21 @@ mod tests {
         let mount = table.containing("/dev/shm/a".as_ref()).unwrap();
         assert_eq!(mount.restrictions, MS_RDONLY | MS_NODEV);
         assert_eq!(mount.options, ["rw", "size=64k"]);
+    }
+
+    #[test]
+    fn the_job_directory_and_then_the_narrowest_mount_decide_between_aliases() {
+        let text = "1 9 8:1 / / rw - ext4 a rw\n2 1 8:1 /slurm/7 /tmp rw - ext4 a rw\n";
+        let table = MountTable::from_list(&Mount::parse_all(text.as_bytes()));
+        let file = subtree(8, 1, "/slurm/7/job/a");
+        for (job_directory, expected) in [
+            ("/tmp/job", "/tmp/job/a"),
+            ("/slurm/7/job", "/slurm/7/job/a"),
+            ("/home", "/tmp/job/a"),
+        ] {
+            let path = table.preferred_path_of(&file, Some(job_directory.as_ref()));
+            assert_eq!(path, Some(expected.into()));
+        }
     }
 
     #[test]

@@ -67,7 +67,9 @@ impl Thread<'_> {
         let root = fs::read_link(format!("/proc/{}/root", self.tid)).ok()?;
         let from_thread_root = Path::new("/").join(path.strip_prefix(root).ok()?);
         let subtree = mount.subtree_at(&from_thread_root)?;
-        let own_mounts = Mount::list("self");
+        // The undo log must choose the same path as `MountTable::path_of`.
+        let mut own_mounts = Mount::list("self");
+        own_mounts.sort_by_key(Mount::breadth);
         Some(
             own_mounts
                 .iter()

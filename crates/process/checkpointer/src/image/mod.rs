@@ -32,7 +32,7 @@
 //! 8. **One instant.** All threads stay stopped during a capture. `ptrace` fails for a thread that
 //!    has been killed, and the capture fails with it.
 //! 9. **No side effects.** A capture puts back whatever it consumes, such as the data in a terminal
-//!    or a TCP connection.
+//!    or a TCP connection. It leaves a placeholder for each connection that it accepts.
 //! 10. **No early start.** A restored process executes none of the program's code until all
 //!     processes have all of their state, apart from the pages that a [`Loader`](crate::Loader)
 //!     provides.
@@ -79,13 +79,14 @@ pub(crate) use capture::check_running;
 pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 use containers::Containers;
 use descriptor_channel::Channel;
+pub(crate) use descriptor_channel::replace_descriptor;
 use descriptors::Descriptors;
 pub use mapping_attributes::MappingFlags;
 pub(crate) use mappings::{
     Contents, Mapping, Mappings, STACK_GAP, clear_address_space, is_system_file,
 };
 use open_files::OpenFiles;
-pub(crate) use open_files::SocketNotes;
+pub(crate) use open_files::{HeldConnections, SocketNotes};
 use resource::{Resource, Resources};
 pub(crate) use settings::Setting;
 use system_v::SystemV;

@@ -124,7 +124,8 @@ impl Thread {
             tid,
             pid: process.pid,
         };
-        let rseq = ptrace::rseq(tid).context(CAPTURE)?;
+        let reported = ptrace::rseq(tid).context(CAPTURE)?;
+        let rseq = reported.unwrap_or(process.tasks.get(tid).rseq);
         let mut registers = ptrace::registers(tid).context(CAPTURE)?;
         abort_restartable_sequence(tracee, rseq.address, &mut registers)?;
         let context = capture_context(process, tid, registers)?;
@@ -224,6 +225,7 @@ impl Thread {
         let is_suspended = process.tasks.get(process.pid).is_suspended;
         let task = process.tasks.get(tid);
         task.cpu_time = self.cpu_time;
+        task.rseq = self.rseq;
         task.is_suspended = is_suspended;
         // The thread stays stopped as for a checkpoint, until the whole job is resumed.
         task.is_paused = true;

@@ -26,7 +26,7 @@ use crate::procfs::{self, Vma};
 /// Identifies a mapped object by its entry in `/proc/PID/maps`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ObjectId {
-    device: u64,
+    pub(super) device: u64,
     inode: u64,
     /// The path of a code file. Inode numbers repeat in the subvolumes of one Btrfs device.
     pub(crate) name: OsString,
@@ -239,6 +239,15 @@ impl Objects {
             // An offset in `/proc/PID/mem` is an address of the process.
             self.add_source(addresses, proc_mem, mapping.range.start);
         }
+    }
+
+    /// Leaves the pages at the offsets `holes` of the shared memory `id` out of the checkpoint,
+    /// until the next [`update`](Self::update).
+    pub(super) fn omit(&mut self, id: &ObjectId, holes: &RangeSet) {
+        let mut addresses = RangeSet::default();
+        extend_shifted(&mut addresses, holes, self.allocations[id].addresses.start);
+        self.needed = self.needed.difference(&addresses);
+        self.shared = self.shared.difference(&addresses);
     }
 
     /// Returns the address in the checkpoint at which the mapped object `id` (a code file or shared

@@ -34,6 +34,7 @@ mod lazy_loader;
 mod mapped_files;
 mod mapped_objects;
 mod proc_pages;
+mod shared_holes;
 mod shared_page_pool;
 mod tracker;
 mod write_tracking;
@@ -68,9 +69,14 @@ pub(crate) use write_tracking::tracking_userfault;
 const FILE_BYTES_MAX: u64 = 1 << 44;
 /// Size of the address range of each process and of each pool.
 const SPACE_BYTES: u64 = 1 << ADDRESS_BITS;
-const FIRST_POOL: u64 = 1 << 59;
-const FIRST_OBJECT: u64 = 1 << 60;
-const FIRST_FILE: u64 = 1 << 61;
+/// Maximum number of processes, and of pools. Linux has that many process ids by default.
+const PROCESSES_MAX: u64 = 32_768;
+const FIRST_POOL: u64 = PROCESSES_MAX * SPACE_BYTES;
+const FIRST_OBJECT: u64 = 2 * FIRST_POOL;
+const FIRST_FILE: u64 = FIRST_OBJECT + (1 << 61);
+/// The address that follows the pages of a job. The caller may store its own data from here on.
+pub const PAGES_END: u64 = NAMED_FILES + (1 << 61);
+const _: () = assert!(FIRST_FILE < NAMED_FILES);
 
 /// The pages of a checkpoint, and what they belong to.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

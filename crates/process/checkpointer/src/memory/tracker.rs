@@ -13,7 +13,7 @@
 //! **Invariant**: after a [`scan`](Tracker::scan) of a paused job, each *clean* page equals its
 //! stored copy. A page that was written, unmapped or moved since it was read is not clean.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -26,8 +26,8 @@ use super::shared_page_pool::{Pool, choose_read_method};
 use super::write_tracking::Space;
 use super::{
     FIRST_OBJECT, FIRST_POOL, JobState, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, StoredSpace,
-    data_pages, extend_shifted, file_address, file_position, read_pages, relative_to, shift,
-    whole_pages,
+    data_pages, extend_shifted, file_address, file_position, read_pages, relative_to, shared_holes,
+    shift, whole_pages,
 };
 use crate::RangeSet;
 use crate::error::{Context as _, Result, unsupported};
@@ -65,10 +65,13 @@ fn unused_base<T>(
     region: Range<u64>,
     former: Option<u64>,
 ) -> Result<u64> {
-    let mut candidates = former
-        .into_iter()
-        .chain(region.step_by(SPACE_BYTES as usize));
-    match candidates.find(|base| !entries.contains_key(base)) {
+    if let Some(base) = former.filter(|base| !entries.contains_key(base)) {
+        return Ok(base);
+    }
+    // Both sequences ascend, so they first differ at a free base.
+    let mut taken = entries.keys();
+    let mut candidates = region.step_by(SPACE_BYTES as usize);
+    match candidates.find(|base| taken.next() != Some(base)) {
         Some(base) => Ok(base),
         None => unsupported(format!("has more than {} processes", entries.len())),
     }
@@ -129,6 +132,33 @@ impl Tracker {
             .update(&mut tree.code, mappings_with_proc_mem)
             .context(ACTION)?;
         self.assert_covers(mappings);
+        self.omit_holes(tree, mappings)
+    }
+
+    /// Leaves the untouched pages of large shared `mappings` out of the checkpoint.
+    fn omit_holes(&mut self, tree: &mut ProcessTree, mappings: &Mappings) -> Result<()> {
+        // Many processes may map the same part of an object, and any of them will do.
+        let mut large = BTreeMap::new();
+        for (&pid, mappings) in mappings {
+            for mapping in mappings {
+                let Range { start, end } = mapping.offsets();
+                if let Some(id) = mapping.shared_memory()
+                    && end - start >= shared_holes::SEARCHED_BYTES_MIN
+                {
+                    large.insert((id, start, end), (pid, mapping));
+                }
+            }
+        }
+        if large.is_empty() {
+            return Ok(());
+        }
+        let devices = shared_holes::memory_devices()?;
+        for ((id, ..), (pid, mapping)) in large {
+            if devices.contains(&id.device) {
+                let holes = shared_holes::find(&mut tree.target(pid), mapping)?;
+                self.objects.omit(id, &holes);
+            }
+        }
         Ok(())
     }
 
@@ -181,10 +211,13 @@ impl Tracker {
         let pids = mappings.keys().copied();
         let (restored_pids, other_pids): (Vec<Pid>, Vec<Pid>) =
             pids.partition(|pid| restored.spaces.contains_key(pid));
+        let tracked = BTreeSet::from_iter(self.spaces.values().map(|space| space.pid));
         for pid in restored_pids.into_iter().chain(other_pids) {
             let family = tree.processes.get(pid).executable.family;
             self.add_pool_if_absent(family, restored)?;
-            self.add_space_if_absent(tree, pid, family, restored)?;
+            if !tracked.contains(&pid) {
+                self.add_space(tree, pid, family, restored)?;
+            }
         }
         Ok(())
     }
@@ -199,17 +232,14 @@ impl Tracker {
         Ok(())
     }
 
-    /// Starts to track the writes of process `pid`, a member of `family`, unless it is tracked.
-    fn add_space_if_absent(
+    /// Starts to track the writes of process `pid`, a member of `family`.
+    fn add_space(
         &mut self,
         tree: &mut ProcessTree,
         pid: Pid,
         family: u64,
         restored: &PageIndex,
     ) -> Result<()> {
-        if self.spaces.values().any(|space| space.pid == pid) {
-            return Ok(());
-        }
         let former = restored.spaces.get(&pid).map(|space| space.base);
         let base = unused_base(&self.spaces, 0..FIRST_POOL, former)?;
         // The process may share pages with its parent, so the pool must search for them again.

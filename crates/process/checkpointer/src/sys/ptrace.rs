@@ -526,8 +526,12 @@ pub(crate) fn pending_signals(tid: Pid, queue: Queue) -> io::Result<Vec<SignalIn
     }
 }
 
-pub(crate) fn rseq(tid: Pid) -> io::Result<Rseq> {
-    get(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid)
+/// Returns a thread's registration of restartable sequences, or `None` before Linux 5.13.
+pub(crate) fn rseq(tid: Pid) -> io::Result<Option<Rseq>> {
+    match get(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid) {
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Reads the register set `kind` of a stopped thread into `buffer`, and returns its size in bytes.

@@ -99,6 +99,11 @@ impl Batch {
         value.map_or_else(|_| T::new_zeroed(), |(value, _)| value)
     }
 
+    /// Returns the `count` bytes at `address` after the batch has run.
+    pub(crate) fn bytes(&self, address: u64, count: usize) -> &[u8] {
+        &self.data[(address - DATA) as usize..][..count]
+    }
+
     /// Returns the result of a call after the batch has run.
     pub(crate) fn result(&self, index: usize) -> io::Result<u64> {
         match self.calls[index][RESULT] as i64 {

@@ -162,6 +162,9 @@ impl ProcessTree {
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
         crate::image::system_v::ownership::choose_namespace(&launch.environment);
+        if let Some(directory) = files.root().path() {
+            crate::container::set_job_directory(directory);
+        }
         // The child waits until the pipe is closed, so that its limits are set before `execve`.
         let (pid, start_pipe) = create_child(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;

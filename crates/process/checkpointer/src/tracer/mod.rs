@@ -5,6 +5,7 @@
 //! as the [table of system calls](crate::arch::syscall_table) defines. [`task`] has the states
 //! of a thread and their invariants.
 
+mod accept;
 mod allocations;
 mod cpu_masking;
 mod dispatch;

@@ -13,8 +13,7 @@ use libc::{
 use super::syscall_policy::Observed;
 use super::termination_signals::{after_sigpending, before_sigtimedwait};
 use super::{Host, ProcessTree, Tracee, fast_path, kernel_state, translation};
-use crate::container::fuse_subtype;
-use crate::container::{Namespace, nested_ids};
+use crate::container::{Namespace, fuse_subtype, nested_ids, opens_fuse_context};
 use crate::error::{Context as _, Error, Result};
 use crate::files::FollowUp;
 use crate::image;
@@ -68,7 +67,7 @@ impl ProcessTree {
             }
             Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
             Observed::FaultAction => process.note_fault_action(tracee, &call),
-            Observed::FileLock => self.await_result(tracee, call),
+            Observed::FileLock | Observed::RestartableSequences => self.await_result(tracee, call),
             // Remember the path of an inotify watch, because `/proc` shows only its inode.
             Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
             // The tracer keeps mapped files open. The call may unmap one, or create a socket
@@ -81,6 +80,13 @@ impl ProcessTree {
             // Only the allocations of the job's first process are profiled.
             Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
             Observed::Allocation => {}
+            Observed::Accept => self.before_accept(tracee, call),
+            // As on an older kernel, the server then uses `mount`, which the tracer examines.
+            Observed::FileSystemContext if opens_fuse_context(tracee, &call) => {
+                let refused = ptrace::skip_syscall(tracee.tid, -i64::from(libc::ENOSYS));
+                refused.context("refuse a mount of the program")?;
+            }
+            Observed::FileSystemContext => {}
             // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
             // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
@@ -191,7 +197,7 @@ impl ProcessTree {
         const ACTION: &str = "complete a mount of the program";
         let has_mounted = self.can_follow_containers(tracee)
             && Namespace::Mount.is_private(tracee.tid)
-            && (self.containers.fuse_servers).take_over(&mut self.events, tracee, call, subtype)?;
+            && (self.containers).take_over_fuse_mount(&mut self.events, tracee, call, subtype)?;
         if has_mounted {
             ptrace::skip_syscall(tracee.tid, 0).context(ACTION)?;
             return self.record_confinement(tracee, call, 0);
@@ -257,6 +263,8 @@ impl ProcessTree {
             // The job has connected to a Unix socket, through which it could pass a mapped file to
             // an outside process.
             Observed::SharedDescription => self.events.mapped.may_be_shared = true,
+            Observed::RestartableSequences => self.tasks.get(tracee.tid).on_rseq(call),
+            Observed::Accept => self.after_accept(tracee, call, result as i32)?,
             // Save the allocating call stack for the memory profile.
             Observed::Allocation => self.allocations.record(tracee, call, result as u64),
             _ => unreachable!("{reason:?} does not await a result"),

@@ -33,6 +33,9 @@ const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum time for the file I/O of earlier calls, during which the other threads still run.
 const FILE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a pause waits until no processes share their descriptor table or working
+/// directory, as those of Apptainer do while it sets up a container.
+const SHARING_TIMEOUT: Duration = Duration::from_secs(5);
 const ACTION: &str = "stop the program";
 
 /// Marks an error as fatal: it has left a thread at an event that was not handled.
@@ -78,6 +81,8 @@ impl ProcessTree {
     /// # Errors
     /// [`Error::Unsupported`] names the state and its process.
     pub fn check(&mut self) -> Result<()> {
+        // No event announces that the job has closed a listener.
+        self.file_calls.sockets.held.close_abandoned();
         self.check_obstacles()?;
         let checked = self.for_each(|process| match image::check_running(process) {
             // Examining a process fails while it exits, which is no reason to refuse.
@@ -106,7 +111,7 @@ impl ProcessTree {
 
         self.wait_for_earlier_file_io(host)?;
 
-        self.pause_locally(host)?;
+        self.pause_without_shared_files(host)?;
         self.wait_out_transactions(host)?;
         self.tasks.assert_paused();
         assert!(self.io_threads.is_idle(), "T4: a thread is parked");
@@ -132,6 +137,32 @@ impl ProcessTree {
             return unsupported("is waiting for a file system");
         }
         Ok(())
+    }
+
+    /// Pauses the local threads, if possible at a moment when no processes share their descriptor
+    /// table or working directory, which would prevent the checkpoint.
+    fn pause_without_shared_files(&mut self, host: &mut dyn Host) -> Result<()> {
+        // A failed pause also resumes the threads on other hosts, so it cannot simply be repeated.
+        if self.may_distribute {
+            return self.pause_locally(host);
+        }
+        let deadline = Instant::now() + SHARING_TIMEOUT;
+        loop {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            self.run_while(host, time_left, Self::has_shared_files)?;
+            match self.pause_locally(host) {
+                // The sharing has begun while the threads were being stopped.
+                Err(Error::Unsupported(_))
+                    if Instant::now() < deadline && self.has_shared_files() => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn has_shared_files(&self) -> bool {
+        let all_pids = self.processes.ids();
+        let mut processes = self.processes.by_id.values();
+        processes.any(|it| it.may_share_files && shares_files_with_another(it.pid, &all_pids))
     }
 
     /// Returns the most critical database transaction that the paused job is in. Holding a lock

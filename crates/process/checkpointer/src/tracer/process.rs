@@ -118,6 +118,12 @@ impl Process {
         }
     }
 
+    /// Returns whether the process has called `execve` since its creation.
+    pub(super) fn has_executed(&self) -> bool {
+        // `execve` sets `family` to the process's own `space`, while a fork inherits `family`.
+        self.executable.family == self.space
+    }
+
     /// Corrects a process that has inherited the tracer's state from the wrong process. Until its
     /// creator reports it, a child counts as a fork of its parent, which is wrong after
     /// `CLONE_PARENT`.
@@ -131,9 +137,7 @@ impl Process {
         self.observed.add_inherited(&inherited.observed);
 
         // If the process has called `execve` meanwhile, the remaining state is correct already.
-        // `execve` sets `family` to the process's own `space`, while a fork inherits `family`.
-        let has_executed = self.executable.family == self.space;
-        if has_executed {
+        if self.has_executed() {
             return;
         }
         self.observed

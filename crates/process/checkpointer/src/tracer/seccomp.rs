@@ -24,6 +24,7 @@ use super::{HANDLER, Launch, RESERVED, Start, Target, translation};
 use crate::arch::{AUDIT_ARCH, handler, stub, syscall_table};
 use crate::sys::abi::BpfInstruction;
 use crate::sys::namespaces;
+use crate::sys::ptrace;
 
 /// The data of a stop for [`Action::Translate`].
 pub(super) const ONLY_TRANSLATED: u32 = 1;
@@ -66,6 +67,10 @@ impl Filter {
             (Mode::Profiled, launch.is_profiling),
             (Mode::MaskedCpu, launch.cpu_level.is_some()),
             (Mode::WithoutNamespaces, !namespaces::are_permitted()),
+            (
+                Mode::HiddenRseq,
+                matches!(ptrace::rseq(process.pid), Ok(None)),
+            ),
             (Mode::Moved, identity.has_moved()),
             // The process has run on CPUs that save their vector registers differently.
             (Mode::MixedCpus, executable.register_layouts.len() > 1),

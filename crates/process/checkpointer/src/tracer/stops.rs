@@ -254,6 +254,10 @@ impl ProcessTree {
             let is_process = self.tasks.get(child).id.pid == child;
             if is_process {
                 self.processes.on_forked(parent.pid, child);
+                // The child may have executed another program already.
+                if !self.processes.get(child).has_executed() {
+                    self.tasks.get(child).rseq = self.tasks.get(parent.tid).rseq;
+                }
             }
         }
         self.containers.pid_namespaces.on_spawned(child);
@@ -275,7 +279,7 @@ impl ProcessTree {
     /// Forgets thread `tid`, which has ended with `stop`. If that was the end of a process, also
     /// decides whether the job ends, and records its exit status.
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
-        let task = self.tasks.by_id.remove(&tid);
+        let task = self.tasks.remove(tid);
         self.stop_signals.on_exit(tid);
         self.snapshot_forks.on_exit(tid);
         if let Some(original) = self.containers.fuse_servers.on_exit(tid) {

@@ -30,6 +30,8 @@ pub(crate) enum Observed {
     Credentials,
     /// It changes the thread's namespaces, mounts, root directory or security label.
     Confinement,
+    /// It starts to create a file system, which may be one that the job itself would serve.
+    FileSystemContext,
     /// It sends the signal in the argument with this index.
     SendSignal { argument: usize },
     /// It reveals a signal without delivering it.
@@ -40,6 +42,8 @@ pub(crate) enum Observed {
     PriorityFutex,
     /// It sets the action for SIGSEGV, which an emulated `cpuid` may have to put back.
     FaultAction,
+    /// It registers the thread's area for restartable sequences.
+    RestartableSequences,
     /// It takes a lock with `flock(2)`.
     FileLock,
     /// It adds an inotify watch, whose path `/proc` does not show.
@@ -48,6 +52,8 @@ pub(crate) enum Observed {
     SharedDescription,
     /// It allocates memory in a profiled program.
     Allocation,
+    /// It accepts a connection, which may be the placeholder of one that a checkpoint has taken.
+    Accept,
     /// It asks for the process at the other end of a socket.
     PeerCredentials,
     /// It uses the 32-bit interface, whose calls have other numbers.
@@ -120,6 +126,8 @@ pub(crate) enum Mode {
     Moved,
     /// The host forbids the namespaces that a restore would use.
     WithoutNamespaces,
+    /// The kernel does not report the threads' registrations of restartable sequences.
+    HiddenRseq,
     /// The process has run on a CPU with another layout of its vector registers.
     MixedCpus,
     /// Some files have been created again, with other inode numbers.

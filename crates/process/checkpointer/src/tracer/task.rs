@@ -37,6 +37,7 @@ use crate::container::{is_contained, runtimes};
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
 use crate::procfs;
+use crate::sys::abi::Rseq;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::signal_bit;
 
@@ -54,6 +55,8 @@ pub(crate) struct Task {
     pub(crate) is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
     pub(super) awaited_call: Option<Syscall>,
+    /// The size in bytes of the address buffer of an awaited `accept`.
+    pub(super) address_capacity: libc::socklen_t,
     /// A system call that runs with translated arguments.
     pub(super) translated: Option<Translated>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
@@ -71,6 +74,9 @@ pub(crate) struct Task {
     pub(crate) timed_wait: Option<TimedWait>,
     /// The registers of the latest known system call that `restart_syscall` would continue.
     pub(super) interrupted_call: Option<Registers>,
+    /// The registration of restartable sequences. It is tracked only if the kernel does not report
+    /// it.
+    pub(crate) rseq: Rseq,
     /// The CPU time that the thread has used before it was restored.
     pub(crate) cpu_time: CpuTime,
 }
@@ -100,6 +106,18 @@ impl Task {
         let obstacle = mpi_launch::obstacle(name, arguments);
         if let Some(obstacle) = obstacle.or_else(|| runtimes::obstacle(name, &words)) {
             self.obstacle = Some(obstacle);
+        }
+    }
+
+    /// Records the effect of the thread's successful `call` of `rseq(2)`.
+    pub(super) fn on_rseq(&mut self, call: &Syscall) {
+        const UNREGISTER: u64 = 1;
+        let [address, size, flags, signature, ..] = call.arguments;
+        self.rseq = Rseq::default();
+        if flags & UNREGISTER == 0 {
+            self.rseq.address = address;
+            self.rseq.size = size as u32;
+            self.rseq.signature = signature as u32;
         }
     }
 

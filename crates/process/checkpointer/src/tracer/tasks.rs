@@ -6,7 +6,7 @@
 //! An *obstacle* is state that cannot be restored, and that therefore prevents checkpoints.
 //! Messages such as "T2" name the invariants that the `task` module lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::processes::Processes;
@@ -32,7 +32,10 @@ struct HeldThread {
 /// All traced threads.
 #[derive(Debug, Default)]
 pub(crate) struct Tasks {
+    /// Only the methods of this type may add or remove entries.
     pub(crate) by_id: BTreeMap<Pid, Task>,
+    /// The process id and the thread id of each entry in `by_id`.
+    by_process: BTreeSet<(Pid, Pid)>,
     /// Set until all pages of a restored process are loaded.
     pub(crate) loading: Option<Arc<Progress>>,
     held: Vec<HeldThread>,
@@ -53,6 +56,7 @@ impl Tasks {
             if is_new_process && let Some(&inherited) = self.stat_files.get(&parent) {
                 self.stat_files.insert(pid, inherited);
             }
+            self.by_process.insert((pid, tid));
             Task {
                 id: Tracee { tid, pid },
                 ..Task::default()
@@ -65,7 +69,27 @@ impl Tasks {
     }
 
     fn of_process(&self, pid: Pid) -> impl Iterator<Item = &Task> {
-        self.iter().filter(move |it| it.id.pid == pid)
+        let ids = self.by_process.range((pid, Pid::MIN)..=(pid, Pid::MAX));
+        ids.map(|(_, tid)| &self.by_id[tid])
+    }
+
+    fn insert(&mut self, task: Task) {
+        self.remove(task.id.tid);
+        self.by_process.insert((task.id.pid, task.id.tid));
+        self.by_id.insert(task.id.tid, task);
+    }
+
+    /// Forgets thread `tid`, and returns its state.
+    pub(super) fn remove(&mut self, tid: Pid) -> Option<Task> {
+        let task = self.by_id.remove(&tid)?;
+        self.by_process.remove(&(task.id.pid, tid));
+        Some(task)
+    }
+
+    /// Forgets all threads.
+    pub(crate) fn clear(&mut self) {
+        self.by_id.clear();
+        self.by_process.clear();
     }
 
     /// Asks thread `tid` to stop, with `PTRACE_INTERRUPT`. The stop arrives later, as an event.
@@ -215,16 +239,17 @@ impl Tasks {
         // Of the caller's state, only an obstacle to checkpoints survives, such as a seccomp
         // filter.
         let obstacle = self.get(caller).obstacle.take();
-        // Remove all threads of the process. Test the caller's id too: `/proc` no longer has it,
+        // Remove all threads of the process. Remove the caller's id too: `/proc` no longer has it,
         // so if `get` has only just registered the caller, the record has the wrong process id.
-        self.by_id
-            .retain(|tid, task| task.id.pid != pid && *tid != caller);
+        for tid in self.threads(pid).into_iter().chain([caller]) {
+            self.remove(tid);
+        }
         let task = Task {
             id: Tracee::main(pid),
             obstacle,
             ..Task::default()
         };
-        self.by_id.insert(pid, task);
+        self.insert(task);
     }
 
     /// Fails while a restore is still loading pages.
@@ -313,7 +338,11 @@ mod tests {
         let [parent, pid, child] = [1, 2, 3].map(|it| (1 << 30) + it);
         let mut tasks = Tasks::default();
         for tid in [parent, pid, child] {
-            tasks.get(tid).id.pid = pid;
+            let id = Tracee { tid, pid };
+            tasks.insert(Task {
+                id,
+                ..Task::default()
+            });
         }
         assert_eq!(tasks.threads(pid), [pid, parent, child]);
         assert!(tasks.check_obstacles(pid).is_ok());

@@ -14,7 +14,7 @@ static void create(void) {
     name = inet("127.0.0.1", v6.v6.sin6_port = name_of(listener).v4.sin_port);
     for (int i = 0; i < COUNT; i++) {
         clients[i] = client(SOCK_STREAM, has_v6 && i % 2 ? v6 : name);
-        if (i == RESET) CHECK(put(clients[i], "unread")), expect_refusal("not yet accepted");
+        if (i == RESET) CHECK(put(clients[i], "unread")), checkpoint();
         accepted[i] = accept(listener, NULL, NULL);
     }
     close(accepted[RESET]), close(accepted[TIME_WAIT]), close(clients[TIME_WAIT]);

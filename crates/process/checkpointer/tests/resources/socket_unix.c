@@ -19,12 +19,13 @@ static void create(void) {
         it->name = name_of(it->listener);
         for (int j = 0; j < 2; j++) {
             CHECK(put(it->clients[j] = client(SOCK_STREAM, it->name), "request"));
-            if (i + j == 0) expect_refusal("not yet accepted");
+            if (i + j == 0) checkpoint();
             it->accepted[j] = accept(it->listener, NULL, NULL);
         }
         it->waiting = client(SOCK_STREAM, it->name);
     }
     close(services[CLOSED_ABSTRACT].listener);
+    checkpoint();
     CHECK(!unlink("deleted") && !rename("old", "new") && !chmod("new", 0600) && !chdir(".."));
 
     socketpair(AF_UNIX, SOCK_STREAM, 0, full);

@@ -142,9 +142,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
         SYS_epoll_create, SYS_epoll_create1, SYS_epoll_ctl, SYS_epoll_wait, SYS_epoll_pwait,
         SYS_epoll_pwait2, SYS_inotify_init, SYS_inotify_init1, SYS_inotify_rm_watch,
         SYS_fanotify_init, SYS_fanotify_mark, SYS_userfaultfd, SYS_bpf, SYS_pidfd_getfd,
-        SYS_open_by_handle_at, SYS_open_tree, SYS_open_tree_attr, SYS_fsopen, SYS_fsconfig,
-        SYS_fsmount, SYS_fspick, SYS_landlock_create_ruleset, SYS_landlock_add_rule,
+        SYS_open_by_handle_at, SYS_open_tree, SYS_open_tree_attr, SYS_fsconfig, SYS_fsmount,
+        SYS_fspick, SYS_landlock_create_ruleset, SYS_landlock_add_rule,
     ], Policy::PASSES),
+    (&[SYS_fsopen], observed(FileSystemContext)),
     // These need a context from a call that is refused.
     (&[
         SYS_io_destroy, SYS_io_getevents, SYS_io_pgetevents, SYS_io_submit, SYS_io_cancel,
@@ -156,13 +157,13 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_socketpair], observed(SharedDescription).when(IF_UNIX_DATAGRAM)),
     (&[SYS_connect], observed(SharedDescription)),
     (&[SYS_bind], logged(Bind)),
+    (&[SYS_accept, SYS_accept4], observed(Accept)),
     (&[SYS_getsockopt], observed(PeerCredentials).when(&[
         stop_in(Restored, &[IsOneOf(1, &[SOL_SOCKET]), IsOneOf(2, &[SO_PEERCRED])]),
     ])),
     (&[
-        SYS_listen, SYS_accept, SYS_accept4, SYS_shutdown, SYS_getsockname, SYS_getpeername,
-        SYS_setsockopt, SYS_sendto, SYS_sendmsg, SYS_sendmmsg, SYS_recvfrom, SYS_recvmsg,
-        SYS_recvmmsg,
+        SYS_listen, SYS_shutdown, SYS_getsockname, SYS_getpeername, SYS_setsockopt, SYS_sendto,
+        SYS_sendmsg, SYS_sendmmsg, SYS_recvfrom, SYS_recvmsg, SYS_recvmmsg,
     ], Policy::PASSES),
 
     // Memory.
@@ -205,7 +206,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ])),
     (&[SYS_exit], observed(ThreadExit)),
     // Restartable sequences rely on all threads sharing one scheduler.
-    (&[SYS_rseq], Policy::PASSES.when(&[refuse_in(Distributed)])),
+    (&[SYS_rseq], observed(RestartableSequences).when(&[
+        refuse_in(Distributed),
+        stop_in(HiddenRseq, &[]),
+    ])),
     (&[SYS_futex], observed(PriorityFutex)
         .when(&[stop_in(WithoutNamespaces, &[IsOneOf(1, PRIORITY_FUTEX)])])
         .translated_when(&[translate_in(ShiftedClocks, &[IsOneOf(1, TIMED_FUTEX), Above(3, 0)])])),

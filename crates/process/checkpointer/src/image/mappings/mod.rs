@@ -32,8 +32,6 @@ use backing::find_backing;
 
 /// The distance that the kernel keeps between a growing stack and the mapping below it.
 pub(crate) const STACK_GAP: u64 = 1 << 20;
-/// Maximum size of a mapping of shared memory without a descriptor.
-const SHARED_BYTES_MAX: u64 = 4 << 30;
 /// The prefixes in `/proc/PID/maps` of memory that is not in a mounted file system.
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
 /// The prefixes of mappings that the kernel provides again.
@@ -144,6 +142,14 @@ impl Mapping {
             Backing::Code(object) | Backing::Shared(object) | Backing::Segment { object, .. } => {
                 Some(object)
             }
+            _ => None,
+        }
+    }
+
+    /// Returns the object if it is shared memory that can be read only through a mapping.
+    pub(crate) fn shared_memory(&self) -> Option<&ObjectId> {
+        match &self.backing {
+            Backing::Shared(object) | Backing::Segment { object, .. } => Some(object),
             _ => None,
         }
     }
@@ -310,22 +316,10 @@ pub(super) fn assert_ordered(mappings: &[Mapping]) {
 /// memory without a descriptor, which can be read only through a mapping.
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
     for mapping in mappings {
-        let lacks_descriptor = matches!(
-            mapping.backing,
-            Backing::Shared(_) | Backing::Segment { .. }
-        );
-        if !lacks_descriptor {
-            continue;
-        }
-        // The process maps this object both shared and privately. A private mapping may show its
-        // own modified pages, so the shared contents cannot be read through it.
-        if !mapping.is_shared {
+        // A private mapping may show its own modified pages, so the shared contents cannot be read
+        // through it.
+        if mapping.shared_memory().is_some() && !mapping.is_shared {
             return unsupported("maps a closed file without a name both shared and privately");
-        }
-        // Reading such a mapping allocates all of its pages, even untouched ones, so limit its
-        // size.
-        if mapping.length() > SHARED_BYTES_MAX {
-            return unsupported("maps more than 4 GiB of shared memory without a file descriptor");
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use crate::sys::Pid;
 use crate::tracer::Target;
 
 /// Returns the companion's own descriptor of `file`, with its process id.
-fn own_fd(file: &OwnedFd) -> ProcessFd {
+pub(super) fn own_fd(file: &OwnedFd) -> ProcessFd {
     ProcessFd {
         pid: std::process::id() as Pid,
         number: file.as_raw_fd(),

@@ -46,7 +46,7 @@ use crate::sys::{self, Pid, abi};
 use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, Target, Tracee, is_same_description};
 pub(super) use fdinfo::{OpenFile, is_of_process, readiness};
-pub(crate) use socket::SocketNotes;
+pub(crate) use socket::{HeldConnections, SocketNotes};
 pub(super) use {deleted::Deleted, proc::Proc, terminal::Terminal};
 
 /// The flags of `open(2)` that remain in effect afterwards.

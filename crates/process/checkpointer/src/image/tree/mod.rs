@@ -348,7 +348,7 @@ fn forget_exited(tree: &mut ProcessTree, saved: &BTreeMap<Pid, &SavedProcess>) {
         .by_id
         .retain(|pid, _| saved.contains_key(pid));
     // `tasks.get` creates the records of live threads again on demand.
-    tree.tasks.by_id.clear();
+    tree.tasks.clear();
 }
 
 /// Makes the temporary process `pid` exit, and its `parent` wait for it, so that no zombie remains.

@@ -12,7 +12,7 @@ use libc::*;
 use zerocopy::IntoBytes as _;
 
 use super::address::parse_inet;
-use super::{Class, Inode, word};
+use super::{Class, Inode, Occupancy, word};
 use crate::error::{Result, unsupported};
 
 /// The mask in a request that selects sockets in all states.
@@ -40,26 +40,24 @@ pub(super) struct UnixStatus {
     pub(super) file: Option<u32>,
     /// This is 0 if the peer is closed or has not been accepted.
     pub(super) peer: Option<Inode>,
-    /// The clients in a listener's accept queue, with 0 for those that are closed.
-    pub(super) clients: Vec<Inode>,
-    pub(super) backlog: u32,
+    /// This is meaningful only for a listener.
+    pub(super) occupancy: Occupancy,
 }
 
 /// Asks `sock_diag(7)` about the Unix socket with the number `inode`: its state, its peer, its
-/// file, and for a listener the clients in its accept queue.
+/// file, and for a listener the length of its accept queue.
 pub(super) fn unix_status(inode: Inode) -> Result<UnixStatus> {
-    // These are the `UNIX_DIAG_*` attribute types: the socket's file, its peer, its incoming
-    // connections, its queue lengths, and its shutdown state, which is sent without a request.
+    // These are the `UNIX_DIAG_*` attribute types: the socket's file, its peer, its queue lengths,
+    // and its shutdown state, which is sent without a request.
     const VFS: u32 = 1;
     const PEER: u32 = 2;
-    const ICONS: u32 = 3;
     const RQLEN: u32 = 4;
     const SHUTDOWN: u32 = 6;
     const MESSAGE_BYTES: usize = 16;
     const NO_COOKIE: u32 = !0;
 
     // The request is a `unix_diag_req`, in which the mask has a bit for each wanted attribute.
-    let attribute_mask = 1 << VFS | 1 << PEER | 1 << ICONS | 1 << RQLEN;
+    let attribute_mask = 1 << VFS | 1 << PEER | 1 << RQLEN;
     let request = [
         AF_UNIX as u32,
         ANY_STATE,
@@ -74,15 +72,15 @@ pub(super) fn unix_status(inode: Inode) -> Result<UnixStatus> {
     // The only reply is a `unix_diag_msg`, whose third byte is the state. Attributes follow it.
     let reply = &replies[0];
     let values = attributes(&reply[MESSAGE_BYTES..]);
-    let clients = values.get(&ICONS).into_iter().flat_map(|it| it.chunks(4));
     Ok(UnixStatus {
         state: reply[2],
         shutdown: values[&SHUTDOWN][0],
         file: values.get(&VFS).map(|it| word(it, 0)),
         peer: values.get(&PEER).map(|it| word(it, 0)),
-        clients: clients.map(|it| word(it, 0)).collect(),
-        // For a listener, the second queue length is the limit of the accept queue.
-        backlog: word(values[&RQLEN], 1),
+        occupancy: Occupancy {
+            length: word(values[&RQLEN], 0),
+            backlog: word(values[&RQLEN], 1),
+        },
     })
 }
 
@@ -91,8 +89,6 @@ pub(super) struct InetStatus {
     pub(super) shutdown: u8,
     pub(super) name: SocketAddr,
     pub(super) peer_name: SocketAddr,
-    /// The number of unread bytes, without a FIN.
-    pub(super) unread: u32,
     /// This is 0 if the socket is closed or has not been accepted.
     pub(super) inode: Inode,
 }
@@ -107,14 +103,11 @@ impl InetStatus {
         const DESTINATION_PORT: usize = 6;
         const SOURCE: usize = 8;
         const DESTINATION: usize = 24;
-        const RECEIVE_QUEUE: usize = 56;
         const INODE: usize = 68;
         const MESSAGE_BYTES: usize = 72;
         const INET_DIAG_SHUTDOWN: u32 = 8;
 
         let values = attributes(&message[MESSAGE_BYTES..]);
-        // The kernel counts a received FIN as one unread byte, which is subtracted below.
-        let has_fin = message[STATE] == state::CLOSE_WAIT;
         Self {
             state: message[STATE],
             shutdown: values.get(&INET_DIAG_SHUTDOWN).map_or(0, |it| it[0]),
@@ -124,7 +117,6 @@ impl InetStatus {
                 &message[DESTINATION..],
                 &message[DESTINATION_PORT..],
             ),
-            unread: word(&message[RECEIVE_QUEUE..], 0).saturating_sub(has_fin.into()),
             inode: word(&message[INODE..], 0),
         }
     }

@@ -9,6 +9,7 @@
 //! *companion* is the process that runs this code and supervises the job. A *handle* is the
 //! companion's own descriptor of a socket.
 
+mod accept_queue;
 mod address;
 mod diag;
 mod inet;
@@ -32,10 +33,13 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
+use super::in_flight::own_fd;
 use super::{Collector, Creation, Kind, OpenFile};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys;
 use crate::tracer::Target;
+pub(crate) use accept_queue::HeldConnections;
+use accept_queue::{Entrance, Occupancy};
 use address::Address;
 use options::Options;
 use queue::Message;
@@ -148,6 +152,8 @@ struct Endpoint {
     options: Options,
     /// Everything that has been sent to this socket and not yet read.
     queue: Vec<Message>,
+    /// The connections that wait for a listener, from the oldest to the newest.
+    accept_queue: Vec<Inode>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,11 +164,6 @@ enum State {
     },
     /// Connected to a socket of the job.
     Connected(Inode),
-    /// Waiting in the accept queue of a listener of the job.
-    Unaccepted {
-        listener: Inode,
-        position: usize,
-    },
     /// Connected to a socket outside the job.
     Outside,
     /// The peer has closed the connection.
@@ -201,6 +202,7 @@ impl Endpoint {
             shutdown,
             options: Options::capture(socket, class)?,
             queue: Vec::new(),
+            accept_queue: Vec::new(),
         })
     }
 
@@ -252,6 +254,7 @@ pub(crate) struct SocketNotes {
     directories: BTreeSet<PathBuf>,
     /// The sockets that may hold datagrams that cannot be peeked at again.
     may_hide_datagrams: BTreeSet<Inode>,
+    pub(crate) held: HeldConnections,
     /// Descriptions of the state that the restore has lost.
     pub(crate) warnings: BTreeSet<String>,
 }
@@ -299,8 +302,8 @@ impl Sockets {
         let mut handles = Handles::new();
         let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
 
-        // A queued message can carry further sockets, which `queue::capture` adds to
-        // `collector.sockets` during the loop.
+        // A queued message can carry further sockets, and so can the accept queue of a listener.
+        // They are added to `collector.sockets` during the loop.
         while let Some((inode, descriptor)) = collector.sockets.pop() {
             // A restore holds up to three descriptors for each socket: the socket, a temporary
             // peer, and the socket's file. In-flight files are counted like sockets.
@@ -311,10 +314,15 @@ impl Sockets {
             }
             let socket = descriptor.duplicate().context(CAPTURE)?.into();
             let mut endpoint = Endpoint::new(&socket)?;
-            // The data of a TCP connection is captured later, because that involves both ends.
-            if matches!(endpoint.transport, Transport::Unix | Transport::Udp)
-                && !endpoint.is_listening()
-            {
+            if endpoint.is_listening() {
+                accept_queue::hold_waiting(&socket, inode, &endpoint, process)?;
+                for connection in process.file_calls.sockets.held.of(inode) {
+                    let waiting = inode_of(connection).context(CAPTURE)?;
+                    endpoint.accept_queue.push(waiting);
+                    collector.sockets.push((waiting, own_fd(connection)));
+                }
+            } else if matches!(endpoint.transport, Transport::Unix | Transport::Udp) {
+                // The data of a TCP connection is captured later, because that involves both ends.
                 endpoint.queue =
                     queue::capture(&socket, inode, endpoint.class, collector, process)?;
             }
@@ -343,10 +351,11 @@ impl Sockets {
     /// Asserts invariant 5 of the [image](crate::image) for the references between sockets.
     pub(super) fn assert_has_peers(&self) {
         for endpoint in self.endpoints.values() {
-            match endpoint.state {
-                State::Connected(peer) => self.assert_has(peer),
-                State::Unaccepted { listener, .. } => self.assert_has(listener),
-                _ => {}
+            if let State::Connected(peer) = endpoint.state {
+                self.assert_has(peer);
+            }
+            for &connection in &endpoint.accept_queue {
+                self.assert_has(connection);
             }
         }
     }
@@ -380,17 +389,6 @@ fn outside_warning(endpoint: &Endpoint) -> String {
          requests since the checkpoint may be repeated",
         endpoint.peer_name
     )
-}
-
-fn unaccepted_warning(listener: &Endpoint) -> String {
-    let name = &listener.name;
-    format!("unaccepted connections from outside the job to {name} were lost")
-}
-
-/// Refuses a checkpoint because only `accept` gives access to the data, and cannot be undone.
-fn refuse_unaccepted<T>(listener: &Address) -> Result<T> {
-    let text = format!("has not yet accepted a connection to {listener} that may hold data");
-    unsupported(text)
 }
 
 /// Holds the sockets of a job during a restore.
@@ -446,6 +444,7 @@ impl<'a> Restorer<'a> {
                 .restore_queue(inode, endpoint, files)
                 .context(RESTORE)?;
         }
+        self.refill_accept_queues(&mut process.file_calls.sockets.held)?;
         // These come after the queues, because they could have prevented sending.
         self.restore_options_and_shutdowns()?;
 
@@ -454,6 +453,37 @@ impl<'a> Restorer<'a> {
         self.unix.close();
         let notes: &mut SocketNotes = &mut process.file_calls.sockets;
         notes.warnings.append(&mut self.warnings);
+        Ok(())
+    }
+
+    /// Makes the restored connections that the program had not accepted wait for their listeners
+    /// again. If a listener has an address that this host lacks, they are closed with a warning.
+    fn refill_accept_queues(&mut self, held: &mut HeldConnections) -> Result<()> {
+        for (&inode, endpoint) in &self.saved.endpoints {
+            let State::Listening { backlog } = endpoint.state else {
+                continue;
+            };
+            let listener = self.handle(inode);
+            let entrance = match self.unix.address_of(inode) {
+                Some(address) => Entrance::Unix(address),
+                None => Entrance::Tcp(endpoint.name.inet()),
+            };
+            let mut refill = || {
+                for &connection in &endpoint.accept_queue {
+                    held.hold(listener, &entrance, |_| self.handle(connection).try_clone())?;
+                }
+                Ok(())
+            };
+            let length = endpoint.accept_queue.len() as u32;
+            let refilled = Occupancy { length, backlog }.with_room(listener, &mut refill);
+            if refilled.is_err() && endpoint.transport == Transport::Tcp {
+                let name = &endpoint.name;
+                let text = format!("the unaccepted connections to {name} were closed");
+                self.warnings.insert(text);
+            } else {
+                refilled.context(RESTORE)?;
+            }
+        }
         Ok(())
     }
 
@@ -471,6 +501,10 @@ impl<'a> Restorer<'a> {
         }
         Ok(())
     }
+}
+
+fn inode_of(socket: &OwnedFd) -> io::Result<Inode> {
+    Ok(rustix::fs::fstat(socket)?.st_ino as Inode)
 }
 
 /// Polls for `event`. Unlike other calls, this does not clear a pending error.

@@ -17,36 +17,36 @@ use libc::{IPPROTO_TCP, SOL_TCP, SOMAXCONN, TCP_INFO, TCP_ULP};
 use rustix::event::PollFlags;
 use rustix::net::{self, SocketFlags, sockopt};
 
-use super::diag::{self, InetStatus, state::*};
+use super::diag::{self, state::*};
 use super::inet::{is_local, local_or_loopback, receives_at, try_to_free_port};
 use super::{
-    Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, NO_INODE, RESTORE,
-    Restorer, SEND_SHUTDOWN, Sockets, State, Transport, is_ready, refuse_unaccepted, tcp_queue,
-    word,
+    Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, NO_INODE, Occupancy,
+    RESTORE, Restorer, SEND_SHUTDOWN, Sockets, State, Transport, is_ready, tcp_queue, word,
 };
 use crate::error::{Context as _, Result, unsupported};
-use crate::sys::socket::{option, unsent};
+use crate::sys::socket::option;
 
 /// The linger time with which closing a socket resets its connection.
-const RESET_ON_CLOSE: Option<Duration> = Some(Duration::ZERO);
+pub(super) const RESET_ON_CLOSE: Option<Duration> = Some(Duration::ZERO);
 
 /// The start of `struct tcp_info`.
 pub(super) struct Info {
     state: u8,
-    /// The length of a listener's accept queue, and its limit.
-    unaccepted: u32,
-    backlog: u32,
+    /// This is meaningful only for a listener.
+    pub(super) occupancy: Occupancy,
 }
 
 impl Info {
     /// Reads the start of the socket's `struct tcp_info`.
-    fn of(socket: &OwnedFd) -> Result<Self> {
+    pub(super) fn of(socket: &OwnedFd) -> Result<Self> {
         // For a listener, `tcpi_unacked` and `tcpi_sacked` describe the accept queue.
         let bytes = option(socket, (SOL_TCP, TCP_INFO), 32).context(CAPTURE)?;
         Ok(Self {
             state: bytes[0],
-            unaccepted: word(&bytes, 6),
-            backlog: word(&bytes, 7),
+            occupancy: Occupancy {
+                length: word(&bytes, 6),
+                backlog: word(&bytes, 7),
+            },
         })
     }
 
@@ -58,25 +58,18 @@ impl Info {
 
 impl Sockets {
     /// Determines the state of each TCP socket of the job, and saves the data that has been sent to
-    /// it but not yet read. Also records a warning for each listener whose accept queue has
-    /// clients from outside the job, because a restore loses them.
+    /// it but not yet read.
     pub(super) fn capture_tcp(&mut self, handles: &Handles) -> Result<()> {
         // Find the connections within the job first, and then classify the remaining sockets.
         let mut states = self.find_tcp_pairs(handles)?;
-        let mut warnings = Vec::new();
         for (inode, endpoint) in self.with_transport(Transport::Tcp) {
             if states.contains_key(&inode) {
                 continue;
             }
             let socket = &handles[&inode];
             let info = Info::of(socket)?;
-            if info.state == LISTEN && info.unaccepted > 0 {
-                let warning = self.check_accept_queue(endpoint)?;
-                warnings.extend(warning);
-            }
             states.insert(inode, self.classify_tcp(endpoint, socket, &info)?);
         }
-        self.warnings.extend(warnings);
 
         // Store the states, and capture the data. Only the TCP sockets are in `states`.
         for (inode, endpoint) in &mut self.endpoints {
@@ -111,7 +104,7 @@ impl Sockets {
     fn classify_tcp(&self, endpoint: &Endpoint, socket: &OwnedFd, info: &Info) -> Result<State> {
         match info.state {
             LISTEN => Ok(State::Listening {
-                backlog: info.backlog,
+                backlog: info.occupancy.backlog,
             }),
             // The kernel's state `CLOSE` covers three cases: a failed connection whose error is
             // still pending, a connection that has ended, and a socket that was never connected.
@@ -124,8 +117,8 @@ impl Sockets {
     }
 
     /// Returns the state to save for a TCP connection whose peer is on this host, but not open in
-    /// the job. That peer is open in a process outside the job, has been closed, or waits in an
-    /// accept queue. Refuses the checkpoint if an unaccepted peer in the job may hold data.
+    /// the job. That peer is open in a process outside the job, has been closed, or has not been
+    /// accepted. Refuses the checkpoint if a listener of the job has yet to queue it.
     fn classify_local_connection(
         &self,
         endpoint: &Endpoint,
@@ -156,69 +149,18 @@ impl Sockets {
             return Ok(State::Closed);
         }
 
-        self.classify_unaccepted_client(endpoint, socket, peer)
-    }
-
-    /// Returns the state to save for a TCP client whose connection a listener on this host has not
-    /// accepted yet. `peer` is the server's end, if `sock_diag(7)` lists it. Refuses the checkpoint
-    /// if the listener is in the job and the connection may hold data.
-    fn classify_unaccepted_client(
-        &self,
-        endpoint: &Endpoint,
-        socket: &OwnedFd,
-        peer: Option<InetStatus>,
-    ) -> Result<State> {
-        let peer_name = endpoint.peer_name.inet();
-        let listener_in_job = self
+        // The capture has accepted all connections in the job's own accept queues.
+        let is_listener = |it: &Endpoint| it.is_listening() && receives_at(&it.name, peer_name);
+        if self
             .with_transport(Transport::Tcp)
-            .find(|(_, other)| other.is_listening() && receives_at(&other.name, peer_name));
-        let Some((listener, _)) = listener_in_job else {
-            return Ok(State::Outside);
-        };
-        // Only `accept` gives access to the data. If there is none, a restore connects again.
-        let is_known_empty = peer.is_some_and(|peer| is_unaccepted(&peer) && peer.unread == 0)
-            && unsent(socket).is_ok_and(|bytes| bytes == 0);
-        if !is_known_empty {
-            return refuse_unaccepted(&endpoint.peer_name);
+            .any(|(_, other)| is_listener(other))
+        {
+            return unsupported(format!(
+                "has more connections to {peer_name} than fit into the backlog of its listener"
+            ));
         }
-        // The order of the accept queue is unknown, so all positions are 0.
-        Ok(State::Unaccepted {
-            listener,
-            position: 0,
-        })
+        Ok(State::Outside)
     }
-
-    /// Refuses the checkpoint if a connection in the accept queue of `listener` may hold data from
-    /// the job. Returns a warning if the queue has clients outside the job, which a restore loses.
-    fn check_accept_queue(&self, listener: &Endpoint) -> Result<Option<String>> {
-        let is_of_job = |client: SocketAddr| {
-            self.with_transport(Transport::Tcp)
-                .any(|(_, endpoint)| endpoint.name.inet() == client)
-        };
-        // Among the host's sockets on the listener's port, keep the server ends of the unaccepted
-        // connections whose client is not open in the job.
-        let mut queue = diag::sockets_on_port(IPPROTO_TCP, listener.name.inet().port())?;
-        queue.retain(|server| {
-            is_unaccepted(server)
-                && receives_at(&listener.name, server.name)
-                && !is_of_job(server.peer_name)
-        });
-
-        // A client on this host that has sent data and closed its socket may have been in the job.
-        // Its data must not be lost, but cannot be read before the connection is accepted.
-        let may_have_data_of_job = |server: &InetStatus| {
-            server.state == CLOSE_WAIT && server.unread > 0 && is_local(server.peer_name.ip())
-        };
-        if queue.iter().any(may_have_data_of_job) {
-            return refuse_unaccepted(&listener.name);
-        }
-        let has_outside_clients = !queue.is_empty();
-        Ok(has_outside_clients.then(|| super::unaccepted_warning(listener)))
-    }
-}
-
-fn is_unaccepted(status: &InetStatus) -> bool {
-    status.inode == NO_INODE && matches!(status.state, ESTABLISHED | CLOSE_WAIT)
 }
 
 /// Completes the saved `endpoint` of the TCP `socket` with the data that has been sent to it but
@@ -262,8 +204,7 @@ fn unread_data(endpoint: &Endpoint, socket: &OwnedFd, handles: &Handles) -> Resu
         }
         // All data has arrived, and the program must still be able to read all of it.
         State::Closed => tcp_queue::peek_all(socket),
-        // An `Outside` or `Reset` connection will be reset, and an `Unaccepted` one has no data. So
-        // a part of a long queue suffices.
+        // An `Outside` or `Reset` connection will be reset, so a part of a long queue suffices.
         _ => tcp_queue::peek_up_to_capacity(socket).context(CAPTURE),
     }
 }
@@ -294,17 +235,13 @@ impl Restorer<'_> {
     pub(super) fn restore_tcp(&mut self) -> Result<()> {
         let sockets = self.saved.with_transport(Transport::Tcp);
         // A paired socket is created together with its peer, or with a temporary stand-in for it.
-        // The single ones are listeners, unconnected sockets, and clients that were not accepted.
+        // The single ones are listeners and unconnected sockets.
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
         // Bind the single sockets.
         for &(inode, endpoint) in &single {
-            let socket = match endpoint.state {
-                // A client may get another address, because nothing connects to it.
-                State::Unaccepted { .. } => bind_at_or_near(endpoint.class, endpoint.name.inet()),
-                _ => self.saved.bind_exactly(endpoint, &mut self.warnings),
-            };
+            let socket = self.saved.bind_exactly(endpoint, &mut self.warnings);
             self.handles
                 .insert(inode, socket.map_err(|error| endpoint.cannot_bind(error))?);
         }
@@ -322,32 +259,6 @@ impl Restorer<'_> {
                 net::listen(&self.handles[inode], backlog as i32)
                     .map_err(|error| endpoint.cannot_bind(error.into()))?;
             }
-        }
-
-        // Refill the listeners' accept queues.
-        for &(inode, endpoint) in &single {
-            if let State::Unaccepted { .. } = endpoint.state {
-                self.reconnect_unaccepted(inode, endpoint)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Puts the restored TCP client `inode` back into the accept queue of its listener. If that
-    /// fails, because the listener has an address that this host lacks, the client is replaced with
-    /// one whose connection has been reset, and the user gets a warning.
-    fn reconnect_unaccepted(&mut self, inode: Inode, endpoint: &Endpoint) -> Result<()> {
-        let server = endpoint
-            .class
-            .native_address(local_or_loopback(endpoint.peer_name.inet()));
-        if net::connect(&self.handles[&inode], &server).is_err() {
-            let text = format!(
-                "the program's connection to {} was reset",
-                endpoint.peer_name
-            );
-            self.warnings.insert(text);
-            // For an unaccepted client, this connects a new socket to a stand-in that resets it.
-            self.restore_connection(inode, endpoint).context(RESTORE)?;
         }
         Ok(())
     }

@@ -32,7 +32,6 @@ use super::{
 };
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::namespaces::is_isolated;
-use crate::sys::socket::unsent;
 use crate::tracer::Target;
 use crate::tracer::translation::restored as restored_id;
 
@@ -44,7 +43,7 @@ type Listeners<'a> = BTreeMap<(i32, &'a Address), OwnedFd>;
 impl Sockets {
     /// Completes the saved state of each Unix socket with what `sock_diag(7)` reports: its peer,
     /// its shutdown state and its file. Refuses the checkpoint if a restore could not reproduce
-    /// that state. Records a warning for unaccepted clients from outside the job, which are lost.
+    /// that state.
     pub(super) fn capture_unix(
         &mut self,
         handles: &Handles,
@@ -60,14 +59,8 @@ impl Sockets {
             let Some(status) = statuses.get(inode) else {
                 continue;
             };
-            endpoint.state = classify(*inode, endpoint, &handles[inode], &statuses)?;
+            endpoint.state = classify(status, endpoint, &handles[inode], &statuses);
             apply_status(endpoint, status, process);
-
-            // `clients` is a listener's accept queue.
-            let is_outside_job = |client: &Inode| !statuses.contains_key(client);
-            if status.clients.iter().any(is_outside_job) {
-                self.warnings.insert(super::unaccepted_warning(endpoint));
-            }
         }
 
         // This check needs the states of the peers, so it follows the loop above.
@@ -138,67 +131,29 @@ fn apply_status(endpoint: &mut Endpoint, status: &UnixStatus, process: &mut Targ
     }
 }
 
-/// Returns the state to save for the Unix socket `inode`, given the `sock_diag(7)` `statuses` of
-/// all Unix sockets of the job. Refuses the checkpoint if an unaccepted connection may hold data.
+/// Returns the state to save for a Unix `socket` with the `sock_diag(7)` `status`. `statuses` has
+/// those of all Unix sockets of the job.
 fn classify(
-    inode: Inode,
+    status: &UnixStatus,
     endpoint: &Endpoint,
     socket: &OwnedFd,
     statuses: &BTreeMap<Inode, UnixStatus>,
-) -> Result<State> {
-    let status = &statuses[&inode];
+) -> State {
     match status.peer {
-        // A closed client in a listener's accept queue may have left data, which cannot be read.
-        None if status.clients.contains(&NO_INODE) => super::refuse_unaccepted(&endpoint.name),
-        None if status.state == state::LISTEN => Ok(State::Listening {
-            backlog: status.backlog,
-        }),
-        None => Ok(State::Unconnected),
+        None if status.state == state::LISTEN => State::Listening {
+            backlog: status.occupancy.backlog,
+        },
+        None => State::Unconnected,
         // The peer is closed or unaccepted. A datagram socket's peer can only be closed.
-        Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => Ok(State::Closed),
-        Some(NO_INODE) => classify_closed_or_unaccepted(inode, endpoint, socket, statuses),
-        Some(peer) if statuses.contains_key(&peer) => Ok(State::Connected(peer)),
-        Some(_) => Ok(State::Outside),
-    }
-}
-
-/// Does the work of [`classify`] for a connection whose other end is closed or has not been
-/// accepted. `sock_diag(7)` reports the same peer for both cases.
-fn classify_closed_or_unaccepted(
-    inode: Inode,
-    endpoint: &Endpoint,
-    socket: &OwnedFd,
-    statuses: &BTreeMap<Inode, UnixStatus>,
-) -> Result<State> {
-    // Look for this socket in the accept queues (`clients`) of the job's listeners.
-    for (&listener, other) in statuses {
-        if let Some(position) = other.clients.iter().position(|client| *client == inode) {
-            // Data that this socket has sent cannot be read before the connection is accepted.
-            if unsent(socket).is_ok_and(|bytes| bytes == 0) {
-                return Ok(State::Unaccepted { listener, position });
-            }
-            return super::refuse_unaccepted(&endpoint.peer_name);
-        }
-    }
-
-    if is_ready(socket, PollFlags::ERR) {
+        Some(NO_INODE) if endpoint.class.kind == SOCK_DGRAM => State::Closed,
         // A peer that closes with unread data leaves an error.
-        Ok(State::Reset)
-    } else if statuses[&inode].shutdown == FULL_SHUTDOWN {
+        Some(NO_INODE) if is_ready(socket, PollFlags::ERR) => State::Reset,
         // A peer that closes normally only shuts this socket down.
-        Ok(State::Closed)
-    } else {
-        // The peer is not closed, so it waits in the accept queue of a listener outside the job.
-        Ok(State::Outside)
+        Some(NO_INODE) if status.shutdown == FULL_SHUTDOWN => State::Closed,
+        Some(peer) if statuses.contains_key(&peer) => State::Connected(peer),
+        // This includes an unaccepted peer, because the capture has emptied the job's own queues.
+        Some(_) => State::Outside,
     }
-}
-
-/// A `connect` that a restore postpones until all sockets exist.
-struct PendingConnect {
-    client: Inode,
-    server: Inode,
-    /// The client's position in the accept queue of the server.
-    position: usize,
 }
 
 /// Holds the Unix sockets of a job during a restore. Their queues are filled only after all other
@@ -222,6 +177,11 @@ impl<'a> UnixRestorer<'a> {
         }
     }
 
+    /// Returns an address that reaches the restored socket `inode`, if that is a named Unix socket.
+    pub(super) fn address_of(&self, inode: Inode) -> Option<&SocketAddrUnix> {
+        Some(&self.routes.get(&inode)?.address)
+    }
+
     /// Closes the handles, and deletes the temporary directories of the routes.
     pub(super) fn close(&mut self) {
         self.handles.clear();
@@ -236,53 +196,39 @@ impl<'a> UnixRestorer<'a> {
         let (paired, single): (Vec<_>, Vec<_>) =
             sockets.partition(|(inode, _)| self.saved.is_created_as_pair(*inode));
 
-        let mut pending = self.create_singles(single, process)?;
+        self.create_singles(&single, process)?;
 
-        // Create the pairs. One with an abstract name is accepted from a listener, which works only
-        // while no client waits in that listener's queue.
+        // Create the pairs. One with an abstract name is accepted from a listener.
         let listeners = self.abstract_listeners()?;
         self.create_pairs(paired, &listeners, process)?;
 
-        // Connect in the order of the positions, which reproduces the accept queues.
-        pending.sort_unstable_by_key(|it| (it.position, it.client));
-        for PendingConnect { client, server, .. } in pending {
-            net::connect(&self.handles[&client], &self.routes[&server].address).context(RESTORE)?;
+        // These are the datagram sockets with a one-way connection.
+        for (inode, endpoint) in single {
+            if let State::Connected(peer) = endpoint.state {
+                net::connect(&self.handles[&inode], &self.routes[&peer].address)
+                    .context(RESTORE)?;
+            }
         }
         Ok(())
     }
 
     /// Creates and binds each of the Unix `sockets`, which are not ends of a pair, and starts the
-    /// listeners. Returns the connections that are still to be made.
+    /// listeners.
     fn create_singles(
         &mut self,
-        sockets: Vec<(Inode, &Endpoint)>,
+        sockets: &[(Inode, &Endpoint)],
         process: &mut Target<'_>,
-    ) -> Result<Vec<PendingConnect>> {
-        let mut pending = Vec::new();
-        for (inode, endpoint) in sockets {
+    ) -> Result<()> {
+        for &(inode, endpoint) in sockets {
             self.handles
                 .insert(inode, endpoint.class.open().context(RESTORE)?);
             self.bind(inode, endpoint, process)
                 .map_err(|error| endpoint.cannot_bind(error))?;
-            match endpoint.state {
-                State::Listening { backlog } => {
-                    net::listen(&self.handles[&inode], backlog as i32).context(RESTORE)?
-                }
-                State::Unaccepted { listener, position } => pending.push(PendingConnect {
-                    client: inode,
-                    server: listener,
-                    position,
-                }),
-                // This is a datagram socket with a one-way connection, and without an accept queue.
-                State::Connected(peer) => pending.push(PendingConnect {
-                    client: inode,
-                    server: peer,
-                    position: 0,
-                }),
-                _ => {}
+            if let State::Listening { backlog } = endpoint.state {
+                net::listen(&self.handles[&inode], backlog as i32).context(RESTORE)?;
             }
         }
-        Ok(pending)
+        Ok(())
     }
 
     /// Creates each of the connected Unix `sockets` together with its peer, and binds it. If the

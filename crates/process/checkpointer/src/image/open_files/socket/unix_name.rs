@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Address, SocketNotes};
 use crate::container::Views;
-use crate::files::{Location, is_unlinked};
+use crate::files::{Location, Root, is_unlinked};
 use crate::tracer::Target;
 use crate::{procfs, sys};
 
@@ -34,10 +34,46 @@ pub(super) struct SocketFile {
     mode: u32,
 }
 
-/// An address that leads to a restored socket, even if its file is deleted.
+/// An address that leads to a socket, even if its file is deleted later.
 pub(super) struct Route {
     pub(super) address: SocketAddrUnix,
-    file: Option<(OwnedFd, TemporaryDirectory)>,
+    /// The descriptor whose link in `/proc` is the address.
+    _file: Option<OwnedFd>,
+    /// The directory in which a restore has bound the socket.
+    directory: Option<TemporaryDirectory>,
+}
+
+impl Route {
+    fn to_abstract_name(name: &[u8]) -> io::Result<Self> {
+        Ok(Self {
+            address: SocketAddrUnix::new_abstract_name(name)?,
+            _file: None,
+            directory: None,
+        })
+    }
+
+    /// The address is the file's link in `/proc`, which is short, and survives a move of the file.
+    fn to_file(path: &Path, directory: Option<TemporaryDirectory>) -> io::Result<Self> {
+        let file = open_path(path)?;
+        Ok(Self {
+            address: SocketAddrUnix::new(procfs::path_of(&file))?,
+            _file: Some(file),
+            directory,
+        })
+    }
+
+    /// Returns a route to the job's listener with `name` and `file`, unless it is unreachable.
+    pub(super) fn to_listener(
+        name: &Address,
+        file: Option<&SocketFile>,
+        root: &Root,
+    ) -> io::Result<Option<Self>> {
+        match (name, file) {
+            (Address::Abstract(name), _) => Self::to_abstract_name(name).map(Some),
+            (_, Some(file)) => Self::to_file(&root.resolve(&file.location), None).map(Some),
+            _ => Ok(None),
+        }
+    }
 }
 
 /// A private directory that is removed with its contents when this value is dropped.
@@ -132,7 +168,7 @@ impl SocketFile {
         // The file may have been renamed since it was bound to `name`. So it is created in a
         // temporary directory, and then moved into place.
         let route = bind_in_temporary_directory(&[parent], socket, name)?;
-        if let Some((_, directory)) = &route.file {
+        if let Some(directory) = &route.directory {
             fs::rename(directory.0.join(SOCKET_FILE_NAME), &path)?;
         }
         fs::set_permissions(&path, Permissions::from_mode(self.mode))?;
@@ -173,24 +209,15 @@ fn bind_in_temporary_directory(
         Address::Path(path) => Path::new(path),
         // An abstract name has no file, so it needs no directory.
         Address::Abstract(name) => {
-            let address = SocketAddrUnix::new_abstract_name(name)?;
-            net::bind(socket, &address)?;
-            return Ok(Route {
-                address,
-                file: None,
-            });
+            let route = Route::to_abstract_name(name)?;
+            net::bind(socket, &route.address)?;
+            return Ok(route);
         }
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
 
     let directory = bind_and_hide_file(parents, socket, path)?;
-
-    // The route is the file's `/proc` descriptor link, which remains valid when the file is moved.
-    let file = open_path(&directory.0.join(SOCKET_FILE_NAME))?;
-    Ok(Route {
-        address: SocketAddrUnix::new(procfs::path_of(&file))?,
-        file: Some((file, directory)),
-    })
+    Route::to_file(&directory.0.join(SOCKET_FILE_NAME), Some(directory))
 }
 
 /// How a socket is bound to a path that another file may have.
