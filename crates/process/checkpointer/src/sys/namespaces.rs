@@ -118,7 +118,8 @@ impl Namespaces {
 
 /// Forks the companion as the first process of new PID and mount namespaces, in which a restored
 /// program can get its old ids back. Without privileges, this needs a new user namespace too. If
-/// the host forbids that, or with [`Isolation::Host`], the companion stays in the present ones.
+/// the host forbids that, the companion stays in the present ones. So it does with
+/// [`Isolation::Host`], unless it could not trace the program there.
 ///
 /// Returns only in the companion. The original process waits for it, and exits with the same
 /// status. Both die when `parent`, the process that started the original, exits.
@@ -141,7 +142,8 @@ pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces>
     let outer_pid = std::process::id();
 
     ARE_PERMITTED.store(can_isolate(), Ordering::Relaxed);
-    let is_isolated = isolation == Isolation::Private && are_permitted();
+    let needs_namespaces = isolation == Isolation::Private || !can_trace_children();
+    let is_isolated = needs_namespaces && are_permitted();
     IS_ISOLATED.store(is_isolated, Ordering::Relaxed);
 
     // A new PID namespace applies only to later children, so create it before the fork.
@@ -174,6 +176,15 @@ pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces>
         pid_blocks,
         signals: create_signalfd().context("create a signalfd")?.into(),
     })
+}
+
+/// Returns whether Yama lets this process trace its children. With a scope of 2, that takes a
+/// capability, which a new user namespace provides.
+fn can_trace_children() -> bool {
+    let scope = fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+    let has_capability = thread::capabilities(None)
+        .is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_PTRACE));
+    scope.trim() != "2" || has_capability
 }
 
 /// Returns whether this host permits new PID, mount and time namespaces. Tries them in throwaway
