@@ -1,16 +1,31 @@
 #!/bin/bash
-# Builds the guests' root disk, kernels and initial RAM disks in the current directory.
-# Must run as root.
+# Builds the root disk, kernels and initial RAM disks of a Debian release in the current directory,
+# and a sysroot with its C library. Must run as root: `build.sh 11|12|13`.
 set -euo pipefail
 trap 'rm -rf root initramfs' EXIT
 
 # The packages are only unpacked, which is several times faster than configuring them.
 packages=(
-    linux-image-amd64 linux-image-6.12-amd64 busybox-static kmod
+    linux-image-amd64 busybox-static kmod libc6-dev python3
     base-files bash coreutils dash diffutils findutils grep libc-bin mount sed util-linux
-    openssh-server nfs-kernel-server docker.io apparmor fasttree python3 python3-pip-whl dpkg
 )
-mmdebstrap --quiet --mode=root --variant=extract --include="${packages[*]}" bookworm root
+case $1 in
+11) suite=bullseye ;;
+12)
+    suite=bookworm
+    packages+=(linux-image-6.12-amd64 openssh-server nfs-kernel-server docker.io apparmor)
+    packages+=(fasttree python3-pip-whl dpkg)
+    ;;
+13) suite=trixie ;;
+esac
+mmdebstrap --quiet --mode=root --variant=extract --include="${packages[*]}" $suite root
+
+for directory in {,usr/}lib/x86_64-linux-gnu lib64 usr/include; do
+    mkdir -p sysroot/$directory
+    cp -al root/$directory/* sysroot/$directory
+done
+# An absolute link would lead the linker to the host's library.
+find sysroot -lname '/*' -printf 'sysroot%l %p\n' | xargs -rn2 ln -sfr
 
 # Prints the ELF file in a bzImage, whose header has its offset and length (see the x86 boot
 # protocol). An emulated guest would spend half of its boot time decompressing it.
@@ -20,8 +35,8 @@ unpack_kernel() {
     head -c $((start + offset + length - 4)) "$1" | tail -c $((length - 4)) | zstdcat
 }
 
-for series in 6.1 6.12; do
-    release=$(basename root/lib/modules/$series.*)
+for release in $(ls root/lib/modules); do
+    series=$(cut -d. -f1,2 <<<"$release")
     unpack_kernel "root/boot/vmlinuz-$release" >"vmlinux-$series"
     rm -r "root/lib/modules/$release"/kernel/{sound,drivers/{gpu,media,net/{ethernet,wireless}}}
     depmod --basedir root "$release"
@@ -61,6 +76,7 @@ printf '%s\n' root:x:0: user:x:1000: nogroup:x:65534: >root/etc/group
 echo '/export 10.79.0.0/24(rw,no_subtree_check,fsid=1)' >root/etc/exports
 ln -sfn /run root/var/run
 
+mkdir -p root/etc/ssh
 # The guests can reach only each other, so one key serves as host key and user key.
 ssh-keygen -q -t ed25519 -N '' -f root/etc/ssh/ssh_host_ed25519_key
 cp root/etc/ssh/ssh_host_ed25519_key root/home/user/.ssh/id_ed25519

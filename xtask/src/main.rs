@@ -8,6 +8,9 @@ mod dist;
 mod doc_commands;
 mod fuzz;
 mod gpu;
+mod host;
+mod job;
+mod libc;
 mod loom;
 mod markdown;
 mod repository;
@@ -64,6 +67,8 @@ enum Task {
     S3,
     /// Test recovery in virtual machines: other kernels and CPUs, NFS, and power cuts.
     Vm(vm::Options),
+    /// Test recovery of programs that use other versions of glibc, musl, or Go's runtime.
+    Libc(libc::Options),
     /// Lint and test the separate workspace in gpu/, which needs a Vulkan driver.
     Gpu {
         /// Run only this part.
@@ -138,6 +143,7 @@ fn run(task: Task) -> Result<()> {
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
         Task::Vm(options) => vm::run(&root, &options),
+        Task::Libc(options) => libc::run(&root, &options),
         Task::Gpu { part } => gpu::check(&root, part),
         Task::GpuBench { profile } => gpu::bench(&root, &profile),
         Task::Fix => verify::fix(&root),

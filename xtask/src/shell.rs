@@ -3,10 +3,16 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::process::{self, Pid, Signal, WaitOptions};
 
 use crate::metadata;
+
+/// User and group id that own no files.
+pub(crate) const UNPRIVILEGED_ID: u32 = 65534;
 
 /// Prefixes of the environment variables that `cargo run` sets for this package. Some build scripts
 /// depend on them, so a nested cargo that inherited them would rebuild many dependencies.
@@ -39,12 +45,41 @@ pub(crate) fn build_plurix(root: &Path) -> Result<PathBuf> {
     Ok(metadata(root)?.target_directory.join("debug/plurix").into())
 }
 
+/// Creates a C compiler command that runs in `root` and uses the C library in `sysroot`, whose
+/// subdirectory `libraries` has the startup files.
+pub(crate) fn cc_with_sysroot(root: &Path, sysroot: &Path, libraries: &str) -> Command {
+    let mut cc = command("cc", root);
+    cc.arg("--sysroot").arg(sysroot);
+    // GCC searches next to its own directory before the sysroot, and would find the host's library.
+    cc.arg("-B").arg(sysroot.join(libraries));
+    cc
+}
+
+/// Returns whether a directory in `PATH` contains `program`.
+pub(crate) fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|dir| dir.join(program).exists())
+}
+
+/// Installs a Debian package, which needs root, unless its `program` is present.
+pub(crate) fn apt_install(program: &str, package: &str) -> Result<()> {
+    if is_installed(program) {
+        return Ok(());
+    }
+    let install = format!("apt-get -qq install --no-install-recommends {package}");
+    let script = format!("{install} || {{ apt-get -qq update; {install}; }}");
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &script]);
+    shell.env("DEBIAN_FRONTEND", "noninteractive");
+    run_checked(&mut shell, &format!("cannot install {package}"))
+}
+
 /// Creates a directory, or deletes its contents if it exists.
 pub(crate) fn create_empty_dir(path: &Path) -> Result<()> {
     if path.exists() {
-        std::fs::remove_dir_all(path)?;
+        fs::remove_dir_all(path)?;
     }
-    Ok(std::fs::create_dir_all(path)?)
+    Ok(fs::create_dir_all(path)?)
 }
 
 /// Returns the subdirectory of the target directory that holds the artifacts of a cargo profile.
@@ -64,6 +99,23 @@ pub(crate) fn run_checked(command: &mut Command, error_message: &str) -> Result<
 /// Returns the standard output and the standard error of a finished process as text.
 pub(crate) fn text_of(output: &Output) -> [String; 2] {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+}
+
+/// Kills and reaps the children of this process, and then the orphans that it inherits from them.
+pub(crate) fn kill_descendants() -> Result<()> {
+    loop {
+        let children = fs::read_to_string("/proc/thread-self/children")?;
+        if children.is_empty() {
+            return Ok(());
+        }
+        for child in children.split_whitespace() {
+            let child = Pid::from_raw(child.parse()?).context("a child has process id 0")?;
+            process::kill_process(child, Signal::KILL)?;
+            // Blocking could deadlock, because only its tracer can release a traced process.
+            process::waitpid(Some(child), WaitOptions::NOHANG)?;
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// A child process that is killed on drop.

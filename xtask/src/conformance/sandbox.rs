@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use anyhow::{Context as _, Result};
-use rustix::process::{self, Pid, Signal, WaitOptions};
+use rustix::process;
 use tempfile::TempDir;
 
 use super::suites::{Outcomes, PYTHON, Unit};
+use crate::shell::{UNPRIVILEGED_ID, kill_descendants};
 
-/// User and group id that own no files.
-const UNPRIVILEGED_ID: u32 = 65534;
 /// Starts its arguments in a new session, without inherited descriptors. Safe Rust can do neither.
 const LAUNCHER: &str =
     "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:], start_new_session=True))";
@@ -122,21 +121,4 @@ fn run(mut command: Command, unit: Unit, is_killed: bool, timeout: Duration) -> 
         log: read(&log),
         dir,
     })
-}
-
-/// Kills and reaps the children of this process, and then the orphans that it inherits from them.
-fn kill_descendants() -> Result<()> {
-    loop {
-        let children = fs::read_to_string("/proc/thread-self/children")?;
-        if children.is_empty() {
-            return Ok(());
-        }
-        for child in children.split_whitespace() {
-            let child = Pid::from_raw(child.parse()?).context("a child has process id 0")?;
-            process::kill_process(child, Signal::KILL)?;
-            // Blocking could deadlock, because only its tracer can release a traced process.
-            process::waitpid(Some(child), WaitOptions::NOHANG)?;
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
 }

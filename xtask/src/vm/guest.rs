@@ -6,17 +6,14 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::image::Images;
 use super::switch::Switch;
+use crate::job::{Shell, TIMEOUT, wait_until};
 use crate::shell::{KillOnDrop, command, run_checked};
-
-/// Deadline for a boot, a script or a condition. It allows for emulation on a busy host.
-const TIMEOUT: Duration = Duration::from_secs(1200);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Factor by which the clocks of [dilated](Machine::dilated) guests are slow.
 const TIME_DILATION: f64 = 8.0;
@@ -26,7 +23,9 @@ const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 /// A kind of host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Machine {
-    /// The series of Debian's kernel: `6.1` or `6.12`.
+    /// The number of the Debian release.
+    debian: u8,
+    /// The series of one of that release's kernels, such as `6.1`.
     kernel: &'static str,
     /// The value of QEMU's `-cpu` option.
     cpu: &'static str,
@@ -34,8 +33,9 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) const fn new(kernel: &'static str, cpu: &'static str) -> Self {
+    pub(super) const fn new(debian: u8, kernel: &'static str, cpu: &'static str) -> Self {
         Self {
+            debian,
             kernel,
             cpu,
             is_dilated: false,
@@ -52,22 +52,17 @@ impl Machine {
 }
 
 /// The network and the disks of one scenario's guests.
-pub(super) struct Cluster {
+pub(super) struct Cluster<'a> {
+    pub(super) images: &'a Images,
     dir: PathBuf,
     _switch: Switch,
 }
 
-impl Cluster {
-    /// Returns the path for a file that outlasts the cluster.
-    pub(super) fn output(&self, name: &str) -> Result<PathBuf> {
-        Ok(self.dir.join("system").read_link()?.with_file_name(name))
-    }
-
+impl<'a> Cluster<'a> {
     /// Creates a cluster without guests in the empty directory `dir`.
-    pub(super) fn new(images: &Images, dir: &Path) -> Result<Self> {
-        symlink(&images.system, dir.join("system"))?;
-        symlink(&images.programs, dir.join("programs.img"))?;
+    pub(super) fn new(images: &'a Images, dir: &Path) -> Result<Self> {
         Ok(Self {
+            images,
             dir: dir.to_owned(),
             _switch: Switch::start(dir)?,
         })
@@ -89,11 +84,22 @@ impl Cluster {
     }
 
     fn power_on(&self, number: u8, machine: Machine) -> Result<Guest> {
-        let Machine { kernel, cpu, .. } = machine;
+        let Machine {
+            debian,
+            kernel,
+            cpu,
+            ..
+        } = machine;
+        // The links keep spaces and commas out of QEMU's arguments.
+        let (system, programs) = (format!("debian-{debian}"), format!("programs-{debian}.img"));
+        if !self.dir.join(&programs).exists() {
+            symlink(self.images.system(debian)?, self.dir.join(&system))?;
+            symlink(self.images.programs(debian)?, self.dir.join(&programs))?;
+        }
         let name = format!("node{number}");
         let disk = format!("{name}.qcow2");
         if !self.dir.join(&disk).exists() {
-            let create = format!("create -q -f qcow2 -F raw -b system/root.img {disk}");
+            let create = format!("create -q -f qcow2 -F raw -b {system}/root.img {disk}");
             let mut qemu_img = command("qemu-img", &self.dir);
             run_checked(qemu_img.args(create.split(' ')), "cannot create a disk")?;
         }
@@ -107,8 +113,8 @@ impl Cluster {
         };
         let arguments = format!(
             "-accel {accelerator} -m 2G -nodefaults -display none -no-reboot -device virtio-rng \
-             -kernel system/vmlinux-{kernel} -initrd system/initrd-{kernel} \
-             -drive file={disk},if=virtio -drive file=programs.img,if=virtio,format=raw,readonly=on \
+             -kernel {system}/vmlinux-{kernel} -initrd {system}/initrd-{kernel} \
+             -drive file={disk},if=virtio -drive file={programs},if=virtio,format=raw,readonly=on \
              -serial stdio -serial unix:{name}.control,server=on,wait=off {}",
             Switch::qemu_arguments(number)
         );
@@ -155,21 +161,21 @@ pub(super) struct Guest {
     pub(super) is_dilated: bool,
 }
 
-impl Guest {
-    /// Returns the command `plurix run`, with a longer failure timeout if the guest needs it.
-    pub(super) fn plurix_run(&self) -> &'static str {
+impl Shell for Guest {
+    fn plurix_run(&self) -> &'static str {
         match !has_kvm() && !self.is_dilated {
             true => "plurix run --failure-timeout 20s",
             false => "plurix run",
         }
     }
 
-    /// Runs a `bash -e` script without privileges, and returns its output if it succeeds.
-    pub(super) fn run(&self, script: &str) -> Result<String> {
+    fn run(&self, script: &str) -> Result<String> {
         self.run_as("user", script)
     }
+}
 
-    /// Like [`run`](Self::run), with privileges.
+impl Guest {
+    /// Like [`run`](Shell::run), with privileges.
     pub(super) fn run_as_root(&self, script: &str) -> Result<String> {
         self.run_as("root", script)
     }
@@ -205,15 +211,4 @@ impl Guest {
         );
         Ok(output.to_owned())
     }
-}
-
-/// Polls `condition` until it holds. `what` is phrased to follow "waiting for".
-pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let start = Instant::now();
-    while !condition()? {
-        ensure!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        // Back off, because each poll takes processor time from an emulated guest.
-        std::thread::sleep((start.elapsed() / 4).clamp(POLL_INTERVAL, 8 * POLL_INTERVAL));
-    }
-    Ok(())
 }

@@ -4,7 +4,6 @@
 
 mod guest;
 mod image;
-mod job;
 mod scenarios;
 mod switch;
 
@@ -35,7 +34,7 @@ impl Options {
     }
 }
 
-/// Builds the guests' disks, and runs the selected scenarios one after another.
+/// Runs the selected scenarios one after another.
 pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     if plurix_skip::or_skip("qemu", image::install_tools()).is_none() {
         return Ok(());
@@ -46,12 +45,12 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     // The release binary is much faster in an emulator, but takes long to build.
     let plurix = options.plurix.clone().or(binary);
     let plurix = plurix.map_or_else(|| build_plurix(root), Ok)?;
-    let packages = packages.unwrap_or_default();
-    // Another run may test another executable concurrently, so each has its own disk of programs.
-    let programs_dir = tempfile::TempDir::with_prefix("plurix-programs-")?;
     let images = image::Images {
-        system: image::build_system(root, &target.join("vm"))?,
-        programs: image::build_programs(root, programs_dir.path(), &plurix, &packages)?,
+        root: root.to_owned(),
+        cache: target.join("vm"),
+        plurix,
+        packages: packages.unwrap_or_default(),
+        scratch: tempfile::TempDir::with_prefix("plurix-programs-")?,
     };
     if !guest::has_kvm() {
         println!("KVM is not available, so the guests are emulated");

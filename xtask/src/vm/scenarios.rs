@@ -2,14 +2,16 @@
 
 use anyhow::{Result, ensure};
 
-use super::guest::{Cluster, Guest, Machine, wait_until};
-use super::job::Job;
+use super::guest::{Cluster, Guest, Machine};
+use crate::job::{Job, Shell as _, wait_until};
 
 // Each CPU has more features and a larger XSAVE area than the one before. QEMU cannot emulate
 // AVX-512, but the AVX and MPX registers enlarge the area in the same way.
-const WESTMERE: Machine = Machine::new("6.12", "Westmere,+xsave,+xsaveopt");
-const HASWELL: Machine = Machine::new("6.1", "Haswell-noTSX");
-const SKYLAKE: Machine = Machine::new("6.12", "Skylake-Client-noTSX-IBRS,+mpx,+pku");
+const WESTMERE: Machine = Machine::new(12, "6.12", "Westmere,+xsave,+xsaveopt");
+const HASWELL: Machine = Machine::new(12, "6.1", "Haswell-noTSX");
+const SKYLAKE: Machine = Machine::new(12, "6.12", "Skylake-Client-noTSX-IBRS,+mpx,+pku");
+const DEBIAN_11: Machine = Machine::new(11, "5.10", "Haswell-noTSX");
+const DEBIAN_13: Machine = Machine::new(13, "6.12", "Haswell-noTSX");
 
 const HOME: &str = "/home/user";
 const NFS: &str = "/nfs";
@@ -20,10 +22,12 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 18] = [
+pub(super) const ALL: [(&str, Scenario); 20] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
+    ("debian-11", |it| release(it, DEBIAN_11, "2.31")),
+    ("debian-13", |it| release(it, DEBIAN_13, "2.41")),
     ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE, "journal")),
     ("power-cut-older-kernel", |it| {
         power_cut(it, WESTMERE, HASWELL, "files")
@@ -65,6 +69,22 @@ fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
     }
     nbody(&guest, "--stations 2")?;
     incremental(&guest)
+}
+
+/// Files, threads and a process tree recover with the kernel and the glibc of another release.
+fn release(cluster: &Cluster, machine: Machine, glibc: &str) -> Result<()> {
+    let [guest] = cluster.boot([machine])?;
+    guest.run(&format!(
+        "getconf GNU_LIBC_VERSION | grep -Fx 'glibc {glibc}'"
+    ))?;
+    // A build that needs its own loader also embeds a test program for the host's glibc.
+    guest.run("compgen -G '/usr/local/bin/ld-linux*' || plurix doctor")?;
+    let libc = "/lib/x86_64-linux-gnu/libc.so.6";
+    Job::start(&guest, HOME, "files")?.roll_back_with_libc(&guest, libc)?;
+    for program in ["process", "pipeline"] {
+        Job::start(&guest, HOME, program)?.roll_back(&guest)?;
+    }
+    Ok(())
 }
 
 /// A checkpoint stores at most 1.2 times the changed pages. The 4 MiB can span three huge pages.
@@ -289,7 +309,7 @@ fn stopped_job(cluster: &Cluster) -> Result<()> {
     guest.run("plurix stop job/state; while pidof plurix; do sleep 1; done")?;
     let hex = guest.run("tar -cz -C job . | od -An -v -tx1")?;
     let bytes = hex.split_whitespace().map(|it| u8::from_str_radix(it, 16));
-    let path = cluster.output("job.tar.gz")?;
+    let path = cluster.images.cache.join("job.tar.gz");
     std::fs::write(&path, bytes.collect::<Result<Vec<_>, _>>()?)?;
     println!("wrote {}", path.display());
     Ok(())
