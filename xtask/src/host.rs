@@ -21,7 +21,8 @@ impl Host {
     /// Calls `test` with a new directory. Afterwards, it kills all descendants of this thread, and
     /// deletes the directory unless `test` has failed.
     pub(crate) fn with<T>(plurix: &Path, test: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
-        let dir = TempDir::with_prefix("plurix-host-")?;
+        // A guest must be able to create the same path, regardless of `TMPDIR`.
+        let dir = TempDir::with_prefix_in("plurix-host-", "/tmp")?;
         let copy = dir.path().join("plurix");
         fs::copy(plurix, &copy).with_context(|| format!("cannot copy {}", plurix.display()))?;
         fs::set_permissions(copy, Permissions::from_mode(0o755))?;

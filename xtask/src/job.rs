@@ -159,10 +159,21 @@ impl Job {
     pub(crate) fn finish(&self, shell: &impl Shell) -> Result<()> {
         self.run(shell, "touch 2")?;
         self.wait_for(shell, "test -s exit")?;
+        self.run_natively(shell)?;
+        self.compare(shell)
+    }
+
+    /// Runs the program without Plurix, and stores its result in the job's directory.
+    pub(crate) fn run_natively(&self, shell: &impl Shell) -> Result<()> {
         let native = format!("cd native; set +e; {} >../expected", self.program);
-        self.run(shell, &format!("{native}; echo $? | diff - ../exit"))?;
+        self.run(shell, &format!("{native}; echo $? >../expected-exit"))
+            .map(drop)
+    }
+
+    /// Compares the finished job with its native run, and checks that it has been restored.
+    pub(crate) fn compare(&self, shell: &impl Shell) -> Result<()> {
         // A program that fails in both runs tests nothing. `process.c` exits with 7 on success.
-        self.run(shell, "grep -x '[07]' exit")?;
+        self.run(shell, "diff expected-exit exit; grep -x '[07]' exit")?;
         let compare = r"
             list() { (cd $1; find . -printf '%p %M %l\n' -type f -exec cksum {} + | sort); }
             diff expected output; diff <(list native) <(list work)";

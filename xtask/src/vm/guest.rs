@@ -20,6 +20,9 @@ const TIME_DILATION: f64 = 8.0;
 /// The library that slows down QEMU's clocks.
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
+/// The file in a cluster's directory that [`Cluster::attach`] creates.
+const ATTACHMENT: &str = "attachment.img";
+
 /// A kind of host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Machine {
@@ -66,6 +69,12 @@ impl<'a> Cluster<'a> {
             dir: dir.to_owned(),
             _switch: Switch::start(dir)?,
         })
+    }
+
+    /// Makes a copy of `file` the disk `/dev/vdc` of the guests that boot afterwards.
+    pub(super) fn attach(&self, file: &Path) -> Result<()> {
+        fs::copy(file, self.dir.join(ATTACHMENT))?;
+        Ok(())
     }
 
     /// Boots `node1`, `node2` and so on, concurrently. A guest that has run before keeps its disk.
@@ -125,6 +134,12 @@ impl<'a> Cluster<'a> {
         qemu.arg(format!(
             "console=ttyS0 quiet panic=-1 node={number} {tuning}"
         ));
+        if self.dir.join(ATTACHMENT).exists() {
+            qemu.arg("-drive");
+            qemu.arg(format!(
+                "file={ATTACHMENT},if=virtio,format=raw,readonly=on"
+            ));
+        }
         if machine.is_dilated {
             qemu.env("LD_PRELOAD", LIBFAKETIME);
             qemu.env("FAKETIME", format!("+0 x{}", 1.0 / TIME_DILATION));

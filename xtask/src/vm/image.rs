@@ -21,7 +21,7 @@ const TOOLS: [(&str, &str); 8] = [
     ("ssh-keygen", "openssh-client"),
     ("faketime", "faketime"),
 ];
-const GUEST_FILES: &str = "xtask/guest";
+pub(super) const GUEST_FILES: &str = "xtask/guest";
 /// The directory of the C library in a Debian system.
 const LIBRARIES: &str = "lib/x86_64-linux-gnu";
 const LOADER: &str = "ld-linux-x86-64.so.2";

@@ -3,7 +3,10 @@
 use anyhow::{Result, ensure};
 
 use super::guest::{Cluster, Guest, Machine};
+use super::image::GUEST_FILES;
+use crate::host::Host;
 use crate::job::{Job, Shell as _, wait_until};
+use crate::shell::apt_install;
 
 // Each CPU has more features and a larger XSAVE area than the one before. QEMU cannot emulate
 // AVX-512, but the AVX and MPX registers enlarge the area in the same way.
@@ -22,7 +25,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 20] = [
+pub(super) const ALL: [(&str, Scenario); 21] = [
     ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
@@ -35,6 +38,7 @@ pub(super) const ALL: [(&str, Scenario); 20] = [
     ("process-tree", |it| {
         power_cut(it, HASWELL, SKYLAKE, "pipeline")
     }),
+    ("older-cpu", older_cpu),
     ("nfs-3", |it| nfs_rollback(it, "3")),
     ("nfs-4.2", |it| nfs_rollback(it, "4.2")),
     ("nfs-takeover", nfs_takeover),
@@ -121,6 +125,39 @@ fn power_cut(
         job.finish(&guest)?;
     }
     Ok(())
+}
+
+/// A NumPy job starts on the host with `--cpu`, and resumes in a guest that has neither the host's
+/// CPU extensions nor NumPy.
+fn older_cpu(cluster: &Cluster) -> Result<()> {
+    let cpus = std::fs::read_to_string("/proc/cpuinfo")?;
+    // ADX is an extension of Haswell's successors.
+    for flag in ["cpuid_fault", "avx2", "adx"] {
+        if !cpus.split_whitespace().any(|it| it == flag) {
+            plurix_skip::skip("cpu", format!("the host's CPU lacks {flag}"));
+            return Ok(());
+        }
+    }
+    apt_install("f2py3", "python3-numpy")?;
+    let images = cluster.images;
+    let job = Host::with(&images.plurix, |host| {
+        let program = images.root.join(GUEST_FILES).join("matrices");
+        std::fs::copy(program, host.dir().join("matrices"))?;
+        let job = Job::start_with(host, "~", ["", "--cpu x86-64-v3"], "../../matrices")?;
+        job.wait_for(host, "grep 'point 1' log")?;
+        job.run(host, "plurix stop state; touch started 1")?;
+        job.wait_for(host, "grep -x 85 exit")?;
+        job.run_natively(host)?;
+        host.run("tar --create --sparse --absolute-names --file job.tar ~/matrices ~/tmp.*")?;
+        cluster.attach(&host.dir().join("job.tar"))?;
+        Ok(job)
+    })?;
+    let [guest] = cluster.boot([HASWELL])?;
+    guest.run_as_root("chmod a+r /dev/vdc")?;
+    guest.run("tar --extract --absolute-names --file /dev/vdc")?;
+    job.resume(&guest)?;
+    job.wait_for(&guest, "test -s exit")?;
+    job.compare(&guest)
 }
 
 fn nfs_rollback(cluster: &Cluster, version: &str) -> Result<()> {
