@@ -20,7 +20,8 @@ case $1 in
 esac
 mmdebstrap --quiet --mode=root --variant=extract --include="${packages[*]}" $suite root
 
-for directory in {,usr/}lib/x86_64-linux-gnu lib64 usr/include; do
+for directory in {,usr/}lib/x86_64-linux-gnu lib64 usr/include usr/lib/linux; do
+    [[ -d root/$directory ]] || continue
     mkdir -p sysroot/$directory
     cp -al root/$directory/* sysroot/$directory
 done

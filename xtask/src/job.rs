@@ -174,7 +174,9 @@ impl Job {
     pub(crate) fn compare(&self, shell: &impl Shell) -> Result<()> {
         // A program that fails in both runs tests nothing. `process.c` exits with 7 on success.
         self.run(shell, "diff expected-exit exit; grep -x '[07]' exit")?;
+        // After a restore, a job that exits with another code than 0 keeps its hidden files.
         let compare = r"
+            grep -x 0 exit || rm -rf work/.plurix-*
             list() { (cd $1; find . -printf '%p %M %l\n' -type f -exec cksum {} + | sort); }
             diff expected output; diff <(list native) <(list work)";
         self.run(shell, compare)?;

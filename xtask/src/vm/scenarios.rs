@@ -18,7 +18,7 @@ const DEBIAN_13: Machine = Machine::new(13, "6.12", "Haswell-noTSX");
 
 const HOME: &str = "/home/user";
 const NFS: &str = "/nfs";
-/// The cases of `files.c` that are fast enough for NFS between emulated guests.
+/// The cases of `files.c` that are fast under emulation, also on NFS.
 const COMMON_CHANGES: &str = "files append counter rotate replace scratch publish";
 
 /// A test, which boots the guests that it needs.
@@ -84,7 +84,7 @@ fn release(cluster: &Cluster, machine: Machine, glibc: &str) -> Result<()> {
     // A build that needs its own loader also embeds a test program for the host's glibc.
     guest.run("compgen -G '/usr/local/bin/ld-linux*' || plurix doctor")?;
     let libc = "/lib/x86_64-linux-gnu/libc.so.6";
-    Job::start(&guest, HOME, "files")?.roll_back_with_libc(&guest, libc)?;
+    Job::start(&guest, HOME, COMMON_CHANGES)?.roll_back_with_libc(&guest, libc)?;
     for program in ["process", "pipeline"] {
         Job::start(&guest, HOME, program)?.roll_back(&guest)?;
     }
