@@ -101,6 +101,8 @@ fn test_c_programs(host: &Host, cc: impl Fn() -> Command, libc: &str) -> Result<
         let mut cc = cc();
         cc.args(COMPATIBILITY);
         cc.arg(format!("{TEST_PROGRAMS}/{name}.c"));
+        // With huge pages, the default stride makes the checkpoints of `process.c` large.
+        cc.arg("-DSPARSE_SHIFT=16");
         cc.args(["-O1", "-pthread", "-lm", "-lrt", "-o"]);
         run_checked(
             cc.arg(host.dir().join(name)),
