@@ -218,7 +218,7 @@ impl Unmodified {
 }
 
 /// Fails if an argument such as `/dev/fd/63` names a descriptor that the job does not get, as with
-/// process substitution. Warns of other pipes that it does not get, and of truncated files.
+/// process substitution. Warns of others that it does not get, and of truncated files.
 fn check_descriptors(
     descriptors: &InheritedDescriptors,
     arguments: &[OsString],
@@ -235,10 +235,10 @@ fn check_descriptors(
             )));
         }
     }
-    if let Some(number) = descriptors.omitted_pipes().first() {
+    if let Some(number) = descriptors.omitted().first() {
         output::eprint_line(format_args!(
-            "warning: the job does not inherit descriptor {number}, which is a pipe; if the \
-             program needs it, {REMEDY}"
+            "warning: the job does not inherit descriptor {number}, which is not a named file; if \
+             the program needs it, {REMEDY}"
         ));
     }
     if let Some(number) = descriptors.first_truncated_file() {

@@ -280,6 +280,28 @@ fn apptainer_can_start_containers_while_checkpoints_are_required() {
 }
 
 #[test]
+#[ignore = "needs Apptainer"]
+fn apptainer_keeps_what_is_written_to_its_overlay_between_checkpoints() {
+    if !has_apptainer() {
+        return;
+    }
+    let sandbox = sandbox_for(&format!("{APPTAINER} --writable-tmpfs ../image.sif"));
+    let inner = r"hold() { echo point $1 >&2; until [ -e /control/$1 ]; do sleep 0.05; done; }
+        attempt=$(cat /control/attempt); seq 100000 >/new; echo old >>/bin/ls
+        hold 1; echo changed | cat 1<>/new; echo new >>/bin/ls
+        hold 2; echo $attempt same identity; cksum /new /bin/ls";
+    fs::write(sandbox.0.join("inner"), inner).unwrap();
+    let command = format!("exec {RUN} ../step");
+    let mut run = start(&sandbox, "job", &command);
+    run.wait_for_log("point 1");
+    fs::write(sandbox.0.join("attempt"), "later").unwrap();
+    run.checkpoint_and_release();
+    run.wait_for_log("point 2");
+    run.preempt();
+    assert_finishes_natively(start(&sandbox, "job", &command));
+}
+
+#[test]
 fn a_mounted_file_that_has_been_replaced_pauses_checkpoints() {
     if !has_bubblewrap() {
         return;

@@ -104,6 +104,24 @@ fn a_signal_to_all_processes_reaches_a_handler_once() {
 }
 
 #[test]
+fn a_signal_to_all_processes_is_not_lost_while_it_is_blocked() {
+    let program = r#"use POSIX; $SIG{USR1} = sub { $count++ };
+        $set = POSIX::SigSet->new(SIGUSR1); sigprocmask(SIG_BLOCK, $set);
+        $SIG{USR2} = sub { $is_done = 1 };
+        warn "point 1\n"; select undef, undef, undef, 0.05 until $is_done;
+        sigprocmask(SIG_UNBLOCK, $set); select undef, undef, undef, 0.05; print $count"#;
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(&format!("exec {JOB} perl -e '{program}'"));
+    run.wait_for_log("point 1");
+    // The program gets the signal before `plurix run` forwards its copy.
+    let mut processes = process_tree(run.pid());
+    processes.reverse();
+    signal_all(&processes, Signal::USR1);
+    run.signal(Signal::USR2);
+    run.finish().assert_prints("1");
+}
+
+#[test]
 fn a_fatal_signal_that_a_wrapper_relays_gives_a_final_checkpoint() {
     let wrapper = format!("trap \"kill -USR1 \\$!\" USR1; ({HOLD}; echo done) & wait; wait");
     let command = format!("exec {JOB} sh -c '{wrapper}'");
@@ -203,6 +221,8 @@ fn inherited_files_reach_the_program_and_roll_back() {
 
     let truncating = sandbox.run("$PLURIX run true 3>log");
     truncating.assert_fails(0, "use '3>>' instead");
+    let deleted = sandbox.run("exec 3<input; rm input; $PLURIX run true");
+    deleted.assert_fails(0, "does not inherit descriptor 3");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use plurix_checkpointer::{Error, Result, duplicate_descriptor};
@@ -22,9 +22,9 @@ const REDIRECTED_MAX: i32 = 9;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct InheritedDescriptors {
     passed: Vec<(i32, Source)>,
-    /// Pipes to other processes, which a checkpoint could not contain.
+    /// Those that cannot be opened by a name, such as pipes, sockets and deleted files.
     #[serde(skip)]
-    omitted_pipes: Vec<i32>,
+    omitted: Vec<i32>,
 }
 
 /// How the companion obtains a descriptor.
@@ -54,10 +54,8 @@ impl InheritedDescriptors {
             };
             if let Some(source) = source {
                 found.passed.push((descriptor.number, source));
-            } else if descriptor.metadata.file_type().is_fifo()
-                && descriptor.number <= REDIRECTED_MAX
-            {
-                found.omitted_pipes.push(descriptor.number);
+            } else if descriptor.number <= REDIRECTED_MAX {
+                found.omitted.push(descriptor.number);
             }
         }
         found
@@ -81,10 +79,10 @@ impl InheritedDescriptors {
         number <= 2 || self.passed.iter().any(|(passed, _)| *passed == number)
     }
 
-    /// Returns the numbers of the redirected pipes that the program does not get.
+    /// Returns the numbers of the redirected descriptors that the program does not get.
     #[must_use]
-    pub fn omitted_pipes(&self) -> &[i32] {
-        &self.omitted_pipes
+    pub fn omitted(&self) -> &[i32] {
+        &self.omitted
     }
 
     /// Returns the number of a file that a redirection such as `3>log` has truncated.

@@ -184,12 +184,12 @@ impl Files {
     /// Returns each unnamed file in `open` with the byte ranges written since the last call, which
     /// the checkpoint must store. Forgets the unnamed files that are not in `open`.
     ///
-    /// `open` pairs each descriptor with the file's index from `unnamed_index`. `is_mapped` reports
-    /// by that index whether a file is mapped.
+    /// `open` pairs each descriptor with the file's index from `unnamed_index`. `is_unobserved`
+    /// reports by that index whether a file can change unnoticed, as through a mapping.
     pub fn take_unnamed(
         &mut self,
         open: Vec<(usize, File)>,
-        is_mapped: impl Fn(usize) -> bool,
+        is_unobserved: impl Fn(usize) -> bool,
     ) -> Vec<(usize, File, RangeSet)> {
         let unnamed = &mut self.recorder.state().unnamed;
         unnamed.retain(|_, record| open.iter().any(|(index, _)| *index == record.index));
@@ -197,8 +197,8 @@ impl Files {
         let mut written_by_index = BTreeMap::new();
         for record in unnamed.values_mut() {
             written_by_index.insert(record.index, std::mem::take(&mut record.written));
-            if is_mapped(record.index) {
-                // Stores to a mapping are not intercepted, so the next call must report every byte.
+            if is_unobserved(record.index) {
+                // The next call must report every byte.
                 record.written.insert(0..u64::MAX);
             }
         }

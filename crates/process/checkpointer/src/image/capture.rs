@@ -9,12 +9,13 @@
 //! - A *survey* compares large mapped files with the undo log's backups while the program runs, so
 //!   that the next checkpoint need not compare them entirely during its pause.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 
 use super::open_files::{Collector, OpenFiles};
 use super::{
-    Containers, Descriptors, Hierarchy, Image, Mappings, ProcessImage, Resource as _, Resources,
-    SystemV, Terminals, limits, mapping_attributes, mappings,
+    Containers, Descriptors, Hierarchy, Image, Mapping, Mappings, ProcessImage, Resource as _,
+    Resources, SystemV, Terminals, limits, mapping_attributes, mappings,
 };
 use crate::error::{Context as _, Error, Result};
 use crate::files::{self, Unsynced};
@@ -110,8 +111,11 @@ impl Image {
         tracker: &mut Tracker,
         unnamed: Vec<(usize, File)>,
     ) -> Result<()> {
-        let is_mapped = |index| self.mappings().any(|it| it.unnamed_file() == Some(index));
-        let with_written_bytes = tree.files.take_unnamed(unnamed, is_mapped);
+        let mapped = self.mappings().filter_map(Mapping::unnamed_file);
+        let unobserved = BTreeSet::from_iter(mapped.chain(self.containers.files_below_overlays()));
+        let with_written_bytes = tree
+            .files
+            .take_unnamed(unnamed, |index| unobserved.contains(&index));
         tracker
             .set_unnamed_files(with_written_bytes)
             .context("inspect an unnamed file")?;

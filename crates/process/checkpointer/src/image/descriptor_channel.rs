@@ -58,7 +58,7 @@ impl Channel {
     ) -> Result<u64> {
         self.send(file)?;
         let main = Tracee::main(process.pid);
-        self.receive(process.events, main, std::mem::take(batch))
+        self.receive(process.events, main, std::mem::take(batch), 0)
     }
 
     /// Does the work of [`replace_descriptor`] through a temporary channel.
@@ -84,7 +84,8 @@ impl Channel {
         channel.send(file)?;
         let mut batch = Batch::default();
         batch.call(ACTION, SYS_close, &[sender as u64]);
-        let received = channel.receive(events, tracee, batch)?;
+        // Another thread may start a program meanwhile.
+        let received = channel.receive(events, tracee, batch, libc::MSG_CMSG_CLOEXEC)?;
 
         let mut batch = Batch::default();
         batch.call(ACTION, SYS_dup3, &[received, number as u64, flags as u64]);
@@ -104,7 +105,14 @@ impl Channel {
     }
 
     /// Makes `tracee` run `batch` and then receive one file. Returns the file's descriptor number.
-    fn receive(&self, events: &mut Events, tracee: Tracee, mut batch: Batch) -> Result<u64> {
+    /// `flags` are those of `recvmsg(2)`.
+    fn receive(
+        &self,
+        events: &mut Events,
+        tracee: Tracee,
+        mut batch: Batch,
+        flags: c_int,
+    ) -> Result<u64> {
         // The control buffer is filled with ones, so that the number reads as -1 if the process has
         // no free descriptor and the kernel writes none.
         let control_address = batch.put(&[u8::MAX; CONTROL_BYTES]);
@@ -113,7 +121,7 @@ impl Channel {
             control_length: CONTROL_BYTES as u64,
             ..MessageHeader::default()
         });
-        let arguments = [self.number, header, libc::MSG_DONTWAIT as u64];
+        let arguments = [self.number, header, (flags | libc::MSG_DONTWAIT) as u64];
         batch.call(ACTION, SYS_recvmsg, &arguments);
         events.run(tracee, &mut batch)?;
 
@@ -125,7 +133,7 @@ impl Channel {
 }
 
 /// Makes the stopped `tracee` replace its descriptor `number` with `file`. `flags` are those of
-/// `dup3(2)`.
+/// `dup3(2)`. The process needs two unused descriptors below its hard limit.
 pub(crate) fn replace_descriptor(
     events: &mut Events,
     tracee: Tracee,

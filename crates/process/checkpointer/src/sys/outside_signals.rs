@@ -136,7 +136,10 @@ fn is_own(recipient: Pid, info: &SignalInfo) -> bool {
 
 /// Sends process `pid` a `signal` that `plurix run` has received, unless it must be withheld.
 pub(crate) fn forward(pid: Pid, signal: i32) {
-    if decide(pid, signal, Route::Forwarded) == Verdict::Deliver {
+    // The kernel would merge a copy into the pending signal, which would then be withheld as the
+    // duplicate of that copy.
+    let is_pending = procfs::status(pid).is_ok_and(|it| it.shdpnd & signal_bit(signal) != 0);
+    if !is_pending && decide(pid, signal, Route::Forwarded) == Verdict::Deliver {
         // The process may have exited.
         let _ = super::kill(pid, signal);
     }

@@ -217,6 +217,8 @@ impl ProcessTree {
             Logged::Splice => self.splice(host, tracee, &call),
             Logged::Change => self.change_file(tracee, call),
             Logged::Bind => {
+                // The connections of a closed listener would block its port.
+                self.held_connections().close_abandoned();
                 // Through a bound Unix socket, the job could pass a mapped file to an outside
                 // process, which `mapped` must know.
                 self.events.mapped.on_bind(tracee, &call);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::accept::SWEEP_PERIOD;
 use super::polling::POLL_WINDOW;
 use super::{Exit, Host, ProcessTree, ignore_gone};
 use crate::error::{Context as _, Error, Result};
@@ -25,6 +26,7 @@ impl ProcessTree {
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
         let mut handled_events = 0;
         let mut last_event_at = Instant::now();
+        let mut last_sweep_at = last_event_at;
         while !self.has_ended() {
             // The home's own event loop takes over while threads run on other hosts, and when an
             // attempt to move them there is due.
@@ -67,6 +69,10 @@ impl ProcessTree {
                 // The job is quiet, so sleep.
                 None => {
                     self.drain_output_if_due(host)?;
+                    if last_sweep_at.elapsed() >= SWEEP_PERIOD {
+                        self.held_connections().close_abandoned();
+                        last_sweep_at = Instant::now();
+                    }
                     self.wait_for_activity(wake, self.time_until_due())?
                 }
             };
@@ -100,7 +106,8 @@ impl ProcessTree {
     fn time_until_due(&self) -> Option<Duration> {
         let distribution = self.home.as_ref().and_then(|home| home.retry_delay());
         let orphans = self.ending.remaining_grace();
-        let delays = [distribution, orphans, self.events.output_delay()];
+        let sweep = (!self.file_calls.sockets.held.is_empty()).then_some(SWEEP_PERIOD);
+        let delays = [distribution, orphans, sweep, self.events.output_delay()];
         delays.into_iter().flatten().min()
     }
 

@@ -80,7 +80,7 @@ impl ProcessTree {
             // Only the allocations of the job's first process are profiled.
             Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
             Observed::Allocation => {}
-            Observed::Accept => self.before_accept(tracee, call),
+            Observed::Accept => self.before_accept(tracee, call)?,
             // As on an older kernel, the server then uses `mount`, which the tracer examines.
             Observed::FileSystemContext if opens_fuse_context(tracee, &call) => {
                 let refused = ptrace::skip_syscall(tracee.tid, -i64::from(libc::ENOSYS));

@@ -81,8 +81,6 @@ impl ProcessTree {
     /// # Errors
     /// [`Error::Unsupported`] names the state and its process.
     pub fn check(&mut self) -> Result<()> {
-        // No event announces that the job has closed a listener.
-        self.file_calls.sockets.held.close_abandoned();
         self.check_obstacles()?;
         let checked = self.for_each(|process| match image::check_running(process) {
             // Examining a process fails while it exits, which is no reason to refuse.
@@ -116,6 +114,7 @@ impl ProcessTree {
         self.tasks.assert_paused();
         assert!(self.io_threads.is_idle(), "T4: a thread is parked");
         self.paused_processes = self.processes.ids();
+        self.held_connections().close_abandoned();
 
         // Collect the output and the file writes that the program has made without stops, so that
         // the checkpoint covers them.

@@ -53,7 +53,7 @@ static void close_listener(struct address name) {
     CHECK(put(waiting, "request"));
     checkpoint();
     close(listener);
-    checkpoint();
+    CHECK(poll(&(struct pollfd){waiting, POLLIN}, 1, -1) == 1);
     CHECK(read_fails(waiting, ECONNRESET) && close(waiting) == 0);
 }
 

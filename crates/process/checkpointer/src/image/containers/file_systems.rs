@@ -247,6 +247,17 @@ impl FileSystem {
         }
     }
 
+    /// Returns the index of the file system to which this one writes, if it is an overlay.
+    pub(super) fn upper_layer(&self) -> Option<usize> {
+        match &self.state {
+            State::Overlay {
+                writable: Some([Source::Private { file_system, .. }, _]),
+                ..
+            } => Some(*file_system),
+            _ => None,
+        }
+    }
+
     /// Iterates over the host's directories that are layers of this file system.
     pub(super) fn host_layers(&self) -> impl Iterator<Item = &Location> {
         let layers = match &self.state {

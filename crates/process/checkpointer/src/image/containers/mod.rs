@@ -105,6 +105,16 @@ impl Containers {
         file_systems.flat_map(FileSystem::paged_files)
     }
 
+    /// Iterates over those [`paged_files`](Self::paged_files) that an overlay can write. The undo
+    /// log attributes such writes to the overlay's own inodes.
+    pub(super) fn files_below_overlays(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().flat_map(|container| {
+            let file_systems = &container.file_systems;
+            let uppers = file_systems.iter().filter_map(FileSystem::upper_layer);
+            uppers.flat_map(|index| file_systems[index].paged_files())
+        })
+    }
+
     /// Iterates over the host's directories that the containers have mounted.
     pub(super) fn host_directories(&self) -> impl Iterator<Item = &Location> {
         let views = self.0.iter().flat_map(|it| &it.views);

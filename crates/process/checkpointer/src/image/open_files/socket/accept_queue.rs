@@ -23,6 +23,8 @@ use super::diag::{self, state};
 use super::unix_name::{Route, SocketFile};
 use super::{Address, CAPTURE, Class, Endpoint, Inode, Transport, is_ready, tcp};
 use crate::error::{Context as _, Result, unsupported};
+use crate::procfs;
+use crate::sys::{self, Pid};
 use crate::tracer::Target;
 
 /// Maximum time in which a placeholder connects. Only a full queue or a firewall delays that.
@@ -173,6 +175,8 @@ fn connect_to_own_host(name: SocketAddr) -> io::Result<OwnedFd> {
             }
             result => result,
         },
+        // A restored listener may have the address of another host.
+        ip if !super::inet::is_local(ip) => Err(io::ErrorKind::AddrNotAvailable.into()),
         ip => connect(ip),
     }
 }
@@ -233,6 +237,9 @@ pub(super) fn hold_waiting(
             "has not yet accepted a connection to {name}, {reason}"
         ))
     };
+    if !has_descriptors_for(occupancy.length)? {
+        return refuse("where too many wait for the limit on open files (ulimit -Hn)");
+    }
     let route;
     let entrance = if endpoint.transport == Transport::Unix {
         let file_inode = unix_status.and_then(|status| status.file);
@@ -254,6 +261,14 @@ pub(super) fn hold_waiting(
     occupancy
         .with_room(listener, rotate)
         .or_else(|error| refuse(&format!("to which Plurix cannot connect: {error}")))
+}
+
+/// Returns whether the companion can hold `count` more connections, and retains half of its
+/// descriptors for other work. Running out of them would leave a placeholder without a connection.
+fn has_descriptors_for(count: u32) -> Result<bool> {
+    let limit = sys::prlimit(0, libc::RLIMIT_NOFILE, None).context(CAPTURE)?;
+    let open = procfs::descriptors(std::process::id() as Pid).count() as u64;
+    Ok(open + 2 * u64::from(count) <= limit.soft / 2)
 }
 
 /// Returns whether a placeholder for the TCP listener at `name` could reach another one, as with
