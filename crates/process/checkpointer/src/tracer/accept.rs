@@ -68,8 +68,8 @@ impl ProcessTree {
         let Some(connection) = self.held_connections().release(&accepted) else {
             return Ok(());
         };
-        // Such a filter could kill the process for the injected calls.
-        if !self.processes.get(tracee.pid).has_injected_code() || fast_path::is_disabled(tracee) {
+        // The process has no stub, or its seccomp filter could kill it for the injected calls.
+        if fast_path::is_disabled(tracee) {
             return unsupported("has accepted it in a sandbox");
         }
         let [_, address_pointer, length_pointer, flags, ..] = call.arguments;

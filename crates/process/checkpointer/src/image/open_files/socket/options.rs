@@ -118,6 +118,12 @@ impl Options {
         Ok(())
     }
 
+    /// Returns the size in bytes of the receive buffer, if the program has fixed it.
+    pub(super) fn fixed_receive_buffer(&self) -> Option<c_int> {
+        let value = self.changed.get(&RECEIVE_BUFFER)?;
+        Some(word(value, 0) as c_int)
+    }
+
     /// Attaches the saved classic BPF filter, if there is one, to `socket`.
     pub(super) fn attach_filter(&self, socket: &OwnedFd) -> io::Result<()> {
         if self.filter.is_empty() {

@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use libc::{IPPROTO_TCP, SOL_TCP, SOMAXCONN, TCP_INFO, TCP_ULP};
+use libc::{IPPROTO_TCP, SOL_TCP, SOMAXCONN, TCP_INFO, TCP_MAXSEG, TCP_ULP, c_int};
 use rustix::event::PollFlags;
 use rustix::net::{self, SocketFlags, sockopt};
 
@@ -21,7 +22,8 @@ use super::diag::{self, state::*};
 use super::inet::{is_local, local_or_loopback, receives_at, try_to_free_port};
 use super::{
     Address, CAPTURE, Class, Endpoint, FULL_SHUTDOWN, Handles, Inode, Message, NO_INODE, Occupancy,
-    RESTORE, Restorer, SEND_SHUTDOWN, Sockets, State, Transport, is_ready, tcp_queue, word,
+    RESTORE, Restorer, SEND_SHUTDOWN, Sockets, State, Transport, is_ready, options, tcp_queue,
+    word,
 };
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::socket::option;
@@ -266,21 +268,29 @@ impl Restorer<'_> {
     /// Creates a connection on this host to replace that of `endpoint`, between the former
     /// addresses if possible. Returns the socket for `endpoint`, and the other end.
     fn create_replacement_connection(&self, endpoint: &Endpoint) -> io::Result<(OwnedFd, OwnedFd)> {
-        let name = endpoint.name.inet();
+        let own = End::of(endpoint);
+        let any_port = SocketAddr::new(own.name.ip(), 0);
         let former_peer_name = endpoint.peer_name.inet();
-        let any_port = SocketAddr::new(name.ip(), 0);
-        let (peer_class, peer_name) = match endpoint.state {
+        let stand_in = |name| End {
+            name,
+            receive_buffer: None,
+            ..own
+        };
+        let peer = match endpoint.state {
             // The peer is in the job, and gets its former address.
-            State::Connected(peer) => (self.saved.endpoints[&peer].class, former_peer_name),
+            State::Connected(peer) => End::of(&self.saved.endpoints[&peer]),
             // The peer was closed, so a stand-in can take its address, if that is known.
-            State::Closed if former_peer_name.port() != 0 => (endpoint.class, former_peer_name),
+            State::Closed if former_peer_name.port() != 0 => stand_in(former_peer_name),
             // A peer outside the job may still be using its address, so the stand-in avoids it.
-            _ => (endpoint.class, any_port),
+            _ => stand_in(any_port),
         };
 
         // If those addresses cannot be connected, let the kernel choose both ports.
-        connect_pair(endpoint.class, name, peer_class, peer_name)
-            .or_else(|_| connect_pair(endpoint.class, any_port, peer_class, any_port))
+        let at_any_port = |end| End {
+            name: any_port,
+            ..end
+        };
+        connect_pair(own, peer).or_else(|_| connect_pair(at_any_port(own), at_any_port(peer)))
     }
 
     /// Restores the TCP socket `inode` as one end of a new connection on this host, and queues its
@@ -346,19 +356,50 @@ fn bind_at_or_near(class: Class, address: SocketAddr) -> io::Result<OwnedFd> {
     class.open_at(address).or_else(at_any_port)
 }
 
+/// The properties of one end of a connection that are fixed when it is established.
+#[derive(Clone, Copy)]
+struct End {
+    class: Class,
+    name: SocketAddr,
+    /// The size in bytes, if the program has set it.
+    receive_buffer: Option<c_int>,
+}
+
+impl End {
+    fn of(endpoint: &Endpoint) -> Self {
+        Self {
+            class: endpoint.class,
+            name: endpoint.name.inet(),
+            receive_buffer: endpoint.options.fixed_receive_buffer(),
+        }
+    }
+
+    /// Creates the bound socket that will connect or listen.
+    fn open(self) -> io::Result<OwnedFd> {
+        /// The range that `TCP_MAXSEG` permits.
+        const SEGMENT_BYTES: RangeInclusive<c_int> = 88..=32_767;
+
+        let socket = bind_at_or_near(self.class, self.name)?;
+        // A receiver opens its window only for a whole segment. If its buffer is too small for the
+        // segments that the handshake has negotiated, the connection stalls.
+        if let Some(bytes) = self.receive_buffer
+            && SEGMENT_BYTES.contains(&(bytes / 4))
+        {
+            options::set(&socket, options::RECEIVE_BUFFER, bytes)?;
+            options::set(&socket, (SOL_TCP, TCP_MAXSEG), bytes / 4)?;
+        }
+        Ok(socket)
+    }
+}
+
 /// Creates both ends of a connection, at the given addresses if they are available. Returns the
 /// server's end and the client's end.
-fn connect_pair(
-    server_class: Class,
-    server_name: SocketAddr,
-    client_class: Class,
-    client_name: SocketAddr,
-) -> io::Result<(OwnedFd, OwnedFd)> {
-    let listener = bind_at_or_near(server_class, server_name)?;
-    let client = bind_at_or_near(client_class, client_name)?;
+fn connect_pair(server_end: End, client_end: End) -> io::Result<(OwnedFd, OwnedFd)> {
+    let listener = server_end.open()?;
+    let client = client_end.open()?;
     net::listen(&listener, SOMAXCONN)?;
     let name = Address::of(&listener)?.inet();
-    net::connect(&client, &client_class.native_address(name))?;
+    net::connect(&client, &client_end.class.native_address(name))?;
     loop {
         // Any other process can connect to the temporary listener as well, so accept until the
         // connection is that of `client`.
