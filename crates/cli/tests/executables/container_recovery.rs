@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 
 use rustix::process::Signal;
 
-use super::{NOBODY, RESTORED, Run, Sandbox};
+use super::{HOSTS, NOBODY, RESTORED, Run, Sandbox};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{Logged, concurrently, require_root};
 use crate::launcher::script;
@@ -51,7 +51,7 @@ rule compute:
 /// Runs [`SNAKEFILE`], and removes Snakemake's own files, which contain times.
 const SNAKEMAKE: &str = "HOME=$(mktemp -d) snakemake --snakefile ../Snakefile --cores 1 --quiet all \
                          --software-deployment-method apptainer \
-                         --apptainer-args '--userns --cleanenv -B .:/data,..:/control' \
+                         --apptainer-args='--cleanenv -B .:/data,..:/control' \
                          && rm -r .snakemake";
 
 fn has_bubblewrap() -> bool {
@@ -79,16 +79,25 @@ fn sandbox_for(runtime: &str) -> Sandbox {
     sandbox
 }
 
-/// Starts a shell command without privileges. Not every test machine lets users open `/dev/fuse`,
-/// so root provides it in a private mount namespace.
+/// Returns the commands with which root provides `/dev/fuse` in a private mount namespace. Not
+/// every test machine lets users open it.
+fn provide_fuse(sandbox: &Sandbox) -> String {
+    let dev = sandbox.0.join("dev");
+    format!(
+        "mkdir -p {dev}; mount -t tmpfs dev {dev}; mknod -m 666 {dev}/fuse c 10 229
+        [ ! -e /dev/fuse ] || mount --bind {dev}/fuse /dev/fuse"
+    )
+}
+
+/// Starts a shell command without privileges, but with access to `/dev/fuse`.
 fn start<'a>(sandbox: &'a Sandbox, directory: &str, line: &str) -> Run<'a> {
     if !rustix::process::geteuid().is_root() {
         return sandbox.spawn(sandbox.shell(directory, line));
     }
     let outer = format!(
-        "mkdir -p ../dev; exec unshare --mount sh -ec 'mount -t tmpfs dev ../dev
-        mknod -m 666 ../dev/fuse c 10 229; [ ! -e /dev/fuse ] || mount --bind ../dev/fuse /dev/fuse
-        exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups sh -c \"$0\"' '{line}'"
+        "exec unshare --mount sh -ec '{}
+        exec setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups sh -c \"$0\"' '{line}'",
+        provide_fuse(sandbox)
     );
     let mut command = sandbox.shell(directory, &outer);
     command.uid(0);
@@ -160,7 +169,14 @@ fn lose_host_and_finish(sandbox: &Sandbox) {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };
-    let mut run = sandbox.start_on(&cluster, "--checkpoint-interval 1h ../step");
+    cluster.run_on_hosts(&provide_fuse(sandbox));
+    let mut shell = cluster.unprivileged_shell(NOBODY);
+    shell.arg(format!("exec {RUN} --hosts {HOSTS} ../step </dev/null"));
+    let local = sandbox.shell("job", "");
+    shell.current_dir(local.get_current_dir().unwrap());
+    let variables = local.get_envs();
+    shell.envs(variables.filter_map(|(name, value)| Some((name, value?))));
+    let mut run = sandbox.spawn(shell);
     run.wait_for_log("point 1");
     fs::write(sandbox.0.join("attempt"), "later").unwrap();
     let request = format!("checkpoint {}", sandbox.0.join("heap"));
@@ -175,9 +191,7 @@ fn lose_host_and_finish(sandbox: &Sandbox) {
 #[ignore = "slow"]
 fn slow_bubblewrap_survives_the_loss_of_its_host() {
     if has_bubblewrap() {
-        // A job on several hosts runs as root here, for whom bubblewrap creates no user namespace.
-        let runtime = format!("unshare -r {BUBBLEWRAP} --unshare-pid");
-        lose_host_and_finish(&sandbox_for(&runtime));
+        lose_host_and_finish(&sandbox_for(&format!("{BUBBLEWRAP} --unshare-pid")));
     }
 }
 
@@ -186,7 +200,7 @@ fn slow_bubblewrap_survives_the_loss_of_its_host() {
 fn apptainer_survives_the_loss_of_its_host() {
     if has_apptainer() {
         for image in ["../image", "../image.sif"] {
-            lose_host_and_finish(&sandbox_for(&format!("{APPTAINER} --userns {image}")));
+            lose_host_and_finish(&sandbox_for(&format!("{APPTAINER} {image}")));
         }
     }
 }

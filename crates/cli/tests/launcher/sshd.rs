@@ -84,6 +84,16 @@ impl Cluster {
         command
     }
 
+    /// Runs `script` as root in the mount namespace that the logins of each host share.
+    pub(crate) fn run_on_hosts(&self, script: &str) {
+        for number in 0..HOSTS {
+            let pid_file = self.network.dir().join(format!("sshd{number}.pid"));
+            let pid = fs::read_to_string(&*pid_file).unwrap();
+            let arguments = ["--mount", "--target", pid.trim(), "sh", "-ec", script];
+            assert_succeeds(Command::new("nsenter").args(arguments));
+        }
+    }
+
     /// The temporary directory of a host.
     pub(super) fn tmp(&self, number: usize) -> TestPath {
         self.network.dir().join(format!("tmp{number}"))
