@@ -60,7 +60,7 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// Makes the `server` mount a kernel overlay in place of its `call`. Returns whether that was
+/// Makes the `server` mount a kernel overlay instead of its `call`. Returns whether that was
 /// possible.
 pub(super) fn take_over(
     events: &mut Events,

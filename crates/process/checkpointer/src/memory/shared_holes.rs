@@ -10,7 +10,7 @@ use rustix::fs::{MemfdFlags, fstat, memfd_create};
 
 use super::{PAGE_BYTES, shift};
 use crate::RangeSet;
-use crate::container::Mount;
+use crate::container::{Mount, Views};
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::Mapping;
 use crate::procfs;
@@ -27,11 +27,15 @@ const ACTION: &str = "find the used pages of shared memory";
 
 /// Returns the devices of the file systems in which a page that is neither resident nor swapped out
 /// is a hole: each tmpfs, and the kernel's own for anonymous memory, memfds and System V segments.
-pub(super) fn memory_devices() -> Result<BTreeSet<u64>> {
+pub(super) fn memory_devices(views: &Views) -> Result<BTreeSet<u64>> {
     let memfd = memfd_create("probe", MemfdFlags::CLOEXEC).context(ACTION)?;
     let internal = fstat(memfd).context(ACTION)?.st_dev;
-    let mounted = Mount::list("self").into_iter();
-    let mounted = mounted.filter(|mount| mount.kind == "tmpfs");
+    let on_host = Mount::list("self");
+    let in_containers = views.all.iter().flat_map(|view| view.mounts.iter());
+    let mounted = on_host
+        .iter()
+        .chain(in_containers)
+        .filter(|mount| mount.kind == "tmpfs");
     Ok(mounted.map(|it| it.device).chain([internal]).collect())
 }
 
@@ -45,10 +49,19 @@ pub(super) fn find(process: &mut Target<'_>, mapping: &Mapping) -> Result<RangeS
         let first_offset = mapping.offsets().start;
         return Ok(absent.iter().map(|it| shift(it, first_offset)).collect());
     }
-    if absent.len() > ALLOCATED_BYTES_MAX {
-        return unsupported("has a large, sparse shared mapping that is partly swapped out");
-    }
+    check_unknown_bytes(absent.len(), "is partly swapped out")?;
     Ok(RangeSet::default())
+}
+
+/// Refuses the checkpoint if it would have to read more than 4 GiB that may be holes. `reason`
+/// describes the memory, and is phrased to follow "that".
+pub(super) fn check_unknown_bytes(bytes: u64, reason: &str) -> Result<()> {
+    if bytes > ALLOCATED_BYTES_MAX {
+        return unsupported(format!(
+            "maps more than 4 GiB of shared memory that {reason}"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the pages at `addresses` that are not in the page cache, relative to the first one.

@@ -152,11 +152,14 @@ impl Tracker {
         if large.is_empty() {
             return Ok(());
         }
-        let devices = shared_holes::memory_devices()?;
+        let devices = shared_holes::memory_devices(&tree.containers.views)?;
         for ((id, ..), (pid, mapping)) in large {
             if devices.contains(&id.device) {
                 let holes = shared_holes::find(&mut tree.target(pid), mapping)?;
                 self.objects.omit(id, &holes);
+            } else {
+                let reason = "has huge pages or is a deleted file on disk, without a descriptor";
+                shared_holes::check_unknown_bytes(mapping.length(), reason)?;
             }
         }
         Ok(())

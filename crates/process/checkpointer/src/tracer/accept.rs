@@ -42,8 +42,8 @@ impl ProcessTree {
         Ok(())
     }
 
-    /// Handles an `accept` or `accept4` that has returned the descriptor `number`. A connection that
-    /// cannot be handed over is closed with a warning, and the job continues.
+    /// Handles an `accept` or `accept4` that has returned the descriptor `number`. A connection
+    /// that cannot be transferred is closed with a warning, and the job continues.
     pub(super) fn after_accept(
         &mut self,
         tracee: Tracee,

@@ -117,7 +117,7 @@ impl Mapping {
     }
 
     /// Returns the size in bytes.
-    pub(super) fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.range.end - self.range.start
     }
 

@@ -158,7 +158,8 @@ impl Sockets {
             .any(|(_, other)| is_listener(other))
         {
             return unsupported(format!(
-                "has more connections to {peer_name} than fit into the backlog of its listener"
+                "has a connection to {peer_name} that its listener has not queued, because of its \
+                 backlog or TCP_DEFER_ACCEPT"
             ));
         }
         Ok(State::Outside)
