@@ -25,6 +25,10 @@ const NATIVE_TIMEOUT: Duration = Duration::from_secs(300);
 const PLURIX_START_AND_EXIT: Duration = Duration::from_millis(600);
 /// Printed by Plurix after a recovery that did not start the program from its beginning.
 const RESTORED: &str = "restored the program from checkpoint";
+/// Printed by Plurix after a kill that has preceded the first checkpoint.
+const RESTARTED: &str = "restarted the program";
+/// Maximum number of runs in which the kill of one unit may miss.
+const KILL_ATTEMPTS: usize = 3;
 /// Printed by Plurix, with the cause, when the program has state that cannot be checkpointed.
 const PAUSED: &str = "checkpoints are paused";
 
@@ -97,7 +101,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
         // The kill can make the job repeat all of its work.
         let timeout = timeout + run.elapsed * 2;
         checkpoints.add(unit, &native, run, &accepted);
-        let run = sandbox.run_with_plurix(unit, Some(kill_at), timeout)?;
+        let run = run_with_kill(&sandbox, unit, &native, kill_at, timeout)?;
         kill.add(unit, &native, run, &accepted);
     }
     println!("native: {tests} CPython tests and {stressors} stressors, of which {passed} passed");
@@ -110,6 +114,32 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
         options.seed
     );
     Ok(())
+}
+
+/// Runs `unit` with a kill at `kill_at`. If the kill comes too early or too late to restore a
+/// checkpoint, tries another time. A run that differs from `native` is never repeated.
+fn run_with_kill(
+    sandbox: &Sandbox,
+    unit: Unit,
+    native: &Run,
+    mut kill_at: Duration,
+    timeout: Duration,
+) -> Result<Run> {
+    let mut run = sandbox.run_with_plurix(unit, Some(kill_at), timeout)?;
+    for _ in 1..KILL_ATTEMPTS {
+        let is_native = run.exit_code == native.exit_code && differences(native, &run).is_empty();
+        if !is_native || run.log.contains(RESTORED) || run.log.contains(PAUSED) {
+            break;
+        }
+        let factor = if run.log.contains(RESTARTED) {
+            1.3
+        } else {
+            0.6
+        };
+        kill_at = kill_at.mul_f64(factor);
+        run = sandbox.run_with_plurix(unit, Some(kill_at), timeout)?;
+    }
+    Ok(run)
 }
 
 /// Returns a time after the unit's first checkpoint and before its end, if possible. `elapsed` is
