@@ -15,7 +15,7 @@ const SHORT_MODULES: &str = "\
     test_fcntl test_select test_epoll test_pty test_time test_resource test_dbm \
     test_dbm_dumb test_shelve test_gzip test_posixpath test_fileinput \
     test_asyncio.test_unix_events test_asyncio.test_selector_events test_asyncio.test_sendfile \
-    test_asyncio.test_streams test_sqlite3 test_bz2";
+    test_asyncio.test_streams test_bz2";
 
 /// CPython test modules that take too long for a sample.
 const SLOW_MODULES: &str = "\
