@@ -13,6 +13,7 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::old_kernels::{HAS_PIDFD_GETFD, pass_descriptor};
+use crate::container::nested_ids::is_exiting;
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::abi::Buffer;
@@ -44,10 +45,21 @@ impl Tracee {
     /// Reads memory that is readable for the program. On some hosts, any mapped memory can be read.
     pub(crate) fn read_bytes(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = address..address.saturating_add(buffer.len() as u64);
-        if sys::read_memory(self.tid, &[range], buffer)? < buffer.len() {
-            return Err(io::Error::from_raw_os_error(libc::EFAULT));
+        match sys::read_memory(self.tid, &[range], buffer) {
+            Ok(count) if count == buffer.len() => Ok(()),
+            Ok(_) => Err(self.unless_exiting(io::Error::from_raw_os_error(libc::EFAULT))),
+            Err(error) => Err(self.unless_exiting(error)),
         }
-        Ok(())
+    }
+
+    /// Returns the `error` of an access to memory, or `ESRCH` if the thread is exiting. Any stopped
+    /// thread can be killed, and `/proc/PID/mem` then fails as if for an invalid address.
+    fn unless_exiting(self, error: io::Error) -> io::Error {
+        if is_exiting(self.tid) {
+            io::Error::from_raw_os_error(libc::ESRCH)
+        } else {
+            error
+        }
     }
 
     /// Fills `buffer` from the program's memory at `address`. Unlike
@@ -111,7 +123,10 @@ impl Tracee {
             return Ok(());
         }
         // Fall back to `/proc/PID/mem`, which ignores page protections.
-        self.open_memory()?.write_all_at(bytes, address)
+        let written = self
+            .open_memory()
+            .and_then(|file| file.write_all_at(bytes, address));
+        written.map_err(|error| self.unless_exiting(error))
     }
 
     /// Opens the address space for writing, which is cheaper for several changes to code.
