@@ -172,28 +172,37 @@ impl ShardStore {
         create().inspect_err(|error| self.on_write_failure(error, 0))
     }
 
-    /// Reads up to [`SERVED_PAGES_MAX`] pages, all of which must be in the shard.
-    pub fn read(&self, shard: ShardRef, range: PageRange) -> Result<Pages, StoreError> {
+    /// Reads `ranges` with up to [`SERVED_PAGES_MAX`] pages in total, all of which must be in the
+    /// shard. Returns one result for each range.
+    pub fn read(&self, shard: ShardRef, ranges: &[PageRange]) -> Result<Vec<Pages>, StoreError> {
         let index = self.index(shard)?;
-        let first = index.partition_point(|entry| entry.page < range.first);
-        let entries = index[first..].get(..range.count as usize);
-        let last = entries.and_then(<[Entry]>::last);
-        let is_complete = last.is_some_and(|last| u64::from(last.page.0) + 1 == range.end());
-        let entries = entries.filter(|_| is_complete && range.count <= SERVED_PAGES_MAX);
-        let entries = entries.ok_or_else(|| {
-            let reason = "the range is too long or not in the shard";
-            StoreError::Refused(format!(
-                "cannot read {range} from shard {}: {reason}",
-                shard.id
-            ))
-        })?;
-        let bytes = if entries.iter().all(|entry| entry.blob.codec == Codec::Zero) {
-            Bytes::new()
-        } else {
-            let read = read_pages(&*self.directory, file_name(shard.id), entries);
-            self.check(shard.id, read)?
-        };
-        Ok(Pages { range, bytes })
+        let mut entries = Vec::new();
+        for &range in ranges {
+            let room = SERVED_PAGES_MAX as usize - entries.len();
+            let found = entries_of(&index, range).filter(|found| found.len() <= room);
+            entries.extend_from_slice(found.ok_or_else(|| {
+                let reason = "the request is too long or not in the shard";
+                StoreError::Refused(format!(
+                    "cannot read {range} from shard {}: {reason}",
+                    shard.id
+                ))
+            })?);
+        }
+        let read = read_pages(&*self.directory, file_name(shard.id), &entries);
+        let mut contents = self.check(shard.id, read)?;
+
+        let mut entries = entries.as_slice();
+        let mut results = Vec::new();
+        for &range in ranges {
+            let own_entries;
+            (own_entries, entries) = entries.split_at(range.count as usize);
+            let mut bytes = contents.split_to(own_entries.len() * PAGE_BYTES);
+            if own_entries.iter().all(|it| it.blob.codec == Codec::Zero) {
+                bytes = Bytes::new();
+            }
+            results.push(Pages { range, bytes });
+        }
+        Ok(results)
     }
 
     /// Returns the pages of a shard as ascending disjoint ranges.
@@ -423,6 +432,14 @@ impl Drop for ShardWriter {
             }
         }
     }
+}
+
+/// Returns the entries of `range` in the sorted `index`, or `None` if a page is missing.
+fn entries_of(index: &[Entry], range: PageRange) -> Option<&[Entry]> {
+    let first = index.partition_point(|entry| entry.page < range.first);
+    let entries = index[first..].get(..range.count as usize)?;
+    let is_complete = u64::from(entries.last()?.page.0) + 1 == range.end();
+    is_complete.then_some(entries)
 }
 
 /// Mixes a page's number and CRC with the output function of SplitMix64. A shard's checksum is the

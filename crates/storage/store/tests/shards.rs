@@ -53,11 +53,15 @@ fn write(
     writer.finish(|_, _| true)
 }
 
-/// Reads `range`, and asserts that any pages that are returned have the right contents.
 fn read(store: &ShardStore, shard: ShardRef, range: PageRange) -> Result<(), StoreError> {
-    let pages = store.read(shard, range)?;
-    assert_eq!(pages.range, range);
-    for (page, bytes) in pages.iter() {
+    read_all(store, shard, &[range])
+}
+
+/// Reads `ranges`, and asserts that any pages that are returned have the right contents.
+fn read_all(store: &ShardStore, shard: ShardRef, ranges: &[PageRange]) -> Result<(), StoreError> {
+    let results = store.read(shard, ranges)?;
+    assert!(results.iter().map(|pages| &pages.range).eq(ranges));
+    for (page, bytes) in results.iter().flat_map(|pages| pages.iter()) {
         let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
         assert!(*bytes == contents(page.0), "{page} differs");
     }
@@ -90,6 +94,16 @@ fn checksum_and_pages_do_not_depend_on_order_or_compression() {
         for valid in [ranges[0], ranges[1], range(3, 1)] {
             read(&store, shard, valid).unwrap();
         }
+        // The gaps are short enough to be read too, too long, and negative.
+        let scattered = [
+            range(0, 2),
+            range(3, 4),
+            range(30, 1),
+            range(50, 9),
+            range(8, 1),
+        ];
+        read_all(&store, shard, &scattered).unwrap();
+        assert_fails(read_all(&store, shard, &[ranges[0]; 7]), "too long");
         for invalid in [range(39, 2), range(49, 1), range(59, 2), range(0, 0)] {
             assert_fails(read(&store, shard, invalid), "not in the shard");
         }
@@ -110,8 +124,8 @@ fn page_that_is_written_again_replaces_its_earlier_version() {
         (writer.write(PageNumber(page), Some(&contents(version)))).unwrap();
     }
     let shard = writer.finish(|pages, _| pages == 3).unwrap();
-    let pages = store.read(shard, range(0, 3)).unwrap();
-    assert_eq!(pages.bytes, [0, 1, 2].map(contents).concat());
+    let pages = store.read(shard, &[range(0, 3)]).unwrap();
+    assert_eq!(pages[0].bytes, [0, 1, 2].map(contents).concat());
     // A copy has only the latest versions, and must get the same checksum.
     assert_eq!(write(&store, 2, 0..3).unwrap().checksum, shard.checksum);
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::PageRange;
-use super::peer::Pages;
+use super::peer::{Pages, SERVED_PAGES_MAX};
 use crate::Error;
 use crate::digest::Digest;
 use crate::frame::Message;
@@ -121,8 +121,9 @@ pub enum StoreRequest {
     Cancel,
     /// Checks the progress of the upload. The response is [`StoreResponse::Done`].
     Ping,
-    /// Reads pages that the shard contains. The response is [`StoreResponse::Pages`].
-    Read(ShardRef, PageRange),
+    /// Reads ranges of pages that the shard contains, with at most [`SERVED_PAGES_MAX`] pages in
+    /// total. The response is [`StoreResponse::Pages`].
+    Read(ShardRef, Vec<PageRange>),
     /// Lists the pages of a shard. The response is [`StoreResponse::Ranges`].
     Describe(ShardRef),
     /// Asks the store to have its shards copied elsewhere and to accept no new ones, until it is
@@ -139,8 +140,8 @@ pub enum StoreResponse {
     Missing(Vec<PageRange>),
     /// The shard is on disk and has this checksum.
     Stored(u64),
-    /// The requested pages.
-    Pages(Pages),
+    /// The requested pages, with one entry for each range.
+    Pages(Vec<Pages>),
     /// The pages of a shard, as ascending disjoint ranges.
     Ranges(Vec<PageRange>),
     /// The request, or the upload that it belongs to, failed with this error message.
@@ -164,17 +165,36 @@ impl Message for StoreRequest {
 
 impl Message for StoreResponse {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
-        if let Self::Pages(pages) = self {
-            visit(&pages.bytes);
+        if let Self::Pages(ranges) = self {
+            ranges.iter().for_each(|pages| visit(&pages.bytes));
         }
     }
 
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         match self {
-            Self::Pages(pages) => pages.attach(take()?),
+            Self::Pages(ranges) => ranges.iter_mut().try_for_each(|it| it.attach(take()?)),
             _ => Ok(()),
         }
     }
+}
+
+/// Groups `ranges` into the arguments of [`StoreRequest::Read`]s, and preserves their order.
+pub fn group_into_reads(ranges: impl IntoIterator<Item = PageRange>) -> Vec<Vec<PageRange>> {
+    let mut reads: Vec<Vec<PageRange>> = Vec::new();
+    let mut room = 0;
+    for range in ranges {
+        for piece in range.chunks(SERVED_PAGES_MAX) {
+            match reads.last_mut() {
+                Some(read) if piece.count <= room => read.push(piece),
+                _ => {
+                    reads.push(vec![piece]);
+                    room = SERVED_PAGES_MAX;
+                }
+            }
+            room -= piece.count;
+        }
+    }
+    reads
 }
 
 /// The complete state of a shard store, which it periodically sends to the leader. A store sends
@@ -221,6 +241,19 @@ pub struct CopyOrder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PageNumber;
+
+    #[test]
+    fn short_ranges_share_a_read_and_long_ones_are_split() {
+        let range = |first, count| PageRange::new(PageNumber(first), count);
+        let reads = group_into_reads([range(0, 2), range(5, 1), range(10, 300), range(400, 3)]);
+        let expected = [
+            vec![range(0, 2), range(5, 1)],
+            vec![range(10, 256)],
+            vec![range(266, 44), range(400, 3)],
+        ];
+        assert_eq!(reads, expected);
+    }
 
     #[test]
     fn shard_id_round_trips_through_text() {

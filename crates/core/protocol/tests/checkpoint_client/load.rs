@@ -18,12 +18,13 @@ const LOCATE: CheckpointCommand = CheckpointCommand::Send(TeamCheckpointRequest:
 });
 
 fn read(link: LinkId, first: u32, count: u32) -> CheckpointCommand {
-    SendToStore(link, StoreRequest::Read(shard(), range(first, count)))
+    SendToStore(link, StoreRequest::Read(shard(), vec![range(first, count)]))
 }
 
 #[test]
 fn pages_are_read_from_the_own_host_or_else_from_all_holders() {
-    for (stores, expected) in [("ba", "a"), ("bc", "bc")] {
+    // The load needs two reads, each of which gets its own connection.
+    for (stores, expected) in [("ba", "aa"), ("bc", "bc")] {
         let mut client = connected(settings());
         client.submit(load(8, 294));
         assert_eq!(drain(&mut client), [LOCATE]);
@@ -34,7 +35,9 @@ fn pages_are_read_from_the_own_host_or_else_from_all_holders() {
             match command {
                 Connect(_, address) => used += &address,
                 Loaded(pages) => zeros.push(pages),
-                SendToStore(_, StoreRequest::Read(_, range)) => stored.extend(range.pages()),
+                SendToStore(_, StoreRequest::Read(_, ranges)) => {
+                    stored.extend(ranges.iter().flat_map(|it| it.pages()));
+                }
                 other => panic!("{other:?}"),
             }
         }
@@ -45,11 +48,21 @@ fn pages_are_read_from_the_own_host_or_else_from_all_holders() {
 }
 
 #[test]
+fn a_small_load_does_not_queue_behind_a_large_one() {
+    let mut client = connected(settings());
+    client.submit(load(10, 200));
+    receive(&mut client, located("a", true));
+    assert_eq!(drain(&mut client).pop(), Some(read(LINKS[0], 10, 200)));
+    client.submit(load(250, 2));
+    assert_eq!(drain(&mut client).pop(), Some(read(LINKS[1], 250, 2)));
+}
+
+#[test]
 fn failed_read_is_repeated_with_another_holder() {
     let faults: [fn(&mut CheckpointClient); 4] = [
         |client| client.on_store_closed(LINKS[0], "reset"),
         |client| client.handle_store(LINKS[0], StoreResponse::Failed("corrupt".to_owned())),
-        |client| client.handle_store(LINKS[0], StoreResponse::Pages(pages(11, 2))),
+        |client| client.handle_store(LINKS[0], StoreResponse::Pages(vec![pages(11, 2)])),
         |client| {
             client.tick(Time(0));
             client.tick(Time(TIMEOUT + 1));
@@ -64,7 +77,7 @@ fn failed_read_is_repeated_with_another_holder() {
         fault(&mut client);
         let commands = drain(&mut client);
         assert!(commands.contains(&read(LINKS[1], 10, 2)), "{commands:?}");
-        client.handle_store(LINKS[1], StoreResponse::Pages(pages(10, 2)));
+        client.handle_store(LINKS[1], StoreResponse::Pages(vec![pages(10, 2)]));
         assert_eq!(drain(&mut client), [Loaded(pages(10, 2))]);
     }
 }

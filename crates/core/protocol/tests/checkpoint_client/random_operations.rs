@@ -156,8 +156,11 @@ impl World {
                         self.copies += 1;
                         link.responses.push_back(StoreResponse::Stored(CHECKSUM));
                     }
-                    StoreRequest::Read(_, range) => {
-                        let pages = pages(range.first.0, range.count);
+                    StoreRequest::Read(_, ranges) => {
+                        let pages = ranges
+                            .iter()
+                            .map(|it| pages(it.first.0, it.count))
+                            .collect();
                         link.responses.push_back(StoreResponse::Pages(pages));
                     }
                     other => panic!("{other:?}"),
@@ -186,7 +189,8 @@ proptest! {
         // Finally, the leader and the stores answer all requests.
         for _ in 0..100 {
             let collect = Op::Collect { is_last: true };
-            for op in [Op::Connect, Op::Leader, collect, Op::Store(0), Op::Store(1)] {
+            let stores = (0..world.links.len()).map(Op::Store);
+            for op in [Op::Connect, Op::Leader, collect].into_iter().chain(stores) {
                 world.apply(&mut client, &op);
             }
             world.now += TIMEOUT / 16;

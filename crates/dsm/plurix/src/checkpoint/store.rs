@@ -177,6 +177,14 @@ impl CheckpointStore {
         self.lost_time += time;
     }
 
+    /// Sets the time by which the checkpoint in progress delays the process. An automatic interval
+    /// then depends on that time instead of the checkpoint's duration.
+    pub fn set_delay(&mut self, time: Duration) {
+        if let Some(upload) = &mut self.upload {
+            upload.attempt.lost = Some(time);
+        }
+    }
+
     /// Returns a warning, once, if checkpoints exceed the default overhead.
     pub fn take_warning(&mut self) -> Option<String> {
         self.scheduler.take_warning()
@@ -327,7 +335,18 @@ impl CheckpointStore {
         Ok((self.count > count).then(|| std::mem::take(&mut self.rewrite)))
     }
 
-    /// Abandons the checkpoint in progress, if there is one.
+    /// Ends the checkpoint in progress, whose [commit](Self::commit) must not have been attempted.
+    /// The next one is based on the same checkpoint, and must repeat the pages that were sent.
+    ///
+    /// Returns `false` if the checkpoint has been abandoned already.
+    pub fn withdraw(&mut self) -> bool {
+        let is_in_progress = self.upload.is_some();
+        self.chain.withdraw();
+        self.abandon();
+        is_in_progress
+    }
+
+    /// Abandons the checkpoint in progress, if there is one. The next one must contain all pages.
     pub fn abandon(&mut self) {
         if let Some(Upload { barrier, .. }) = self.upload {
             let request = CheckpointRequest::Abandon(barrier);

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use plurix_net::Connection;
 use plurix_store::{ShardStore, ShardWriter};
-use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::SERVED_PAGES_MAX;
-use plurix_wire::message::shards::{ShardRef, StoreRequest, StoreResponse};
+use plurix_wire::message::peer::Pages;
+use plurix_wire::message::shards::{ShardRef, StoreRequest, StoreResponse, group_into_reads};
 
 use super::service::receive;
 
@@ -62,12 +61,12 @@ impl ShardCopy {
         let writer = self.writer.as_mut().ok_or(unexpected)?;
         match response {
             StoreResponse::Ranges(ranges) => {
-                let reads = ranges.iter().flat_map(|it| it.chunks(SERVED_PAGES_MAX));
-                let read = |range: PageRange| StoreRequest::Read(self.shard, range);
-                self.requests.extend(reads.map(read));
+                let read = |ranges| StoreRequest::Read(self.shard, ranges);
+                self.requests
+                    .extend(group_into_reads(ranges).into_iter().map(read));
             }
-            StoreResponse::Pages(pages) => {
-                for (at, page) in pages.iter() {
+            StoreResponse::Pages(ranges) => {
+                for (at, page) in ranges.iter().flat_map(Pages::iter) {
                     writer.write(at, page).map_err(|error| error.to_string())?;
                 }
             }

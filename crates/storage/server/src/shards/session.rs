@@ -57,8 +57,8 @@ impl Session {
                 let stored = writer.and_then(|it| it.finish(is_complete).map_err(describe));
                 stored.map(|shard| StoreResponse::Stored(shard.checksum))
             }
-            StoreRequest::Read(shard, range) => {
-                let pages = self.store.read(shard, range);
+            StoreRequest::Read(shard, ranges) => {
+                let pages = self.store.read(shard, &ranges);
                 pages.map(StoreResponse::Pages).map_err(describe)
             }
             StoreRequest::Describe(shard) => {

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes, BytesMut};
 use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
 use super::compression;
@@ -18,6 +18,10 @@ const ENTRIES_PER_BATCH: usize = 13_107;
 
 /// Number of pages verified between progress reports.
 const PROGRESS_INTERVAL_PAGES: usize = 256;
+
+/// Maximum number of unneeded bytes between two pages that are read together. Transferring them
+/// takes about as long as starting another read from an SSD.
+const GAP_BYTES_MAX: u64 = 16 << 10;
 
 /// An open checkpoint file with a validated header and footer.
 pub(crate) struct CheckpointFile<'a> {
@@ -173,36 +177,38 @@ pub(crate) fn read_page(
 }
 
 /// Reads and decodes the pages of `entries` from the file `name`, and returns them concatenated.
-/// Uncompressed pages that are adjacent in the file are read together.
+/// Pages that follow each other closely in the file are read together.
 pub(crate) fn read_pages(
     directory: &dyn ReadFiles,
     name: String,
     entries: &[Entry],
 ) -> Result<Bytes, StoreError> {
     let file = RawFile::new(directory, name);
-    // Align the pages in memory, so that the directory can use direct I/O.
-    let mut bytes = vec![0; entries.len() * PAGE_BYTES + BLOCK_BYTES];
-    let start = bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-    let pages = start..start + entries.len() * PAGE_BYTES;
-    let is_raw = |entry: &Entry| entry.blob.codec == Codec::Raw;
-    let is_adjacent = |one: &Entry, next: &Entry| {
-        is_raw(one) && is_raw(next) && one.blob.offset + PAGE_BYTES as u64 == next.blob.offset
+    let mut buffer = aligned_zeros(entries.len() * PAGE_BYTES);
+    let is_near = |one: &Entry, next: &Entry| {
+        let gap = next.blob.offset.checked_sub(end_of(one));
+        gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
     };
-    let mut rest = &mut bytes[pages.clone()];
-    for extent in entries.chunk_by(is_adjacent) {
-        let into;
-        (into, rest) = rest.split_at_mut(extent.len() * PAGE_BYTES);
-        match extent[0].blob.codec {
-            Codec::Zero => {}
-            Codec::Raw => {
-                file.fill(extent[0].blob.offset, into)?;
-                let mut pages = extent.iter().zip(into.chunks(PAGE_BYTES));
-                pages.try_for_each(|(entry, page)| file.check_blob(entry, page))?;
-            }
-            Codec::Lz4 | Codec::Zstd => into.copy_from_slice(&file.page(&extent[0])?[..]),
-        }
+    let (mut rest, _) = buffer.as_chunks_mut();
+    for group in entries.chunk_by(is_near) {
+        let pages;
+        (pages, rest) = rest.split_at_mut(group.len());
+        file.fill_pages(group, pages)?;
     }
-    Ok(Bytes::from(bytes).slice(pages))
+    Ok(buffer.freeze())
+}
+
+/// Returns the offset that follows the blob of `entry`.
+fn end_of(entry: &Entry) -> u64 {
+    entry.blob.offset + u64::from(entry.blob.length)
+}
+
+/// Returns `length` zeros that are aligned in memory, so that the directory can use direct I/O.
+fn aligned_zeros(length: usize) -> BytesMut {
+    let mut bytes = BytesMut::zeroed(length + BLOCK_BYTES);
+    bytes.advance(bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES);
+    bytes.truncate(length);
+    bytes
 }
 
 /// Decodes `index` and appends the result to `entries`. Returns whether the entries are valid: page
@@ -271,6 +277,43 @@ impl<'a> RawFile<'a> {
         self.check_blob(entry, buffer)
     }
 
+    /// Reads the blobs of `entries`, which ascend in the file, with one request. Verifies them, and
+    /// decodes them into the zeroed `pages`.
+    fn fill_pages(&self, entries: &[Entry], pages: &mut [PageBytes]) -> Result<(), StoreError> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+            return Ok(());
+        };
+        if entries.iter().all(|entry| entry.blob.codec == Codec::Zero) {
+            return Ok(());
+        }
+        let start = first.blob.offset;
+        let length = (end_of(last) - start) as usize;
+        let is_raw = entries.iter().all(|entry| entry.blob.codec == Codec::Raw);
+        if is_raw && length == pages.as_flattened().len() {
+            // The file has exactly the wanted bytes, so they need no copy.
+            self.fill(start, pages.as_flattened_mut())?;
+            let mut pairs = entries.iter().zip(&*pages);
+            return pairs.try_for_each(|(entry, page)| self.check_blob(entry, page));
+        }
+        let mut stored = aligned_zeros(length);
+        self.fill(start, &mut stored)?;
+        for (entry, page) in entries.iter().zip(pages) {
+            let blob = &stored[(entry.blob.offset - start) as usize..][..entry.blob.length.into()];
+            self.check_blob(entry, blob)?;
+            self.decode(entry, blob, page)?;
+        }
+        Ok(())
+    }
+
+    /// Decodes the verified `blob` of `entry` into the zeroed `page`.
+    fn decode(&self, entry: &Entry, blob: &[u8], page: &mut PageBytes) -> Result<(), StoreError> {
+        if compression::decode(entry.blob.codec, blob, page) {
+            return Ok(());
+        }
+        let reason = format!("page {} cannot be decompressed", entry.page.0);
+        Err(self.damaged(entry.blob.offset, reason))
+    }
+
     fn check_blob(&self, entry: &Entry, blob: &[u8]) -> Result<(), StoreError> {
         if crc32fast::hash(blob) != entry.blob.crc {
             let reason = format!("checksum mismatch in page {}", entry.page.0);
@@ -292,9 +335,8 @@ impl<'a> RawFile<'a> {
         let bytes = Arc::get_mut(&mut page).expect("the page is not shared yet");
         if entry.blob.codec == Codec::Raw {
             self.fill_blob(entry, bytes)?;
-        } else if !compression::decode(entry.blob.codec, &self.blob(entry)?, bytes) {
-            let reason = format!("page {} cannot be decompressed", entry.page.0);
-            return Err(self.damaged(entry.blob.offset, reason));
+        } else {
+            self.decode(entry, &self.blob(entry)?, bytes)?;
         }
         Ok(page)
     }

@@ -4,13 +4,15 @@
 //! ```text
 //!   restore(r) ─► incremental on r ── checkpoint barrier ──► in progress
 //!                                                              ├─ commit n ──► incremental on n
+//!                                                              ├─ withdrawn ─► as before
 //!                                                              └─ abandoned ─► cumulative on r
 //! ```
 //!
 //! **Invariants**
 //! 1. A station requests no checkpoint while one is in progress.
 //! 2. A checkpoint omits only pages that the previous checkpoint contains. If that one was
-//!    abandoned, it omits only pages of the checkpoint that the team resumed from.
+//!    abandoned, it omits only pages of the checkpoint that the team resumed from. A *withdrawn*
+//!    checkpoint does not count, because its only client knows that it cannot commit.
 //! 3. A checkpoint finishes once. A late result for a superseded checkpoint does not affect its
 //!    successor.
 
@@ -115,6 +117,12 @@ impl CheckpointChain {
                 sync_state: sync_state.unwrap_or_default(),
             },
         }
+    }
+
+    /// Records that the checkpoint in progress has ended before this station has completed its
+    /// shard. The next one has the same base, and must repeat the pages of this one.
+    pub fn withdraw(&mut self) {
+        self.in_progress = None;
     }
 
     /// Records that the checkpoint of `barrier` was committed, or abandoned if `commit` is `None`.

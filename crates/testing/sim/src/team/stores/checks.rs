@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::HostId;
-use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
-use plurix_wire::message::shards::{ShardId, ShardRef, StoreOrders};
+use plurix_wire::message::peer::Pages;
+use plurix_wire::message::shards::{ShardId, ShardRef, StoreOrders, group_into_reads};
 
 use super::Store;
 use crate::network::Endpoints;
@@ -27,9 +27,10 @@ impl World {
         let Some(shards) = store.process.as_ref().map(|process| &process.shards) else {
             return Ok(());
         };
-        let contents: Result<Vec<Pages>, _> = shards.ranges(shard).and_then(|ranges| {
-            let reads = ranges.iter().flat_map(|it| it.chunks(SERVED_PAGES_MAX));
-            reads.map(|range| shards.read(shard, range)).collect()
+        let contents = shards.ranges(shard).and_then(|ranges| {
+            let reads = group_into_reads(ranges).into_iter();
+            let results = reads.map(|ranges| shards.read(shard, &ranges));
+            Ok(results.collect::<Result<Vec<_>, _>>()?.concat())
         });
         let contents = contents.map_err(|error| Violation::new(ORACLE, error))?;
         // Free the index, which stays cached for one more call, so that later reads load it.

@@ -14,10 +14,20 @@ use crate::{Span, Time};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LinkId(pub u64);
 
+/// Distinguishes the connections to one store. The store executes the requests of each connection
+/// in order, and those of different connections concurrently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// Carries uploads, and the small loads that a page fault usually waits for.
+    Main,
+    /// One of several lanes for large loads.
+    Bulk(usize),
+}
+
 /// The request that the next response of a store belongs to.
 #[derive(Debug, Clone)]
 pub(super) enum Expected {
-    Read(ShardId, PageRange),
+    Read(ShardId, Vec<PageRange>),
     /// A request of the upload for the checkpoint barrier with this ordinal.
     Upload(u32, UploadRequest),
 }
@@ -34,6 +44,7 @@ pub(super) enum UploadRequest {
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub(super) address: StoreAddress,
+    lane: Lane,
     pub(super) expected: VecDeque<Expected>,
     /// The first tick since which the next response has been outstanding.
     waiting_since: Option<Time>,
@@ -73,15 +84,17 @@ impl Links {
         }
     }
 
-    /// Returns the link to the store at `address`, and opens one if necessary.
-    pub(super) fn open(&mut self, address: &str) -> LinkId {
-        if let Some((id, _)) = self.stores.iter().find(|(_, it)| it.address == address) {
+    /// Returns the link for `lane` to the store at `address`, and opens one if necessary.
+    pub(super) fn open(&mut self, address: &str, lane: Lane) -> LinkId {
+        let mut links = self.stores.iter();
+        if let Some((id, _)) = links.find(|(_, it)| it.address == address && it.lane == lane) {
             return *id;
         }
         let id = LinkId(self.next_id);
         self.next_id += 1;
         let link = Link {
             address: address.to_owned(),
+            lane,
             expected: VecDeque::new(),
             waiting_since: None,
         };

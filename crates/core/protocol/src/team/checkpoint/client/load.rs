@@ -14,22 +14,22 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use plurix_wire::CommitNumber;
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::Pages;
-use plurix_wire::message::shards::{Holder, ShardId, ShardRef, StoreRequest};
+use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::message::shards::{Holder, ShardId, ShardRef, StoreRequest, group_into_reads};
 use plurix_wire::message::team_checkpoint::{
     LocatedShard, TeamCheckpointError, TeamCheckpointRequest,
 };
 use plurix_wire::mutant::{self, Mutant};
 
 use super::CheckpointCommand;
-use super::links::{Expected, Links};
+use super::links::{Expected, Lane, Links};
 use crate::{Span, Time};
 
-/// Maximum number of pages in one read. Several reads are in flight, so that the store reads from
-/// its disk while the station installs earlier pages.
-const READ_PAGES: u32 = 64;
-/// Number of consecutive pages that are read from the same holder if none is on this host.
-const STRIPE_PAGES: u32 = 128;
+/// Maximum number of pages of a load that uses the [main lane](Lane::Main).
+const SMALL_LOAD_PAGES: u32 = 64;
+/// Number of [bulk lanes](Lane::Bulk) to each store. They keep its disk busy while it verifies and
+/// sends earlier pages.
+const BULK_LANES: usize = 4;
 /// Number of times per failure timeout that the leader is asked for the holders of a shard.
 const LOCATES_PER_TIMEOUT: u64 = 16;
 /// Number of failure timeouts without a successful read after which the station gives up.
@@ -117,24 +117,29 @@ impl Loads {
         }
     }
 
-    pub(super) fn on_loaded(&mut self, pages: Pages, links: &mut Links) {
+    pub(super) fn on_loaded(&mut self, pages: Vec<Pages>, links: &mut Links) {
         self.failing.take_if(|_| self.waiting.is_empty());
         self.failed_links = 0;
-        links.emit(CheckpointCommand::Loaded(pages));
+        for pages in pages {
+            links.emit(CheckpointCommand::Loaded(pages));
+        }
     }
 
     /// Repeats a read of `shard` that the store at `address` has failed, with another holder.
     pub(super) fn on_read_failed(
         &mut self,
         address: &str,
-        (shard, range): (ShardId, PageRange),
+        shard: ShardId,
+        ranges: &[PageRange],
         links: &mut Links,
     ) {
         let locations = self.locations.as_mut();
         if let Some((_, holders)) = locations.and_then(|it| it.shards.get_mut(&shard)) {
             holders.retain(|holder| holder.address != address);
         }
-        self.read(range, links);
+        for &range in ranges {
+            self.read(range, links);
+        }
     }
 
     /// Stops reading from the store at `address`, whose connection has failed during a read.
@@ -176,6 +181,9 @@ impl Loads {
     }
 
     /// Reads each part of `range` from a holder of its shard, or adds the part to `waiting`.
+    ///
+    /// Incremental checkpoints scatter a range over many shards. The parts in each shard are
+    /// requested together, so that its store can read them with few accesses to the disk.
     fn read(&mut self, range: PageRange, links: &mut Links) {
         let Some(Locations { shards, ranges }) = &self.locations else {
             return self.waiting.push_back(range);
@@ -187,24 +195,42 @@ impl Loads {
             }
         };
         let mut next = u64::from(range.first.0);
+        let mut parts_by_shard = BTreeMap::<ShardId, Vec<PageRange>>::new();
         let following = ranges[ranges.partition_point(|(it, _)| it.end() <= next)..].iter();
         for (part, id) in following.map_while(|(it, id)| Some((it.intersection(range)?, *id))) {
             load_zeros(links, next, part.first.0.into());
             next = part.end();
+            parts_by_shard.entry(id).or_default().push(part);
+        }
+        for (id, parts) in parts_by_shard {
             let (shard, holders) = &shards[&id];
             if holders.is_empty() {
                 self.failing = Some((id, self.failing.and_then(|(_, since)| since)));
-                self.waiting.push_back(part);
+                self.waiting.extend(parts);
                 continue;
             }
-            let local = holders.iter().find(|it| it.host == links.settings.host);
-            for piece in part.chunks(READ_PAGES) {
-                let stripe = (piece.first.0 / STRIPE_PAGES) as usize % holders.len();
-                let link = links.open(&local.unwrap_or(&holders[stripe]).address);
-                let request = StoreRequest::Read(*shard, piece);
-                links.send(link, request, Some(Expected::Read(id, piece)));
+            for read in group_into_reads(parts) {
+                let (holder, bulk_lane) = choose_holder(holders, read[0], links);
+                let is_small = range.count <= SMALL_LOAD_PAGES;
+                let link = links.open(
+                    &holder.address,
+                    if is_small { Lane::Main } else { bulk_lane },
+                );
+                let request = StoreRequest::Read(*shard, read.clone());
+                links.send(link, request, Some(Expected::Read(id, read)));
             }
         }
         load_zeros(links, next, range.end());
     }
+}
+
+/// Returns the holder and the bulk lane for a read that starts with `first`. A holder on this host
+/// is preferred. Otherwise consecutive reads are striped over all `holders`.
+fn choose_holder<'a>(holders: &'a [Holder], first: PageRange, links: &Links) -> (&'a Holder, Lane) {
+    let stripe = (first.first.0 / SERVED_PAGES_MAX) as usize;
+    let (holder, index_at_holder) = match holders.iter().find(|it| it.host == links.settings.host) {
+        Some(local) => (local, stripe),
+        None => (&holders[stripe % holders.len()], stripe / holders.len()),
+    };
+    (holder, Lane::Bulk(index_at_holder % BULK_LANES))
 }

@@ -1,6 +1,6 @@
 //! The checkpoint client of a station. It [uploads](upload) the station's shards to shard stores,
 //! and [loads](load) pages of the checkpoint that the team resumed from. It has one connection to
-//! the leader, and one to each store that it uses.
+//! the leader, and a few to each store that it uses.
 //!
 //! ```text
 //!   Upload ─► announced ─► placed ─► started ─► stored ─► committed ─► Finished(commit)
@@ -334,11 +334,13 @@ impl CheckpointClient {
             return self.on_store_closed(link, "unexpected response");
         };
         match (expected, response) {
-            (Expected::Read(_, range), StoreResponse::Pages(pages)) if pages.range == range => {
+            (Expected::Read(_, ranges), StoreResponse::Pages(pages))
+                if pages.iter().map(|it| &it.range).eq(&ranges) =>
+            {
                 self.loads.on_loaded(pages, links);
             }
-            (Expected::Read(shard, range), response) => {
-                self.loads.on_read_failed(&address, (shard, range), links);
+            (Expected::Read(shard, ranges), response) => {
+                self.loads.on_read_failed(&address, shard, &ranges, links);
                 if let StoreResponse::Failed(reason) = response {
                     links.emit(CheckpointCommand::StoreFailed { address, reason });
                 }
@@ -360,7 +362,7 @@ impl CheckpointClient {
             return;
         };
         let reads = link.expected.iter().filter_map(|expected| match expected {
-            Expected::Read(shard, range) => Some((*shard, *range)),
+            Expected::Read(shard, ranges) => Some((*shard, ranges)),
             Expected::Upload(..) => None,
         });
         let reads: Vec<_> = reads.collect();
@@ -368,8 +370,9 @@ impl CheckpointClient {
         if !reads.is_empty() {
             self.loads.on_store_failed(&address);
         }
-        for read in &reads {
-            self.loads.on_read_failed(&address, *read, &mut self.links);
+        for &(shard, ranges) in &reads {
+            self.loads
+                .on_read_failed(&address, shard, ranges, &mut self.links);
         }
         if self.upload.as_ref().is_some_and(|upload| upload.uses(id)) {
             self.fail_upload(address, reason);

@@ -19,7 +19,7 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::page_count;
 
-use super::links::{Expected, LinkId, Links, UploadRequest};
+use super::links::{Expected, Lane, LinkId, Links, UploadRequest};
 use crate::page_set::PageSet;
 
 /// Number of pages between two pings.
@@ -161,7 +161,7 @@ impl Upload {
         let ordinal = self.barrier.ordinal;
         for target in self.targets.iter_mut().filter(|_| !self.pages.is_empty()) {
             let link = *target.link.get_or_insert_with(|| {
-                let link = links.open(&target.address);
+                let link = links.open(&target.address, Lane::Main);
                 links.send(link, StoreRequest::Begin(self.header.id()), None);
                 link
             });
