@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use procfs_core::process::Status;
 
@@ -73,10 +74,14 @@ pub(crate) struct PidNamespaces {
 impl PidNamespaces {
     /// Notes the new or restored thread or process `child`, which may have exited already.
     pub(crate) fn on_spawned(&mut self, child: Pid) {
-        if !Namespace::Pid.is_private(child) {
+        // Unlike its other namespaces, the PID namespace of a process never changes.
+        static OWN: LazyLock<Option<PathBuf>> =
+            LazyLock::new(|| Namespace::Pid.of(std::process::id() as Pid));
+        let namespace = Namespace::Pid.of(child);
+        if namespace == *OWN {
             return;
         }
-        match (inner_id(child), Namespace::Pid.of(child)) {
+        match (inner_id(child), namespace) {
             (Some(INIT), Some(namespace)) => {
                 self.inits.insert(child);
                 // The kernel reuses the identities of namespaces that have ended.
@@ -85,6 +90,11 @@ impl PidNamespaces {
             (Some(id), _) => self.raise_latest_id(child, id),
             (None, _) => {}
         }
+    }
+
+    /// Returns whether the job has no PID namespace of its own at present.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inits.is_empty()
     }
 
     pub(crate) fn on_exit(&mut self, pid: Pid) {

@@ -35,13 +35,13 @@ use crate::arch::{ADDRESS_END, TABLE_BYTES};
 use crate::distributed::Unloaded;
 use crate::error::{Context as _, Result};
 use crate::memory::{
-    self, Loader, ObjectId, PageIndex, PageSource, Shifted, create_userfault, relative_to, shift,
-    whole_pages,
+    self, LazySpace, Loader, ObjectId, PageIndex, PageSource, Shifted, create_userfault,
+    relative_to, shift, whole_pages,
 };
 use crate::sys::ipc::Attachment;
 use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, RESERVED, Target, Tracee};
-use crate::{PAGE_BYTES, RangeSet, procfs};
+use crate::{RangeSet, procfs};
 
 /// A mapping with at least this many stored bytes is loaded while the program runs.
 const LAZY_BYTES_MIN: u64 = 4 << 20;
@@ -62,6 +62,8 @@ pub(super) struct MemoryRestorer<'a> {
     created_objects: BTreeMap<ObjectId, Range<u64>>,
     /// The pages that are [left out](Self::choose_unloaded_pages).
     unloaded: Option<Unloaded>,
+    /// The mappings that are loaded while the program runs.
+    lazy_spaces: Vec<LazySpace>,
 }
 
 /// Code or shared memory, which is restored as an in-memory file.
@@ -97,6 +99,7 @@ impl<'a> MemoryRestorer<'a> {
             pending_objects: BTreeMap::new(),
             created_objects: BTreeMap::new(),
             unloaded: None,
+            lazy_spaces: Vec::new(),
         };
         // Count the mappings of each library or shared memory object, so that its file can be
         // closed after the last one.
@@ -142,6 +145,16 @@ impl<'a> MemoryRestorer<'a> {
         let in_large_mappings = large_mappings.intersection(&stored);
         let pages = in_large_mappings.difference(&saved.pages_needed_at_start());
         Unloaded { pid, base, pages }
+    }
+
+    /// Returns the loader for the pages that [`restore`](Self::restore) has left to be loaded while
+    /// the program runs, if there are any.
+    pub(super) fn take_loader(&mut self) -> Result<Option<Loader>> {
+        let spaces = std::mem::take(&mut self.lazy_spaces);
+        if spaces.is_empty() {
+            return Ok(None);
+        }
+        Loader::new(spaces, &self.index.pages).map(Some)
     }
 
     /// Ends the restore of memory. Returns the page index for the next checkpoint, in which the new
@@ -256,25 +269,25 @@ impl<'a> MemoryRestorer<'a> {
 
     /// Gives `process`, which is a fork of the job's first, empty process, the mappings and pages
     /// that `saved` describes. `channel` passes the mapped files to it.
-    ///
-    /// Returns a loader if some pages are missing, and are to be loaded while the program runs.
     pub(super) fn restore(
         &mut self,
         saved: &'a ProcessImage,
         process: &mut Target<'_>,
         channel: &Channel,
-    ) -> Result<Option<Loader>> {
+    ) -> Result<()> {
         self.move_pooled_mappings(saved, process)?;
         self.create_mappings(saved, process, channel)?;
         // If the program has disabled huge pages, that must apply before its pages are loaded.
         let main_thread = saved.resources.threads.main();
         main_thread.restore_huge_page_setting(process)?;
-        let loader = self.load_pages(saved, process)?;
+        self.load_pages(saved, process)?;
         restore_executable_and_vdso(saved, process)?;
+        let is_copied = |it: &&Mapping| it.shared_memory().is_some() && it.segment().is_none();
+        let copied = saved.mappings.iter().filter(is_copied);
+        process.state.copied_shared_memory = copied.map(|it| it.range.clone()).collect();
 
         // Guard regions, locks and seals come last, because they could hinder the steps above.
-        mappings::restore_late_attributes(process, &saved.mappings)?;
-        Ok(loader)
+        mappings::restore_late_attributes(process, &saved.mappings)
     }
 
     /// Makes `process` create the mappings of `saved`, without their private pages. Those with
@@ -405,43 +418,34 @@ impl<'a> MemoryRestorer<'a> {
         Ok(file)
     }
 
-    /// Writes the stored private pages of `saved` into `process`.
-    ///
-    /// If possible, large anonymous mappings are loaded lazily, through a userfaultfd while the
-    /// program runs; the returned loader does that. Returns `None` if no loader is needed.
-    fn load_pages(
-        &mut self,
-        saved: &ProcessImage,
-        process: &mut Target<'_>,
-    ) -> Result<Option<Loader>> {
+    /// Writes the stored private pages of `saved` into `process`. If possible, its large anonymous
+    /// mappings are instead added to `self.lazy_spaces`, to be loaded while the program runs.
+    fn load_pages(&mut self, saved: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
         // The index stores the pages of a process at `base` plus their virtual address.
         let base = self.index.spaces[&saved.pid()].base;
-        let pages = self.pages_to_load(base);
-        let lazy_mappings = lazy_ranges(&saved.mappings, &pages);
-        let loader = if !lazy_mappings.is_empty() && self.benefits_from_lazy_loading() {
-            create_loader(process, base, &lazy_mappings, &pages)?
-        } else {
-            None
-        };
-
-        // Like `pages`, this `source` uses virtual addresses.
+        let mut pages = self.pages_to_load(base);
+        let lazy_mappings = self.choose_lazy_mappings(saved, &pages);
+        if let Some(mut space) = register_lazy_space(saved, process, base, &lazy_mappings)? {
+            space.preload(self.source, &saved.pages_needed_at_start(), &pages)?;
+            self.lazy_spaces.push(space);
+            process.state.restored_memory = Some(process.pid);
+            pages = pages.difference(&lazy_mappings.into_iter().collect());
+        }
         let source = &mut Shifted(self.source, base);
-        let Some(mut loader) = loader else {
-            write_pages(&saved.mappings, process, source, &pages)?;
-            return Ok(None);
-        };
-        loader.preload(source, &saved.pages_needed_at_start())?;
-        let eager_pages = pages.difference(&lazy_mappings.into_iter().collect());
-        write_pages(&saved.mappings, process, source, &eager_pages)?;
-        Ok(Some(loader))
+        write_pages(&saved.mappings, process, source, &pages)
     }
 
-    /// Lazy loading pays off only for a single process without pages from a `fork`. Processes that
-    /// cooperate would wait for all pages in their first system calls anyway.
-    fn benefits_from_lazy_loading(&self) -> bool {
-        let is_single_process = self.image.processes.len() == 1;
-        let has_pooled_pages = !self.staging_addresses.is_empty();
-        is_single_process && !has_pooled_pages
+    /// Returns the mappings of `saved` to load while the program runs, given its stored `pages`.
+    fn choose_lazy_mappings(&self, saved: &ProcessImage, pages: &RangeSet) -> Vec<Range<u64>> {
+        // A job that is too large for this host starts only after other hosts have loaded the rest.
+        if self.unloaded.is_some() {
+            return Vec::new();
+        }
+        // A mapping with pages from a pool is not empty, as the loader requires.
+        let pooled = &self.index.spaces[&saved.pid()].pooled;
+        let mut mappings = lazy_ranges(&saved.mappings, pages);
+        mappings.retain(|mapping| !pooled.overlaps(mapping.clone()));
+        mappings
     }
 
     /// Returns the virtual addresses of the stored private pages of the process at `base`, without
@@ -475,17 +479,30 @@ fn run_in_batches(process: &mut Target<'_>, calls: &[(c_long, Vec<u64>)]) -> Res
     Ok(())
 }
 
-/// Creates a loader for those stored `pages` of `process` that are in `lazy_mappings`. Returns
-/// `None` if this host provides no usable userfaultfd.
-fn create_loader(
+/// Prepares `process`, which is restored from `saved`, for loading its `mappings` lazily. Returns
+/// `None` if there are no mappings, or if this host provides no usable userfaultfd.
+fn register_lazy_space(
+    saved: &ProcessImage,
     process: &mut Target<'_>,
     base: u64,
-    lazy_mappings: &[Range<u64>],
-    pages: &RangeSet,
-) -> Result<Option<Loader>> {
+    mappings: &[Range<u64>],
+) -> Result<Option<LazySpace>> {
+    if mappings.is_empty() {
+        return Ok(None);
+    }
     let no_features = 0;
-    let userfault = create_userfault(process.events, process.pid, no_features)?;
-    Ok(userfault.and_then(|it| Loader::new(it, base, lazy_mappings.to_vec(), pages).ok()))
+    let Some(userfault) = create_userfault(process.events, process.pid, no_features)? else {
+        return Ok(None);
+    };
+    let program_break = saved.resources.memory_layout.program_break();
+    Ok(LazySpace::register(
+        process.pid,
+        base,
+        userfault,
+        mappings.to_vec(),
+        program_break,
+    )
+    .ok())
 }
 
 /// Returns the staging address for an `address` in a pool.
@@ -550,12 +567,8 @@ fn lazy_ranges(mappings: &[Mapping], pages: &RangeSet) -> Vec<Range<u64>> {
 impl ProcessImage {
     /// Returns the pages that the restore modifies, or that the kernel accesses on its own.
     fn pages_needed_at_start(&self) -> RangeSet {
-        let addresses = self
-            .resources
-            .threads
-            .iter()
-            .flat_map(Thread::kernel_addresses);
-        let pages = addresses.map(|address| whole_pages(address..address + PAGE_BYTES));
+        let threads = self.resources.threads.iter();
+        let pages = threads.flat_map(Thread::kernel_memory).map(whole_pages);
         pages.chain([self.executable.vdso.range.clone()]).collect()
     }
 }

@@ -25,16 +25,19 @@ use crate::tracer::translation::Permutation;
 use crate::tracer::{HAS_PIDFD_GETFD, ProcessTree, Target};
 
 impl Image {
+    /// Makes a trial capture of the [paused](ProcessTree::pause) program, so that no pages are
+    /// copied for a checkpoint that will be refused.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if the program holds a resource that cannot be restored.
+    pub fn check(tree: &mut ProcessTree) -> Result<()> {
+        KernelState::capture(tree, &mut Collector::default()).map(drop)
+    }
+
     /// Prepares the pre-copy phase of a checkpoint, in which pages are copied while the program
     /// runs: starts to track the writes to the current mappings of the [paused](ProcessTree::pause)
     /// program. `tracker` is that of the previous checkpoint, and is created if it is `None`.
     pub fn prepare(tree: &mut ProcessTree, tracker: &mut Option<Tracker>) -> Result<()> {
-        // The last capture found state that cannot be restored. A trial capture fails if that state
-        // still exists, so that no pages are copied for a checkpoint that will be refused.
-        if tree.was_refused {
-            KernelState::capture(tree, &mut Collector::default())?;
-        }
-
         tree.containers.refresh(&tree.processes.ids())?;
         // Descriptors are not captured here, so no open deleted files or memfds are known.
         let no_unnamed_files = &[];
@@ -136,8 +139,7 @@ impl KernelState {
     /// Reads the kernel's state of all processes of a paused job, and adds their open files to
     /// `collector`. Fails if the job has state that cannot be restored.
     fn capture(tree: &mut ProcessTree, collector: &mut Collector) -> Result<Self> {
-        // The flag remains set if a step fails. `Image::prepare` then checks that the obstacle is
-        // gone before it copies pages for the next checkpoint.
+        // The flag remains set if a step fails.
         tree.was_refused = true;
         tree.containers.refresh(&tree.processes.ids())?;
         let containers = Containers::capture(tree, &mut collector.unnamed)?;

@@ -54,6 +54,11 @@ impl Resource for MemoryLayout {
 }
 
 impl MemoryLayout {
+    /// Returns the end of the heap.
+    pub(super) fn program_break(&self) -> u64 {
+        self.map.heap[1]
+    }
+
     /// Adds the call that makes descriptor `number` the target of `/proc/self/exe`, and returns its
     /// index. It fails without namespaces, or if the file is no longer executable.
     pub(super) fn set_executable(&self, batch: &mut Batch, number: u64) -> usize {

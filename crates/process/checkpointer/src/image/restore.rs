@@ -201,15 +201,13 @@ impl Image {
         socket: &Arc<UnixDatagram>,
     ) -> Result<(Vec<Channel>, Option<Loader>)> {
         let mut channels = Vec::new();
-        let mut loader = None;
         for image in &self.processes {
             let process = &mut image.target(tree);
             // This is what the tracer had learned from the program's system calls.
             process.state.observed = image.observed.clone();
             // The channel moves to a descriptor number that the program does not use.
             let channel = Channel::new(process, Arc::clone(socket), image.descriptors.spare())?;
-            // Only a job with a single process gets a loader, so none is overwritten here.
-            loader = memory.restore(image, process, &channel)?;
+            memory.restore(image, process, &channel)?;
             // Every process has inherited `/proc/self/exe` from the job's first program.
             if image.executable.path != launch.path {
                 image.restore_executable(process, &channel)?;
@@ -218,6 +216,7 @@ impl Image {
             channels.push(channel);
         }
 
+        let loader = memory.take_loader()?;
         // The next checkpoint needs to know where the pages are stored. The `unloaded` pages did
         // not fit on this host, and the caller loads them onto other hosts.
         let (page_index, unloaded) = memory.finish();
@@ -268,7 +267,7 @@ impl Image {
         }
 
         // The tracer must know whether pages are still being loaded in the background.
-        tree.tasks.loading = loader.map(|it| Arc::clone(&it.progress));
+        tree.tasks.loading = loader.map(|it| Arc::clone(&it.memory));
         if tree.unloaded.is_none() {
             tree.resume()?;
         }

@@ -4,6 +4,8 @@
 //! list of system calls that the tracer makes a stopped thread run. A restored thread may have a
 //! new id, which `restored_id` looks up by the saved one.
 
+use std::ops::Range;
+
 use libc::*;
 use rustix::thread::{self, CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
@@ -12,9 +14,11 @@ use super::capabilities::Capabilities;
 use super::settings::Value;
 use super::signals::{pending_signals, restored_signal};
 use super::{CpuTime, Resource};
+use crate::arch::ADDRESS_END;
 use crate::arch::{Context, Registers, optional_registers};
 use crate::container::nested_ids;
 use crate::error::{Context as _, NAMESPACE_REMEDY, Result, unsupported};
+use crate::memory::PAGE_BYTES;
 use crate::sys::abi::{Rseq, SignalInfo, SignalStack};
 use crate::sys::ptrace::Queue;
 use crate::sys::ptrace::{self, ERESTARTNOHAND};
@@ -178,9 +182,16 @@ impl Thread {
         })
     }
 
-    /// Returns the addresses that the kernel accesses without a system call.
-    pub(super) fn kernel_addresses(&self) -> [u64; 2] {
-        [self.rseq.address, self.clear_tid]
+    /// Returns the memory that the kernel accesses without a system call.
+    pub(super) fn kernel_memory(&self) -> [Range<u64>; 3] {
+        [
+            (self.rseq.address, PAGE_BYTES),
+            (self.clear_tid, PAGE_BYTES),
+            (self.signal_stack.address, self.signal_stack.size),
+        ]
+        .map(|(address, bytes)| {
+            address.min(ADDRESS_END)..address.saturating_add(bytes).min(ADDRESS_END)
+        })
     }
 
     /// Restores the settings of the main thread that affect how pages are allocated.

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use object::{Object as _, ObjectSymbol as _};
 use serde::{Deserialize, Serialize};
@@ -35,11 +36,25 @@ impl Vdso {
     /// functions from its ELF symbols, so that a restore can redirect them. Each function is
     /// identified by the number of its system call. The range is empty if there is no vDSO.
     pub(crate) fn find(tracee: Tracee, maps: &[Vma]) -> Result<Self> {
-        const ACTION: &str = "read the vDSO";
+        // Every 64-bit program gets the same vDSO from the kernel.
+        static OFFSETS: OnceLock<BTreeMap<i64, u64>> = OnceLock::new();
         let Some(vma) = maps.iter().find(|it| it.is_named("[vdso]")) else {
             return Ok(Self::default());
         };
         let range = vma.range.clone();
+        let offsets = match OFFSETS.get() {
+            Some(offsets) => offsets,
+            None => {
+                let offsets = Self::read_offsets(tracee, &range)?;
+                OFFSETS.get_or_init(|| offsets)
+            }
+        };
+        let offsets = offsets.clone();
+        Ok(Self { range, offsets })
+    }
+
+    fn read_offsets(tracee: Tracee, range: &Range<u64>) -> Result<BTreeMap<i64, u64>> {
+        const ACTION: &str = "read the vDSO";
         let mut bytes = vec![0; (range.end - range.start) as usize];
         tracee.read_bytes(range.start, &mut bytes).context(ACTION)?;
         let parsed = object::File::parse(&bytes[..]).map_err(io::Error::other);
@@ -53,8 +68,7 @@ impl Vdso {
                 .find(|(name, _)| symbol.name() == Ok(*name))?;
             Some((*call, symbol.address()))
         });
-        let offsets = offsets.collect();
-        Ok(Self { range, offsets })
+        Ok(offsets.collect())
     }
 
     /// Makes the program's calls to its vDSO work after a restore. `self` is the saved vDSO, a copy

@@ -31,6 +31,7 @@
 mod digests;
 mod fork_snapshot;
 mod lazy_loader;
+mod lazy_memory;
 mod mapped_files;
 mod mapped_objects;
 mod proc_pages;
@@ -58,7 +59,8 @@ pub use digests::Digests;
 pub use fork_snapshot::Snapshot;
 pub(crate) use fork_snapshot::SnapshotForks;
 pub use lazy_loader::Loader;
-pub(crate) use lazy_loader::{Progress, load};
+pub(crate) use lazy_loader::load;
+pub(crate) use lazy_memory::{LazyMemory, LazyProcess, LazySpace};
 pub(crate) use mapped_objects::{CodeFiles, ObjectId};
 pub(crate) use plurix_undo::Epoch;
 pub(crate) use proc_pages::has_soft_dirty_bits;

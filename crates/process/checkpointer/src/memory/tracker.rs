@@ -260,6 +260,8 @@ impl Tracker {
         &mut self,
         files: Vec<(usize, File, RangeSet)>,
     ) -> io::Result<()> {
+        // The caller does not report these writes again, so nothing is clean after an error.
+        let clean = std::mem::take(&mut self.clean);
         let mut changed = RangeSet::default();
         self.unnamed_files.clear();
         self.unnamed_file_pages = RangeSet::default();
@@ -274,7 +276,7 @@ impl Tracker {
         }
 
         // The written pages no longer equal their stored copies.
-        self.clean = self.clean.difference(&changed);
+        self.clean = clean.difference(&changed);
         Ok(())
     }
 
@@ -316,7 +318,7 @@ impl Tracker {
     /// they have no up-to-date stored copy.
     pub fn scan(&mut self) -> Result<(PageIndex, RangeSet)> {
         self.job_state = JobState::Paused;
-        let index = self.collect_changes()?;
+        let index = self.collect_changes().inspect_err(|_| self.reset())?;
         // An inconsistent index would only be noticed at a restore, so check it now.
         index.assert_consistent();
         for space in self.spaces.values() {
@@ -329,7 +331,7 @@ impl Tracker {
     /// Scans the running job. Returns the pages that are not clean, and are worth copying now.
     pub fn scan_running(&mut self) -> Result<RangeSet> {
         self.job_state = JobState::Running;
-        let index = self.collect_changes()?;
+        let index = self.collect_changes().inspect_err(|_| self.reset())?;
         let dirty = index.pages.difference(&self.clean);
         Ok(dirty.difference(&self.pause_only()))
     }
@@ -337,6 +339,9 @@ impl Tracker {
     /// Collects the job's changes since the last scan, and returns the index of all pages that a
     /// checkpoint now needs. Pages that have changed or are no longer needed are removed from
     /// `self.clean`, the pages that equal their stored copies.
+    ///
+    /// An error loses the changes that have been collected, so the caller must
+    /// [reset](Self::reset).
     ///
     /// All sets here use the addresses of the checkpoint, in which each process and pool starts at
     /// its `base`.

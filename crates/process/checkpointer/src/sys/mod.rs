@@ -285,6 +285,13 @@ pub(crate) fn kill(pid: Pid, signal: i32) -> io::Result<()> {
     check(unsafe { libc::kill(pid, signal) }).map(drop)
 }
 
+/// Returns whether thread `tid` belongs to process `pid`. This is much faster than reading `/proc`.
+pub(crate) fn is_thread_of(pid: Pid, tid: Pid) -> bool {
+    let no_signal = 0;
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, no_signal) }).is_ok()
+}
+
 /// Returns the description of a signal, such as "Segmentation fault".
 #[must_use]
 pub fn signal_name(signal: i32) -> String {

@@ -36,7 +36,7 @@ pub(crate) struct Syscall {
     architecture: u32,
     /// The address that follows the instruction.
     pub(crate) instruction: u64,
-    stack: u64,
+    pub(crate) stack: u64,
     /// The number of the call, or its result if it [has returned](Self::has_returned).
     pub(crate) number: i64,
     pub(crate) arguments: [u64; 6],
@@ -190,6 +190,11 @@ pub(crate) fn has_stopped(tid: Pid) -> io::Result<bool> {
         return Err(obsolete());
     }
     Ok(true)
+}
+
+/// Returns whether thread `tid` is traced, and its exit has not been collected.
+pub(crate) fn is_traced(tid: Pid) -> bool {
+    peek_event(libc::P_PID, tid, Wait::Never).is_ok()
 }
 
 /// An event of a traced thread that has not been collected yet.

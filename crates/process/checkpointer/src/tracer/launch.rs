@@ -215,6 +215,7 @@ impl ProcessTree {
             start_times: StartTimes::new(boot_clock_shift),
             monotonic_shift,
             paused_processes: Vec::new(),
+            is_profiling: launch.is_profiling,
             was_refused: false,
             restored: Default::default(),
             snapshot_forks: Default::default(),

@@ -23,6 +23,7 @@ mod interrupted_calls;
 mod io_threads;
 pub(crate) mod kernel_state;
 mod launch;
+pub(crate) mod missing_pages;
 mod mpi_launch;
 mod observed_calls;
 mod old_kernels;
@@ -106,6 +107,8 @@ pub struct ProcessTree {
     monotonic_shift: i64,
     /// The processes at the latest pause.
     paused_processes: Vec<Pid>,
+    /// See [`Launch::is_profiling`].
+    is_profiling: bool,
     /// Whether the last capture has failed.
     pub(crate) was_refused: bool,
     pub(crate) code: CodeFiles,

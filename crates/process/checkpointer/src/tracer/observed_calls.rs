@@ -57,7 +57,9 @@ impl ProcessTree {
                 self.await_result(tracee, call);
             }
             // Checkpoints need the main thread, so it sleeps instead of exiting before the others.
-            Observed::ThreadExit => process.exit_thread(&mut self.events, tracee)?,
+            Observed::ThreadExit => {
+                process.exit_thread(&mut self.events, &mut self.tasks, tracee)?
+            }
             // The kernel reads the owner's thread id from such a futex. A restored thread that
             // knows itself by its former (`visible`) id would store the wrong one there.
             Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
@@ -77,9 +79,7 @@ impl ProcessTree {
                     self.await_result(tracee, call);
                 }
             }
-            // Only the allocations of the job's first process are profiled.
-            Observed::Allocation if tracee.pid == self.first_pid => self.await_result(tracee, call),
-            Observed::Allocation => {}
+            Observed::Allocation => self.before_allocation(tracee, call),
             Observed::Accept => self.before_accept(tracee, call)?,
             // As on an older kernel, the server then uses `mount`, which the tracer examines.
             Observed::FileSystemContext if opens_fuse_context(tracee, &call) => {
@@ -93,6 +93,26 @@ impl ProcessTree {
             Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
         }
         Ok(())
+    }
+
+    /// Warns if `call` enlarges a mapping of restored shared memory, whose checkpoint has only the
+    /// pages that were mapped. Also has the call recorded if it belongs in the memory profile.
+    fn before_allocation(&mut self, tracee: Tracee, call: Syscall) {
+        let [start, old_bytes, new_bytes, ..] = call.arguments;
+        let copied = &mut self.processes.get(tracee.pid).copied_shared_memory;
+        let is_enlarging = call.number == libc::SYS_mremap && new_bytes > old_bytes;
+        if is_enlarging && copied.overlaps(start..start.saturating_add(1)) {
+            // Warn only once for each process.
+            *copied = Default::default();
+            let text = "the program enlarges a mapping of shared memory whose descriptor was \
+                        closed; pages that no process had mapped at the checkpoint are lost, so \
+                        check the results, and keep the descriptor open";
+            self.files.recorder.warn(text.to_owned());
+        }
+        // Only the allocations of the job's first process are profiled.
+        if self.is_profiling && tracee.pid == self.first_pid {
+            self.await_result(tracee, call);
+        }
     }
 
     /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not

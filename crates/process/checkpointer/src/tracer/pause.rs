@@ -90,6 +90,12 @@ impl ProcessTree {
         checked.map(drop)
     }
 
+    /// Returns whether the latest capture has found state that cannot be restored.
+    #[must_use]
+    pub fn was_refused(&self) -> bool {
+        self.was_refused
+    }
+
     /// Stops all threads of the job for a checkpoint, until [`resume`](Self::resume) is called.
     ///
     /// Waits for file I/O in progress, and briefly for database transactions. Once the threads have

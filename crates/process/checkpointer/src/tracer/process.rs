@@ -24,7 +24,7 @@ use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
 use crate::sys::abi::SignalAction;
 use crate::sys::{Pid, ptrace};
-use crate::{CpuFeatures, procfs};
+use crate::{CpuFeatures, RangeSet, procfs};
 
 /// Separates the randomized addresses of executables from those of other mappings.
 const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
@@ -47,6 +47,8 @@ pub(crate) struct Process {
     pub(super) unprepared_reason: Option<String>,
     /// Set while the process uses the address space of its parent, as after `vfork`.
     pub(super) vfork_child_since: Option<Instant>,
+    /// The restored process whose address space this one has or shares, until an `execve`.
+    pub(crate) restored_memory: Option<Pid>,
     /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
     pub(super) may_share_files: bool,
     /// Number of stops at each call site that the [fast path](super::fast_path) could serve.
@@ -57,6 +59,8 @@ pub(crate) struct Process {
     pub(super) has_lost_parent_thread: bool,
     /// Whether the latest signal that stops a process has come from outside the job.
     pub(crate) is_stopped_externally: bool,
+    /// The mappings of shared memory without a descriptor that a restore has re-created.
+    pub(crate) copied_shared_memory: RangeSet,
     /// The code of the kernel's vDSO, in which no thread may be paused.
     pub(crate) vdso_code: Range<u64>,
     /// The CPU time that the process has used before it was restored, or on other hosts.
@@ -114,6 +118,7 @@ impl Process {
             // created.
             expects_kill: self.expects_kill,
             vdso_code: self.vdso_code.clone(),
+            copied_shared_memory: self.copied_shared_memory.clone(),
             ..Self::default()
         }
     }
@@ -149,6 +154,7 @@ impl Process {
         };
         self.unprepared_reason = inherited.unprepared_reason;
         self.vfork_child_since = inherited.vfork_child_since;
+        self.restored_memory = inherited.restored_memory;
         self.vdso_code = inherited.vdso_code;
     }
 
@@ -215,8 +221,10 @@ impl Process {
         self.observed.memory = Default::default();
         self.mapping_flags = None;
         self.stops_by_site.clear();
+        self.copied_shared_memory = RangeSet::default();
         self.space = new_space;
         self.vfork_child_since = None;
+        self.restored_memory = None;
     }
 
     /// Handles `exit(2)`, which ends one thread.
@@ -224,22 +232,30 @@ impl Process {
     /// If the main thread exits before the others, the kernel denies access to the memory and the
     /// descriptors of the process, which checkpoints need. The main thread therefore only pretends
     /// to exit, and sleeps until the last other thread ends the whole process.
-    pub(super) fn exit_thread(&mut self, events: &mut Events, tracee: Tracee) -> Result<()> {
+    pub(super) fn exit_thread(
+        &mut self,
+        events: &mut Events,
+        tasks: &mut Tasks,
+        tracee: Tracee,
+    ) -> Result<()> {
         const ACTION: &str = "handle the exit of a thread";
-        let threads = procfs::status(self.pid)?.threads;
-        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let is_main_thread = tracee.tid == self.pid;
-        if is_main_thread && threads > 1 {
+        let has_other_thread = tasks.on_exit_call(tracee);
+        if is_main_thread && has_other_thread {
             wake_joiner(events, tracee)?;
             // With all signals blocked, the thread sleeps forever at the end of the injected stub.
             ptrace::set_signal_mask(tracee.tid, u64::MAX).context(ACTION)?;
+            let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             registers.jump_to(RESERVED.start + stub::END);
             self.executable.has_main_exited = true;
-        } else if self.executable.has_main_exited && threads == 2 {
+            ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+        } else if self.executable.has_main_exited && !has_other_thread {
             // Only the caller and the sleeping main thread remain, so end both.
+            let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             registers.set_syscall_number(libc::SYS_exit_group);
+            ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
         }
-        ptrace::set_registers(tracee.tid, registers).context(ACTION)
+        Ok(())
     }
 }
 

@@ -94,6 +94,9 @@ impl Processes {
         // descriptor table or working directory. A checkpoint cannot save such sharing.
         let shares = |kind| super::old_kernels::threads_share(parent, pid, kind).unwrap_or(false);
         child.vfork_child_since = shares(abi::KCMP_VM).then(Instant::now);
+        if child.vfork_child_since.is_some() {
+            child.restored_memory = self.by_id.get(&parent).and_then(|it| it.restored_memory);
+        }
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         child.pid = pid;
         child.parent = parent;

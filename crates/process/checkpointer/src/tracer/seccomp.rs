@@ -72,6 +72,10 @@ impl Filter {
                 matches!(ptrace::rseq(process.pid), Ok(None)),
             ),
             (Mode::Moved, identity.has_moved()),
+            (
+                Mode::CopiedSharedMemory,
+                !process.state.copied_shared_memory.is_empty(),
+            ),
             // The process has run on CPUs that save their vector registers differently.
             (Mode::MixedCpus, executable.register_layouts.len() > 1),
             // The rest are effects of a restore that the tracer hides: new inode numbers, paths

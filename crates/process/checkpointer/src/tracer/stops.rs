@@ -8,11 +8,11 @@
 //! stays stopped (*parked*). A thread is *held* while it waits for pages that a restore is loading.
 //! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
 
+use super::missing_pages::NeedsAllPages;
 use super::tasks::NO_SIGNAL;
 use super::{Allocations, Exit, Host, Process, ProcessTree, Tracee, translation};
 use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
-use crate::procfs;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 
@@ -99,8 +99,7 @@ impl ProcessTree {
     /// Handles the entry or the exit of a system call, for a thread that the tracer
     /// stops at every call, and resumes the thread.
     ///
-    /// While a restore is still loading memory, a call that could touch a missing page is held at
-    /// its entry instead, until all pages are loaded.
+    /// While a restore is still loading memory, a call first waits for the pages that it may touch.
     pub(super) fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;
@@ -110,13 +109,9 @@ impl ProcessTree {
 
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
-        } else if let Some(loading) = &self.tasks.loading {
-            // This waits for the pages that the call touches, if it can determine them.
-            let are_pages_loaded = loading.try_load_pages_for(&call);
-            if !are_pages_loaded {
-                self.tasks.hold(tid, NO_SIGNAL);
-                return Ok(());
-            }
+        } else if let Err(NeedsAllPages) = self.load_pages_for_call(tracee, &call) {
+            self.tasks.hold(tid, NO_SIGNAL);
+            return Ok(());
         }
         self.tasks.resume(tid, NO_SIGNAL)
     }
@@ -186,8 +181,7 @@ impl ProcessTree {
 
     /// Handles a `signal` that `tracee` is about to receive, and normally delivers it.
     ///
-    /// A signal from outside the job may be [withheld](sys::outside_signals). While a restore is
-    /// loading pages, any other signal is delayed.
+    /// A signal from outside the job may be [withheld](sys::outside_signals).
     fn on_signal_stop(&mut self, tracee: Tracee, signal: i32) -> Result<()> {
         let tid = tracee.tid;
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
@@ -209,9 +203,7 @@ impl ProcessTree {
         // A restored job may know the sender by another id than the kernel.
         translation::correct_sender(tid, info)?;
 
-        // The kernel cannot write a signal frame to a page that a restore has yet to load, so hold
-        // the thread and its signal until all pages are there.
-        if self.tasks.loading.is_some() {
+        if let Err(NeedsAllPages) = self.load_pages_for_signal(tracee) {
             self.tasks.hold(tid, signal);
             return Ok(());
         }
@@ -249,9 +241,10 @@ impl ProcessTree {
         let child = ptrace::child(parent.tid).context("find a new thread")?;
         // The child's events, even its exit, can arrive before this one. Registering a dead child
         // would leave an entry that nothing removes.
-        if is_alive(child) {
+        let mut is_process = true;
+        if ptrace::is_traced(child) {
             self.tasks.on_spawned(parent.tid, child);
-            let is_process = self.tasks.get(child).id.pid == child;
+            is_process = self.tasks.get(child).id.pid == child;
             if is_process {
                 self.processes.on_forked(parent.pid, child);
                 // The child may have executed another program already.
@@ -260,7 +253,10 @@ impl ProcessTree {
                 }
             }
         }
-        self.containers.pid_namespaces.on_spawned(child);
+        // A new thread cannot be the first of a namespace.
+        if is_process || !self.containers.pid_namespaces.is_empty() {
+            self.containers.pid_namespaces.on_spawned(child);
+        }
         self.keep_new_ids_unique(child)?;
         self.tasks.resume(parent.tid, NO_SIGNAL)
     }
@@ -344,11 +340,6 @@ impl ProcessTree {
         self.stop_signals.examine_pending(tracee)?;
         self.tasks.get(tracee.tid).restart_blocking_call()
     }
-}
-
-/// Returns whether thread `tid` exists, and is neither a zombie (`Z`) nor dead (`X`).
-fn is_alive(tid: Pid) -> bool {
-    procfs::stat(tid).is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'))
 }
 
 /// The facts about a process that decide what its end means for the job.

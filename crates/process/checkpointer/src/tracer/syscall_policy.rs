@@ -50,7 +50,7 @@ pub(crate) enum Observed {
     Watch,
     /// It can end a shared mapping, or lets the job pass descriptors to other processes.
     SharedDescription,
-    /// It allocates memory in a profiled program.
+    /// It allocates memory in a profiled program, or may enlarge restored shared memory.
     Allocation,
     /// It accepts a connection, which may be the placeholder of one that a checkpoint has taken.
     Accept,
@@ -132,6 +132,8 @@ pub(crate) enum Mode {
     MixedCpus,
     /// Some files have been created again, with other inode numbers.
     RenumberedFiles,
+    /// A restore has re-created shared memory of which only the mapped part is known.
+    CopiedSharedMemory,
     /// Some paths no longer lead to the files that the checkpoint knew.
     CheckedPaths,
     /// Some shared logs have lines about work that was rolled back.

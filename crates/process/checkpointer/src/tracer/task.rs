@@ -49,6 +49,8 @@ pub(crate) struct Task {
     pub(crate) id: Tracee,
     /// Whether the thread is stopped for a checkpoint.
     pub(crate) is_paused: bool,
+    /// Whether the thread has called `exit(2)`.
+    pub(super) is_exiting: bool,
     /// Whether an interrupt has not been reported yet. Any other stop cancels it.
     pub(super) has_pending_interrupt: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.

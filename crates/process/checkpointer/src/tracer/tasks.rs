@@ -14,9 +14,9 @@ use super::short_transfer::Transfer;
 use super::task::Task;
 use super::{Tracee, Writers, ignore_gone};
 use crate::error::{Context as _, Result, unsupported};
-use crate::memory::Progress;
+use crate::memory::LazyMemory;
 use crate::procfs;
-use crate::sys::{Pid, ptrace, signal_bit};
+use crate::sys::{self, Pid, ptrace, signal_bit};
 
 /// The `signal` argument that resumes a thread without delivering a signal.
 pub(super) const NO_SIGNAL: i32 = 0;
@@ -36,9 +36,11 @@ pub(crate) struct Tasks {
     pub(crate) by_id: BTreeMap<Pid, Task>,
     /// The process id and the thread id of each entry in `by_id`.
     by_process: BTreeSet<(Pid, Pid)>,
-    /// Set until all pages of a restored process are loaded.
-    pub(crate) loading: Option<Arc<Progress>>,
+    /// Set until all pages of a restored job are loaded.
+    pub(crate) loading: Option<Arc<LazyMemory>>,
     held: Vec<HeldThread>,
+    /// The process that has most recently created a thread.
+    last_creator: Pid,
     /// The processes that may have a [`stat` file](super::proc_stat) open, with its descriptor.
     pub(super) stat_files: BTreeMap<Pid, i32>,
 }
@@ -48,12 +50,15 @@ impl Tasks {
     /// first event of a new thread can precede its creator's report.
     pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
         self.by_id.entry(tid).or_insert_with(|| {
-            // A thread that has died already is taken for a process without a parent.
-            let (pid, parent) = procfs::process_and_parent(tid).unwrap_or((tid, 0));
-            let is_new_process = pid == tid;
-            // A child inherits its parent's open `/proc/PID/stat` file, whose reads need
-            // correcting.
-            if is_new_process && let Some(&inherited) = self.stat_files.get(&parent) {
+            let pid = process_of(tid, self.last_creator);
+            if pid != tid {
+                self.last_creator = pid;
+            } else if !self.stat_files.is_empty()
+                && let Some((_, parent)) = procfs::process_and_parent(pid)
+                && let Some(&inherited) = self.stat_files.get(&parent)
+            {
+                // A child inherits its parent's open `/proc/PID/stat` file, whose reads need
+                // correcting.
                 self.stat_files.insert(pid, inherited);
             }
             self.by_process.insert((pid, tid));
@@ -83,6 +88,8 @@ impl Tasks {
     pub(super) fn remove(&mut self, tid: Pid) -> Option<Task> {
         let task = self.by_id.remove(&tid)?;
         self.by_process.remove(&(task.id.pid, tid));
+        // After an `execve`, another thread may have this id.
+        self.held.retain(|held| held.tid != tid);
         Some(task)
     }
 
@@ -130,6 +137,14 @@ impl Tasks {
         let threads = self.of_process(pid).map(|it| it.id.tid);
         let others = threads.filter(|tid| *tid != pid);
         std::iter::once(pid).chain(others).collect()
+    }
+
+    /// Notes that `tracee` is calling `exit(2)`. Returns whether its process has a further thread
+    /// that is neither the main thread nor exiting. `/proc` would also count those that are.
+    pub(super) fn on_exit_call(&mut self, tracee: Tracee) -> bool {
+        self.get(tracee.tid).is_exiting = true;
+        let mut threads = self.of_process(tracee.pid);
+        threads.any(|task| task.id.tid != tracee.pid && !task.is_exiting)
     }
 
     /// Resumes a stopped thread, and delivers `signal` unless it is zero. The thread stops again at
@@ -190,7 +205,7 @@ impl Tasks {
     pub(super) fn resume_held_if_loaded(&mut self) -> Result<()> {
         let has_just_completed = self
             .loading
-            .take_if(|progress| progress.is_complete())
+            .take_if(|memory| memory.is_complete())
             .is_some();
         if !has_just_completed {
             return Ok(());
@@ -309,6 +324,16 @@ impl Tasks {
         }
         Ok(())
     }
+}
+
+/// Returns the id of the process of thread `tid`, which is `likely_pid` in most cases unless the
+/// thread is a main thread. A thread that has died already is taken for a process.
+fn process_of(tid: Pid, likely_pid: Pid) -> Pid {
+    let mut candidates = [tid, likely_pid].into_iter();
+    if let Some(pid) = candidates.find(|pid| sys::is_thread_of(*pid, tid)) {
+        return pid;
+    }
+    procfs::process_and_parent(tid).map_or(tid, |(pid, _)| pid)
 }
 
 /// If a stop has cut a read or write of `task` short, sets the thread up to transfer the rest. The

@@ -22,6 +22,8 @@ use serde::{Deserialize, Serialize};
 const DEADLINE: Duration = Duration::from_secs(120);
 /// The file that passes the checkpoint and the undo log to the next companion.
 const SAVED: &str = "checkpoint";
+/// While this file exists, a running program gets only the pages that it waits for.
+const HOLD: &str = "work/hold";
 /// The environment variable that selects the tree of `random_tree.c`.
 const SEED: &str = "PLURIX_TEST_SEED";
 
@@ -139,6 +141,9 @@ struct Pages {
     needed: PageIndex,
     contents: BTreeMap<u64, Bytes>,
     requested: Vec<u64>,
+    /// The pages of large requests that wait until [`HOLD`] is deleted.
+    prefetched: Vec<u64>,
+    is_released: bool,
 }
 
 impl Pages {
@@ -177,11 +182,25 @@ impl Pages {
 
 impl PageSource for Pages {
     fn request(&mut self, range: Range<u64>) -> Result<()> {
-        self.requested.extend(range.step_by(PAGE_BYTES as usize));
+        let is_large = range.end - range.start > 1 << 20;
+        let queue = if is_large {
+            &mut self.prefetched
+        } else {
+            &mut self.requested
+        };
+        queue.extend(range.step_by(PAGE_BYTES as usize));
         Ok(())
     }
 
-    fn receive(&mut self, _: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        // Only the loader of a running program has reasons to wake up.
+        let is_running = !wake.is_empty();
+        self.is_released |= is_running && !Path::new(HOLD).exists();
+        if self.is_released || !is_running {
+            self.requested.append(&mut self.prefetched);
+        } else if self.requested.is_empty() {
+            thread::sleep(Duration::from_millis(1));
+        }
         let page = |it| (it..it + PAGE_BYTES, self.contents[&it].clone());
         Ok(self.requested.drain(..).map(page).collect())
     }

@@ -8,8 +8,3 @@ pub(crate) const GET_COUNTER_ACCESS: c_int = libc::PR_GET_TSC;
 
 /// The name in `/proc/PID/maps` of the fixed page through which old programs read the clock.
 pub(crate) const LEGACY_CALL_PAGE: &str = "[vsyscall]";
-
-/// Returns whether system call `number` only waits for a signal, and has no arguments.
-pub(crate) fn is_pause(number: i64) -> bool {
-    number == libc::SYS_pause
-}

@@ -17,6 +17,7 @@ pub(crate) mod signal_frame;
 pub(crate) mod spin_loop;
 #[allow(unsafe_code)]
 pub(crate) mod stub;
+pub(crate) mod syscall_memory;
 pub(crate) mod syscall_table;
 pub(crate) mod thread_abi;
 pub(crate) mod vdso;

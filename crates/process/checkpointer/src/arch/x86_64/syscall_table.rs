@@ -170,7 +170,11 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_munmap], observed(SharedDescription).when(&[
         stop_if(&[Above(1, MappedDescriptions::BYTES_MIN as u32)]),
     ])),
-    (&[SYS_brk, SYS_mremap], observed(Allocation).when(&[stop_in(Profiled, &[])])),
+    (&[SYS_brk], observed(Allocation).when(&[stop_in(Profiled, &[])])),
+    (&[SYS_mremap], observed(Allocation).when(&[
+        stop_in(Profiled, &[]),
+        stop_in(CopiedSharedMemory, &[]),
+    ])),
     (&[SYS_madvise], observed(KernelState).when(&[
         stop_if(&[IsOneOf(2, &[MADV_DONTFORK, MADV_WIPEONFORK, abi::MADV_GUARD_INSTALL])]),
     ])),

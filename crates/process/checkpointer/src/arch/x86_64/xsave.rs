@@ -10,14 +10,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
-use std::sync::LazyLock;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::{LazyLock, Mutex};
 
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
 
 use super::Context;
 use crate::error::{Context as _, Result};
+use crate::memory::shift;
 use crate::procfs::Vma;
 use crate::sys::{self, Pid, ptrace};
 use crate::tracer::{Events, Tracee};
@@ -99,7 +100,7 @@ pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
         if vma.range.contains(&registers.instruction_pointer()) {
             // The process is at its entry point, so this mapping is the dynamic loader, or a static
             // executable that contains the loader's code.
-            restrict_trampolines(tracee, vma.range.clone()).context(ACTION)?;
+            restrict_trampolines(tracee, vma).context(ACTION)?;
         } else if vma.range.contains(&registers.stack_pointer()) {
             reserve_signal_stack(tracee, registers.stack_pointer()..vma.range.end)
                 .context(ACTION)?;
@@ -108,24 +109,76 @@ pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
     Ok(())
 }
 
-/// Patches glibc's trampolines for lazy binding and TLS in the code at `range`, so that they save
+/// Patches glibc's trampolines for lazy binding and TLS in the mapping `code`, so that they save
 /// only the register components that this CPU has.
 ///
 /// They size their XSAVE buffer once, at startup, but save every component of the CPU that they run
 /// on. After a restore on a CPU with more registers, they would overflow that buffer.
-fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
-    let start = range.start;
-    let mut code = vec![0; (range.end - start) as usize];
-    sys::read_memory(tracee.tid, &[range], &mut code)?;
+fn restrict_trampolines(tracee: Tracee, code: &Vma) -> io::Result<()> {
+    let range = locate_trampolines(tracee, code)?;
+    let bytes = read_code(tracee, range.clone())?;
 
     // Each `xsave` takes a mask of the components to save. Clear the bits of those that this CPU
     // lacks, and of MPX, which Linux does not support and newer CPUs lack.
     let kept = (HOST_LAYOUT.bitmap() & !MPX) as u32;
     let memory = tracee.open_memory()?;
-    for (offset, mask) in find_masks(&code) {
-        memory.write_all_at(&(mask & kept).to_ne_bytes(), start + offset as u64)?;
+    for (offset, mask) in find_masks(&bytes) {
+        memory.write_all_at(&(mask & kept).to_ne_bytes(), range.start + offset as u64)?;
     }
     Ok(())
+}
+
+/// Returns the smallest part of the mapping `code` that contains all of glibc's trampolines.
+///
+/// Most programs of a job have the same dynamic loader, and searching it takes longer than the rest
+/// of their preparation. The latest result is therefore reused for the same version of a file.
+fn locate_trampolines(tracee: Tracee, code: &Vma) -> io::Result<Range<u64>> {
+    /// An upper bound of the distance from a mask to the end of its XSAVE instruction.
+    const SEQUENCE_BYTES_MAX: u64 = 128;
+    static LATEST: Mutex<Option<(CodeVersion, Range<u64>)>> = Mutex::new(None);
+
+    let mut latest = sys::lock(&LATEST);
+    let version = CodeVersion::of(code);
+    if let Some((known, offsets)) = &*latest
+        && Some(known) == version.as_ref()
+    {
+        return Ok(shift(offsets.clone(), code.range.start));
+    }
+    let bytes = read_code(tracee, code.range.clone())?;
+    let masks = Vec::from_iter(find_masks(&bytes).map(|(offset, _)| offset as u64));
+    let offsets = match (masks.first(), masks.last()) {
+        // The first mask follows the opcode of its instruction.
+        (Some(first), Some(last)) => first - 1..(last + SEQUENCE_BYTES_MAX).min(bytes.len() as u64),
+        _ => 0..0,
+    };
+    *latest = version.map(|version| (version, offsets.clone()));
+    Ok(shift(offsets, code.range.start))
+}
+
+/// Identifies the contents of a mapping of a file.
+#[derive(Debug, PartialEq, Eq)]
+struct CodeVersion {
+    device_and_inode: [u64; 2],
+    change_time: [i64; 2],
+    offset: u64,
+}
+
+impl CodeVersion {
+    /// Returns `None` if the name of the mapping does not lead to its file.
+    fn of(code: &Vma) -> Option<Self> {
+        let file = std::fs::metadata(&code.name).ok()?;
+        (file.ino() == code.inode).then(|| Self {
+            device_and_inode: [code.device, code.inode],
+            change_time: [file.ctime(), file.ctime_nsec()],
+            offset: code.offset,
+        })
+    }
+}
+
+fn read_code(tracee: Tracee, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    sys::read_memory(tracee.tid, &[range], &mut bytes)?;
+    Ok(bytes)
 }
 
 /// Finds the component masks that glibc's trampolines pass to XSAVE instructions, so that they can
