@@ -124,6 +124,10 @@ fn apply_defaults(
         (options.forwarded.settings).push("--segment-bytes=17MiB".into());
     }
     let hosts = super::hosts::resolve(options)?;
+    // On one host, its streams bypass the heap too, so its transactions need few old versions.
+    if is_unmodified && hosts.is_none() && !is_given(matches, "version_store_bytes") {
+        (options.forwarded.settings).push("--version-store-bytes=8MiB".into());
+    }
     // Such a job ends with its host, and syncs would only delay the program's own writes.
     let is_temporary = options.dir.is_none() && hosts.is_none();
     if is_unmodified && is_temporary && !is_given(matches, "durability") {

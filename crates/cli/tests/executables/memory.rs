@@ -66,6 +66,24 @@ fn killed_snapshot_is_not_committed() {
 }
 
 #[test]
+fn refused_checkpoint_does_not_make_the_next_one_full() {
+    let sandbox = Sandbox::with_program("rewriter.c", "");
+    let mut run = sandbox.start(&format!("{LOG}; exec {RUN} ../rewriter 96 6"));
+    run.wait_for_log("point 1");
+    run.wait_for_checkpoint();
+    let logged_before = run.log().len();
+    std::fs::write(sandbox.0.join("obstacle"), "").unwrap();
+    run.wait_for_log("checkpoints are paused");
+    std::fs::remove_file(sandbox.0.join("obstacle")).unwrap();
+    run.wait_for_log("checkpoints have resumed");
+    run.wait_for_checkpoint();
+    // Each round of pre-copy may upload the changing pages again.
+    let sizes = logged(&run.log()[logged_before..], "uploaded");
+    assert!(sizes.iter().max().unwrap() < &(48 << 20), "{sizes:?}");
+    recover(run);
+}
+
+#[test]
 fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
     let tools = Sandbox::with_program("without.c", "");
     let untracked = format!("{} userfaultfd", tools.0.join("without"));

@@ -16,6 +16,7 @@ mod process;
 mod profile;
 mod scripts;
 mod sharing;
+mod soak;
 mod stops;
 mod streams;
 mod surroundings;

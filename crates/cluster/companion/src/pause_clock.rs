@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 pub(crate) struct PauseClock {
     paused_at: Option<Instant>,
     total: Duration,
+    /// The part of `total` that [`Self::take`] has returned.
+    taken: Duration,
 }
 
 impl PauseClock {
@@ -24,7 +26,12 @@ impl PauseClock {
 
     /// Returns the duration of the pauses that have ended since the previous call.
     pub(crate) fn take(&mut self) -> Duration {
-        std::mem::take(&mut self.total)
+        self.total - std::mem::replace(&mut self.taken, self.total)
+    }
+
+    /// Returns the duration of all pauses that have ended.
+    pub(crate) fn total(&self) -> Duration {
+        self.total
     }
 }
 

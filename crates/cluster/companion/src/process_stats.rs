@@ -1,5 +1,7 @@
 //! Measures the memory and the CPU time of the program's processes.
 
+use std::time::Duration;
+
 use plurix::ProcessStats;
 use plurix_checkpointer::PAGE_BYTES;
 
@@ -18,6 +20,18 @@ pub(crate) fn largest(ids: &[i32]) -> Vec<ProcessStats> {
     processes.sort_by_key(|it| std::cmp::Reverse(it.resident_bytes));
     processes.truncate(PROCESSES_MAX);
     processes
+}
+
+/// Returns the CPU time that the job's current processes have used.
+pub(crate) fn job_cpu_time() -> Duration {
+    let processes = plurix_checkpointer::processes().into_iter();
+    Duration::from_millis(processes.filter_map(read_stats).map(|it| it.cpu_ms).sum())
+}
+
+/// Returns the CPU time that the calling thread has used.
+pub(crate) fn thread_cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().unwrap_or_default()
 }
 
 /// Reads the name, the CPU time and the resident memory of process `pid` from `/proc/PID/stat`.

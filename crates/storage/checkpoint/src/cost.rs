@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::policy::{MIN_INTERVAL, Schedule};
+use crate::policy::{Cost, MIN_INTERVAL, Schedule};
 
 /// Assumed upload time, in nanoseconds, of each page by which a checkpoint is larger than the
 /// measured ones. It corresponds to 256 MB/s per station.
@@ -17,7 +17,7 @@ const RECOVERY_INTERVAL_FACTOR: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct CostModel {
     /// Cost and size in pages of the two latest committed checkpoints, latest first.
-    samples: [Option<(Duration, u64)>; 2],
+    samples: [Option<(Cost, u64)>; 2],
     /// Size of the largest checkpoint that was abandoned since the latest commit. The next
     /// checkpoint has to upload those pages again.
     abandoned_pages: u64,
@@ -30,7 +30,7 @@ pub(crate) struct CostModel {
 impl CostModel {
     /// Records a checkpoint of `pages` pages. `cost` is `None` if it was abandoned, in which case
     /// its duration reflects a timeout and not the work of a checkpoint.
-    pub(crate) fn record(&mut self, cost: Option<Duration>, pages: u64) {
+    pub(crate) fn record(&mut self, cost: Option<Cost>, pages: u64) {
         self.is_recovering = false;
         self.abandoned_pages = self.abandoned_pages.max(pages);
         if let Some(cost) = cost {
@@ -40,24 +40,26 @@ impl CostModel {
     }
 
     /// Returns the expected cost of a checkpoint of `pages` modified pages.
-    pub(crate) fn cost(&self, pages: u64) -> Duration {
+    pub(crate) fn cost(&self, pages: u64) -> Cost {
         let pages = pages.max(self.abandoned_pages);
-        let extrapolate = |(cost, sampled): (Duration, u64)| {
-            cost + Duration::from_nanos(pages.saturating_sub(sampled) * ASSUMED_PAGE_COST_NS)
+        let extrapolate = |(cost, sampled): (Cost, u64)| {
+            let growth = pages.saturating_sub(sampled);
+            cost.plus(Duration::from_nanos(growth * ASSUMED_PAGE_COST_NS))
         };
         // Use the lower of the two predictions, so that one unusually slow checkpoint is ignored.
         let predictions = self.samples.into_iter().flatten().map(extrapolate);
-        let predicted = predictions.min();
-        predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0))) + self.deferred
+        let predicted = predictions.min_by_key(|cost| cost.duration);
+        let predicted = predicted.unwrap_or_else(|| extrapolate(Default::default()));
+        predicted.plus(self.deferred)
     }
 
     /// Returns the time from the previous checkpoint to the next, which has `pages` modified pages.
     pub(crate) fn interval(&self, schedule: Schedule, pages: u64) -> Duration {
         let cost = self.cost(pages);
-        let interval = schedule.interval(cost);
+        let interval = schedule.interval_for(cost);
         match schedule {
             Schedule::Auto | Schedule::OverheadPermille(_) if self.is_recovering => {
-                interval.min(MIN_INTERVAL.max(cost * RECOVERY_INTERVAL_FACTOR))
+                interval.min(MIN_INTERVAL.max(cost.duration * RECOVERY_INTERVAL_FACTOR))
             }
             _ => interval,
         }
@@ -74,18 +76,18 @@ mod tests {
     #[test]
     fn cost_is_predicted_for_pages_without_a_measurement() {
         let mut model = CostModel::default();
-        assert_eq!(model.cost(GIGABYTE), 4 * SECOND);
-        model.record(Some(SECOND), GIGABYTE);
-        assert_eq!(model.cost(GIGABYTE), SECOND);
-        assert_eq!(model.cost(2 * GIGABYTE), 5 * SECOND);
+        assert_eq!(model.cost(GIGABYTE).duration, 4 * SECOND);
+        model.record(Some(Cost::blocking(SECOND)), GIGABYTE);
+        assert_eq!(model.cost(GIGABYTE).duration, SECOND);
+        assert_eq!(model.cost(2 * GIGABYTE).duration, 5 * SECOND);
     }
 
     #[test]
     fn one_slow_checkpoint_is_ignored_but_two_are_not() {
         let mut model = CostModel::default();
         let costs = [1, 9, 1, 9, 9].map(|seconds| {
-            model.record(Some(seconds * SECOND), 10);
-            model.cost(10).as_secs()
+            model.record(Some(Cost::blocking(seconds * SECOND)), 10);
+            model.cost(10).duration.as_secs()
         });
         assert_eq!(costs, [1, 1, 1, 1, 9]);
     }
@@ -94,7 +96,7 @@ mod tests {
     fn abandoned_checkpoint_is_not_retried_sooner_than_its_size_allows() {
         let mut model = CostModel::default();
         model.record(None, GIGABYTE);
-        assert_eq!(model.cost(0), 4 * SECOND);
+        assert_eq!(model.cost(0).duration, 4 * SECOND);
     }
 
     #[test]
@@ -104,7 +106,7 @@ mod tests {
             ..CostModel::default()
         };
         assert_eq!(model.interval(Schedule::default(), GIGABYTE), 16 * SECOND);
-        model.record(Some(3 * SECOND), GIGABYTE);
+        model.record(Some(Cost::blocking(3 * SECOND)), GIGABYTE);
         assert_eq!(model.interval(Schedule::default(), GIGABYTE), 125 * SECOND);
     }
 }

@@ -1,7 +1,8 @@
 //! The checkpoint policy of a job, and the choice of the interval from the cost of a checkpoint.
 //!
 //! The *cost* of a checkpoint is the time from its barrier until it has committed, which includes
-//! syncing its shards to disk. Workers compute during part of that time.
+//! syncing its shards to disk. If it is known how much of that time the program loses, the interval
+//! depends on the loss instead.
 
 use std::time::Duration;
 
@@ -16,6 +17,42 @@ const OVERHEAD_MARGIN: f64 = 1.25;
 
 /// Maximum work at risk with the default schedule: an interval, and the checkpoint that ends it.
 const AT_RISK_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// At least one part in this many of a checkpoint's duration counts as lost. With the default
+/// overhead, uploads therefore occupy a shared disk or network for at most a tenth of the time.
+const CHARGED_PART_MIN: u32 = 4;
+
+/// What one checkpoint costs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Cost {
+    /// The time from its start until it has committed.
+    pub(crate) duration: Duration,
+    /// The time by which it delays the program.
+    pub(crate) lost: Duration,
+}
+
+impl Cost {
+    /// Returns the cost of a checkpoint whose whole `duration` counts as lost.
+    pub(crate) fn blocking(duration: Duration) -> Self {
+        Self {
+            duration,
+            lost: duration,
+        }
+    }
+
+    /// Adds `time` for which the program waits.
+    pub(crate) fn plus(self, time: Duration) -> Self {
+        Self {
+            duration: self.duration + time,
+            lost: self.lost + time,
+        }
+    }
+
+    /// Returns the time that counts against the permitted overhead.
+    fn charged(self) -> Duration {
+        self.lost.max(self.duration / CHARGED_PART_MIN)
+    }
+}
 
 /// How the time between two checkpoints is chosen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,18 +76,18 @@ impl Schedule {
     /// The overhead that [`Self::Auto`] aims for.
     const BUDGET: Self = Self::OverheadPermille(30);
 
-    /// Returns a warning if checkpoints that each take `cost` exceed the default overhead.
-    pub(crate) fn excess_overhead(self, cost: Duration) -> Option<String> {
-        let interval = self.interval(cost);
-        let is_excessive = interval < Self::BUDGET.interval(cost).div_f64(OVERHEAD_MARGIN);
+    /// Returns a warning if checkpoints with this `cost` exceed the default overhead.
+    pub(crate) fn excess_overhead(self, cost: Cost) -> Option<String> {
+        let interval = self.interval_for(cost);
+        let is_excessive = Self::BUDGET.interval(cost.lost).div_f64(OVERHEAD_MARGIN) > interval;
         (self == Self::Auto && is_excessive).then(|| {
             format!(
                 "a checkpoint takes {} s, so limiting the work at risk to {} min costs up to {:.1} \
                  % of the run time; set checkpoint-overhead=3% with --server-option for fewer \
                  checkpoints",
-                cost.as_secs(),
-                (interval + cost).as_secs() / 60,
-                100.0 * cost.div_duration_f64(interval)
+                cost.duration.as_secs(),
+                (interval + cost.duration).as_secs() / 60,
+                100.0 * cost.lost.div_duration_f64(interval)
             )
         })
     }
@@ -58,18 +95,25 @@ impl Schedule {
     /// Returns the time between the starts of two checkpoints that each take `cost`.
     #[must_use]
     pub fn interval(self, cost: Duration) -> Duration {
+        self.interval_for(Cost::blocking(cost))
+    }
+
+    /// Returns the time between the starts of two checkpoints with this `cost`.
+    pub(crate) fn interval_for(self, cost: Cost) -> Duration {
+        let (duration, charged) = (cost.duration, cost.charged());
         let seconds = match self {
             Self::Auto => {
-                let limit = AT_RISK_MAX.saturating_sub(cost).max(cost.saturating_mul(2));
-                return Self::BUDGET.interval(cost).min(limit);
+                let limit = AT_RISK_MAX.saturating_sub(duration);
+                let limit = limit.max(duration.saturating_mul(2));
+                return Self::BUDGET.interval_for(cost).min(limit);
             }
             Self::Every(interval) => return interval,
             Self::OverheadPermille(permille) => {
-                cost.as_secs_f64() * OVERHEAD_MARGIN * 1000.0 / f64::from(permille.max(1))
+                charged.as_secs_f64() * OVERHEAD_MARGIN * 1000.0 / f64::from(permille.max(1))
             }
-            Self::Mtbf(mtbf) if cost / 2 >= mtbf => mtbf.as_secs_f64() + cost.as_secs_f64(),
+            Self::Mtbf(mtbf) if charged / 2 >= mtbf => mtbf.as_secs_f64() + charged.as_secs_f64(),
             Self::Mtbf(mtbf) => {
-                let (cost, mtbf) = (cost.as_secs_f64(), mtbf.as_secs_f64());
+                let (cost, mtbf) = (charged.as_secs_f64(), mtbf.as_secs_f64());
                 let ratio = cost / (2.0 * mtbf);
                 (2.0 * cost * mtbf).sqrt() * (1.0 + ratio.sqrt() / 3.0 + ratio / 9.0)
             }
@@ -174,7 +218,7 @@ mod tests {
 
     #[test]
     fn only_the_default_schedule_warns_when_it_exceeds_its_budget() {
-        let warning = |it: Schedule, cost| it.excess_overhead(Duration::from_secs(cost));
+        let warning = |it: Schedule, cost| it.excess_overhead(Cost::blocking(cost * SECOND));
         let text = warning(Schedule::Auto, 300).unwrap();
         assert!(text.contains("30 min costs up to 20.0 %"));
         assert_eq!(warning(Schedule::Auto, 50), None);
@@ -199,6 +243,18 @@ mod tests {
         ] {
             let interval = schedule.interval(Duration::from_millis(cost_ms));
             assert_eq!(interval.as_secs(), interval_s, "{schedule:?}, {cost_ms} ms");
+        }
+    }
+
+    #[test]
+    fn a_background_upload_counts_only_in_part() {
+        for (duration_s, lost_s, interval_s) in [(12, 6, 250), (12, 0, 125), (600, 1, 1200)] {
+            let cost = Cost {
+                duration: duration_s * SECOND,
+                lost: lost_s * SECOND,
+            };
+            assert_eq!(Schedule::Auto.interval_for(cost).as_secs(), interval_s);
+            assert_eq!(Schedule::Auto.excess_overhead(cost), None);
         }
     }
 

@@ -5,12 +5,16 @@ use std::time::{Duration, Instant};
 use plurix_wire::message::introspection::CheckpointTiming;
 
 use crate::cost::CostModel;
-use crate::policy::{CheckpointPolicy, MIN_INTERVAL, Schedule};
+use crate::policy::{CheckpointPolicy, Cost, MIN_INTERVAL, Schedule};
 
 /// Maximum expected cost of an [early first checkpoint](Scheduler::start_early).
 const EARLY_COST_MAX: Duration = Duration::from_millis(500);
 /// Maximum [added](Scheduler::add_cost) part of that cost. Unlike an upload, it stalls the program.
 const EARLY_STALL_MAX: Duration = Duration::from_millis(100);
+/// A checkpoint that starts before a program has this age may hold little more than its start-up.
+const START_UP_TIME: Duration = Duration::from_secs(10);
+/// The age of a program at which a checkpoint is due unless one has started after its start-up.
+const FIRST_WORK_DUE: Duration = Duration::from_secs(30);
 
 /// The checkpoint schedule of one station. Methods take the expected size of the next checkpoint
 /// in `pages`, because the interval depends on its cost.
@@ -27,6 +31,8 @@ pub struct Scheduler {
     count: u64,
     spent: Duration,
     starts_early: bool,
+    /// When the first checkpoint with real work is due, until one has started.
+    first_work_due: Option<Instant>,
     is_urgent: bool,
     has_warned: bool,
     /// Number of the latest checkpoint request, or `None` before the first poll.
@@ -44,6 +50,8 @@ pub struct Attempt {
     pub pages: u64,
     /// Time that was spent on the checkpoint before it began, which counts toward its cost.
     pub preparation: Duration,
+    /// The time by which the checkpoint delays the program. By default, all of its duration counts.
+    pub lost: Option<Duration>,
     started: Instant,
     /// The latest request that the checkpoint satisfies, or zero.
     request: u64,
@@ -61,6 +69,7 @@ impl Scheduler {
             count: 0,
             spent: Duration::ZERO,
             starts_early: false,
+            first_work_due: None,
             is_urgent: false,
             has_warned: false,
             seen_request: None,
@@ -78,12 +87,19 @@ impl Scheduler {
 
     /// Returns the current interval, or `None` without a policy.
     pub fn interval(&self, pages: u64) -> Option<Duration> {
-        let is_cheap =
-            self.costs.cost(pages) <= EARLY_COST_MAX && self.costs.deferred <= EARLY_STALL_MAX;
-        Some(match self.policy?.schedule {
-            Schedule::Every(interval) => interval,
-            _ if self.starts_early && is_cheap => MIN_INTERVAL,
-            schedule => self.costs.interval(schedule, pages),
+        let schedule = self.policy?.schedule;
+        if let Schedule::Every(interval) = schedule {
+            return Some(interval);
+        }
+        let is_cheap = self.costs.cost(pages).duration <= EARLY_COST_MAX
+            && self.costs.deferred <= EARLY_STALL_MAX;
+        if self.starts_early && is_cheap {
+            return Some(MIN_INTERVAL);
+        }
+        let interval = self.costs.interval(schedule, pages);
+        Some(match self.first_work_due {
+            Some(due) => interval.min(due.saturating_duration_since(self.interval_start)),
+            None => interval,
         })
     }
 
@@ -93,7 +109,7 @@ impl Scheduler {
         let interval = self.interval(pages)?;
         Some(CheckpointTiming {
             interval_ms: ms(interval),
-            cost_ms: ms(self.costs.cost(pages)),
+            cost_ms: ms(self.costs.cost(pages).duration),
             at_risk_ms: ms(self.saved_at.elapsed()),
             due_in_ms: ms(interval.saturating_sub(self.interval_start.elapsed())),
             elapsed_ms: ms(self.created_at.elapsed()),
@@ -105,8 +121,12 @@ impl Scheduler {
 
     /// Shortens the first interval if the checkpoint is cheap. That checkpoint saves what a program
     /// has chosen at startup, such as a random seed, and calibrates the cost model.
+    ///
+    /// Also makes a checkpoint start between the 10th and the 30th second, whatever it costs. The
+    /// user then learns early whether the program can be protected at its full size.
     pub fn start_early(&mut self) {
         self.starts_early = true;
+        self.first_work_due = Some(self.created_at + FIRST_WORK_DUE);
     }
 
     /// Brings the next checkpoint forward, because the program has failed before.
@@ -143,10 +163,14 @@ impl Scheduler {
     pub fn begin(&mut self, pages: u64) -> Attempt {
         self.postpone();
         (self.is_urgent, self.starts_early) = (false, false);
+        if self.created_at.elapsed() >= START_UP_TIME {
+            self.first_work_due = None;
+        }
         self.costs.deferred = Duration::ZERO;
         Attempt {
             pages,
             preparation: Duration::ZERO,
+            lost: None,
             started: self.interval_start,
             request: std::mem::take(&mut self.open_request),
         }
@@ -154,9 +178,11 @@ impl Scheduler {
 
     /// Records that a checkpoint was committed or abandoned.
     pub fn end(&mut self, attempt: &Attempt, is_committed: bool) {
-        let cost = is_committed.then(|| attempt.started.elapsed() + attempt.preparation);
+        let duration = attempt.started.elapsed() + attempt.preparation;
+        let lost = attempt.lost.unwrap_or(duration);
+        let cost = is_committed.then_some(Cost { duration, lost });
         self.costs.record(cost, attempt.pages);
-        self.spent += attempt.started.elapsed() + attempt.preparation;
+        self.spent += duration;
         if is_committed {
             self.count += 1;
             self.saved_at = attempt.started;
@@ -201,6 +227,19 @@ mod tests {
         let committed = scheduler.begin(0);
         scheduler.end(&committed, true);
         assert_eq!(state(&scheduler), (false, 5));
+    }
+
+    #[test]
+    fn an_expensive_checkpoint_starts_in_the_first_minute() {
+        const TERABYTE: u64 = 250_000_000;
+        let mut scheduler = Scheduler::new(Some(CheckpointPolicy::default()));
+        scheduler.start_early();
+        // A checkpoint during the start-up does not count.
+        scheduler.begin(0);
+        assert!(scheduler.interval(TERABYTE) <= Some(FIRST_WORK_DUE));
+        scheduler.created_at -= START_UP_TIME;
+        scheduler.begin(0);
+        assert!(scheduler.interval(TERABYTE) > Some(10 * FIRST_WORK_DUE));
     }
 
     #[test]

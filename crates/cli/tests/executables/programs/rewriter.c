@@ -1,7 +1,9 @@
 /* Usage: rewriter MIB CHANGING_MIB. Rewrites a part of its memory until the file "../1" exists.
- * Fails if its pages are from different moments, or if it notices a child process. */
+ * Fails if its pages are from different moments, or if it notices a child process. Prevents
+ * checkpoints while the file "../obstacle" exists. */
 #define _GNU_SOURCE
 #include <assert.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -12,6 +14,14 @@
 
 static uint64_t mix(uint64_t word) { return (word ^ word >> 29) * 0xbf58476d1ce4e5b9; }
 static uint64_t value(uint64_t index, uint64_t pass) { return mix(mix(index << 32 | pass)); }
+
+/* Keeps a pipe in packet mode open while the file exists. */
+static void update_obstacle(void) {
+    static int ends[2], is_open;
+    if (is_open == (access("../obstacle", F_OK) == 0)) return;
+    is_open = !is_open;
+    assert(is_open ? pipe2(ends, O_DIRECT) == 0 : close(ends[0]) == 0 && close(ends[1]) == 0);
+}
 
 int main(int count, char **arguments) {
     assert(count == 3);
@@ -29,6 +39,7 @@ int main(int count, char **arguments) {
             words[i] = value(i, pass + 1);
         }
         assert(waitpid(-1, NULL, __WALL | WNOHANG) == -1);
+        update_obstacle();
         usleep(1000);
     }
     for (size_t i = changing; i < size; i++) assert(words[i] == value(i, 0));

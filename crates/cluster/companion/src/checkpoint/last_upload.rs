@@ -1,8 +1,8 @@
 //! Plans a checkpoint's use of memory from the outcome of the previous checkpoint's upload.
 //!
 //! While the program is paused, its modified pages are preserved in copy-on-write forks of its
-//! processes, or are copied to a *buffer*. Both take memory from the *budget* for copies. A failed
-//! upload may have run out of memory, so the next one uses little.
+//! processes, or are copied to a *buffer*. Both take memory from the *budget* for copies. After an
+//! upload has lost its copies, probably for lack of memory, the next one uses little.
 
 use plurix::checkpoint::MemoryBudget;
 use plurix_checkpointer::PAGE_BYTES;
@@ -19,7 +19,7 @@ pub(super) struct LastUpload {
     resident_pages: u64,
     /// Number of pages that the latest successful upload has sent.
     uploaded_pages: u64,
-    has_failed: bool,
+    has_lost_copies: bool,
     /// Number of bytes that the next pause will probably copy to the buffer.
     pub(super) expected_buffer_bytes: u64,
 }
@@ -27,13 +27,13 @@ pub(super) struct LastUpload {
 impl LastUpload {
     /// Records a committed upload of `uploaded_bytes`, for a program with `resident_pages`.
     pub(super) fn record_success(&mut self, uploaded_bytes: u64, resident_pages: u64) {
-        self.has_failed = false;
+        self.has_lost_copies = false;
         self.uploaded_pages = uploaded_bytes / PAGE_BYTES;
         self.resident_pages = resident_pages;
     }
 
-    pub(super) fn record_failure(&mut self) {
-        self.has_failed = true;
+    pub(super) fn record_lost_copies(&mut self) {
+        self.has_lost_copies = true;
     }
 
     /// Estimates the size of the next checkpoint as that of the last one plus the program's growth.
@@ -44,13 +44,17 @@ impl LastUpload {
 
     /// Returns the number of bytes of `budget` that the next upload can count on for copies.
     pub(super) fn spare_bytes(&self, budget: MemoryBudget) -> u64 {
-        if self.has_failed { 0 } else { budget.bytes }
+        if self.has_lost_copies {
+            0
+        } else {
+            budget.bytes
+        }
     }
 
     /// Returns the maximum size of the buffer in bytes: half of the `budget`, rounded down to whole
-    /// pages. After a failed upload, at most `FORK_BYTES_MIN` of the budget count.
+    /// pages. After copies were lost, at most `FORK_BYTES_MIN` of the budget count.
     pub(super) fn buffer_limit(&self, budget: MemoryBudget) -> u64 {
-        let usable_bytes = if self.has_failed {
+        let usable_bytes = if self.has_lost_copies {
             budget.bytes.min(FORK_BYTES_MIN)
         } else {
             budget.bytes
@@ -62,6 +66,6 @@ impl LastUpload {
     /// of pages. The forks' page tables must take less than the `buffer_limit`.
     pub(super) fn allows_fork(&self, program_bytes: u64, buffer_limit: u64) -> bool {
         let page_table_bytes = program_bytes / BYTES_PER_TABLE_BYTE;
-        !self.has_failed && buffer_limit > page_table_bytes
+        !self.has_lost_copies && buffer_limit > page_table_bytes
     }
 }

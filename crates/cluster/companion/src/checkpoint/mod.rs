@@ -15,6 +15,7 @@
 //! - A *station* is a compute node's process. The program's threads may run on several.
 
 mod last_upload;
+mod lost_time;
 mod memory_throttle;
 mod node_shards;
 mod obstacle_warnings;
@@ -33,13 +34,15 @@ use std::sync::Arc;
 use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
 use plurix_checkpointer::{
-    Error, Files, Host, Image, MappingFlags, PageIndex, ProcessTree, RangeSet, Result, Tracker,
-    Unsynced,
+    Error, Files, Host, Image, MappingFlags, PAGE_BYTES, PageIndex, ProcessTree, RangeSet, Result,
+    Tracker, Unsynced,
 };
 use plurix_jobs::unmodified::{UnmodifiedState, tag};
 use plurix_undo::Recorder;
+use tracing::debug;
 
 use self::last_upload::LastUpload;
+use self::lost_time::Clocks;
 pub(crate) use self::node_shards::ShardUploader;
 pub(crate) use self::page_source::Source;
 use self::page_writer::PageWriter;
@@ -59,6 +62,9 @@ const BATCH_BYTES: u64 = 256 << 10;
 const TEMPORARY_OUTPUT_BYTES: u64 = 64 << 20;
 /// The same limit for a resumable job, which prints its output again if its file is truncated.
 const RESUMABLE_OUTPUT_BYTES: u64 = 256 << 20;
+
+/// Before a checkpoint of this size, a trial capture finds out whether it would be refused.
+const TRIAL_BYTES_MIN: u64 = 256 << 20;
 
 /// A number of uploaded bytes.
 type Uploaded = Result<u64, CheckpointError>;
@@ -83,6 +89,12 @@ pub(crate) struct Checkpointer {
     restored_number: Option<u64>,
     fallback: Option<Fallback>,
     last_upload: LastUpload,
+    /// The pages that the tracker takes for stored, although no checkpoint with them has committed.
+    uncommitted: RangeSet,
+    /// The clocks at the start of the latest checkpoint.
+    clocks: Option<Clocks>,
+    /// The average number of running threads before that checkpoint.
+    parallelism: f64,
     /// Whether the job is stopped after the checkpoint in progress.
     is_final: bool,
 }
@@ -112,6 +124,9 @@ impl Checkpointer {
             restored_number: None,
             fallback: None,
             last_upload: LastUpload::default(),
+            uncommitted: RangeSet::default(),
+            clocks: None,
+            parallelism: 1.0,
             is_final: false,
         };
         if let Some(Checkpoint { map, state }) = latest {
@@ -177,35 +192,60 @@ impl Checkpointer {
     /// After an error or a final checkpoint the program may still be paused, so the caller must
     /// resume it.
     fn checkpoint(&mut self, resident_pages: u64) -> Result<(), CheckpointError> {
-        let station_count = self.track_new_mappings_and_count_stations()?;
+        let clocks = Clocks::read(self.tracer.pause_clock().total());
+        if let Some(earlier) = self.clocks.replace(clocks) {
+            self.parallelism = clocks.parallelism_since(&earlier);
+        }
+        let expected_bytes = self.last_upload.expected_pages(resident_pages) * PAGE_BYTES;
+        let station_count = self.track_new_mappings_and_count_stations(expected_bytes)?;
         // The program's modified files stay open until a commit syncs them. Sync them now if failed
         // checkpoints have left too many, so that descriptors do not run out.
         if self.unsynced_files.is_full() {
             self.unsynced_files.sync().map_err(Error::from)?;
         }
 
-        match self.upload_and_commit(station_count) {
-            Ok(bytes) => self.last_upload.record_success(bytes, resident_pages),
-            Err(error) => {
-                self.last_upload.record_failure();
-                self.abandon();
-                return Err(error);
-            }
-        }
+        let upload = self
+            .upload(station_count)
+            .inspect_err(|_| self.withdraw())?;
+        self.report_lost_time(&clocks);
+        let committed = self.commit(upload.state);
+        committed.inspect_err(|_| self.abandon())?;
+        upload.summary.log(self.writer.store.count());
+        self.last_upload
+            .record_success(upload.summary.uploaded, resident_pages);
 
         Ok(self.warn_about_overhead()?)
+    }
+
+    /// Passes the time that the program loses to the checkpoint in progress to the schedule. That
+    /// checkpoint has started at `clocks`.
+    fn report_lost_time(&mut self, clocks: &Clocks) {
+        if self.is_blocking() {
+            return;
+        }
+        let pauses = clocks.paused_since(self.tracer.pause_clock().total());
+        let upload_cpu = clocks.own_cpu_since();
+        let lost =
+            lost_time::estimate(pauses, upload_cpu, self.uncommitted.len(), self.parallelism);
+        debug!(target: "plurix::jobs", paused_us = pauses.as_micros(), ?upload_cpu, ?lost, "cost");
+        self.writer.store.set_delay(lost);
     }
 
     /// Pauses the program briefly, so that the tracker starts to watch the mappings that are new
     /// since the last checkpoint. Skips this if the program runs on several stations. Returns the
     /// number of stations.
-    fn track_new_mappings_and_count_stations(&mut self) -> Result<usize> {
+    ///
+    /// If `expected_bytes` would take long to upload, fails now for state that the capture refuses.
+    fn track_new_mappings_and_count_stations(&mut self, expected_bytes: u64) -> Result<usize> {
         self.tracer.pause_clock().start();
-        let station_count = self.call_with_tracker(|tree, host, tracker| {
+        let station_count = self.call_with_tracker(move |tree, host, tracker| {
             if tree.node_count() > 1 {
                 return Ok(tree.node_count());
             }
             tree.pause(host)?;
+            if expected_bytes >= TRIAL_BYTES_MIN || tree.was_refused() {
+                Image::check(tree)?;
+            }
             Image::prepare(tree, tracker)?;
             tree.resume()?;
             Ok(1)
@@ -250,8 +290,19 @@ impl Checkpointer {
         result
     }
 
+    /// Ends the checkpoint in progress before its commit. The next one repeats only its pages,
+    /// unless the page servers have failed it.
+    fn withdraw(&mut self) {
+        if !self.writer.store.withdraw() {
+            return self.abandon();
+        }
+        let uncommitted = std::mem::take(&mut self.uncommitted);
+        self.include_in_next_checkpoint(&uncommitted);
+    }
+
     /// Abandons the checkpoint in progress. The next one must then upload all pages.
     fn abandon(&mut self) {
+        self.uncommitted = RangeSet::default();
         self.writer.abandon();
         if let Some(tracker) = &mut self.tracker {
             tracker.reset();
@@ -339,6 +390,7 @@ impl Checkpointer {
         lock(&self.shared.output).release(state.output.accepted_bytes());
 
         // Prepare the next checkpoint.
+        self.uncommitted = RangeSet::default();
         self.writer.on_commit(state.index.pages);
         let pages_to_rewrite = self.writer.map.plan_rewrite(numbers_to_rewrite);
         self.include_in_next_checkpoint(&pages_to_rewrite);

@@ -11,6 +11,7 @@ use plurix_jobs::unmodified::tag;
 
 use crate::error::CheckpointError;
 use crate::job_heap::JobHeap;
+use crate::process_stats::thread_cpu_time;
 use crate::tracer_thread::TracerThread;
 use crate::{BundleOptions, CompanionError, host_error};
 
@@ -162,7 +163,7 @@ struct Check {
 
 /// Looks for an obstacle and for released lock files. This runs on the thread that traces `tree`.
 fn check_program(tree: &mut ProcessTree) -> Check {
-    let start = cpu_time();
+    let start = thread_cpu_time();
     // Lock files are unrelated to obstacles. They are polled here because that also reads all the
     // program's descriptors, and so needs the same rate limit.
     tree.poll_lock_files();
@@ -171,11 +172,6 @@ fn check_program(tree: &mut ProcessTree) -> Check {
         // No other error denotes an obstacle.
         _ => None,
     };
-    let cpu_cost = cpu_time() - start;
+    let cpu_cost = thread_cpu_time() - start;
     Check { obstacle, cpu_cost }
-}
-
-fn cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    time.try_into().unwrap_or_default()
 }

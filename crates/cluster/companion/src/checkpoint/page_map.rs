@@ -305,6 +305,15 @@ impl PageMap {
         Some(numbers)
     }
 
+    /// Returns those of `pages` that have a page number in either layer.
+    pub(super) fn with_numbers(&self, pages: &RangeSet) -> RangeSet {
+        let has_chunk = |part: &Range<u64>| {
+            let keys = [BASE, OVERLAY].map(|layer| chunk_key(part.start, layer));
+            keys.iter().any(|key| self.chunks_by_key.contains_key(key))
+        };
+        split_by_chunk(pages).filter(has_chunk).collect()
+    }
+
     /// Translates a checkpoint's page `numbers` back to addresses. Only the numbers within one
     /// chunk of `CHUNK_PAGES` have contiguous addresses, so this yields one part per chunk, with
     /// `None` as the addresses of a free chunk.
@@ -502,6 +511,8 @@ mod tests {
             map.changed_extents(&pages(7), Bytes::new(), capacity)
                 .is_err()
         );
+        let both = pages(7).union(&pages(1 << 20));
+        assert_eq!(map.with_numbers(&both), pages(1 << 20));
         map.free_unused_chunks(&pages(7));
         assert!(
             map.changed_extents(&pages(7), Bytes::new(), capacity)

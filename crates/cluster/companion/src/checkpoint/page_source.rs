@@ -70,8 +70,11 @@ impl Source<'_> {
 impl PageSource for Source<'_> {
     fn request(&mut self, range: Range<u64>) -> Result<()> {
         let lost = || host_error(CompanionError::Lost("a page of the checkpoint"));
-        for numbers in self.map.locate(range).ok_or_else(lost)? {
-            self.store.request(&numbers);
+        let numbers = self.map.locate(range).ok_or_else(lost)?.into_iter();
+        // Consecutive chunks usually have consecutive numbers, and one large load is cheaper.
+        let numbers = RangeSet::from_iter(numbers.map(|it| it.start.into()..it.end.into()));
+        for range in numbers.iter() {
+            self.store.request(&(range.start as u32..range.end as u32));
         }
         Ok(())
     }
@@ -81,16 +84,17 @@ impl PageSource for Source<'_> {
     /// digests in the page map.
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
         let mut pages = Vec::new();
-        for (numbers, bytes) in self.store.receive(wake).map_err(host_error)? {
-            // Requests never cross a chunk of the page map, so a reply has one range of addresses.
-            let first_part = self.map.addresses_of(numbers).next();
-            let Some((_, Some(addresses))) = first_part else {
-                // No address uses these page numbers.
-                continue;
-            };
-            // With these digests, the next checkpoint can skip the pages that do not change.
-            self.map.update_digests(addresses.clone(), &bytes);
-            pages.push((addresses, bytes));
+        for (numbers, mut bytes) in self.store.receive(wake).map_err(host_error)? {
+            for (part, addresses) in self.map.addresses_of(numbers) {
+                // The contents of zero pages are empty.
+                let length = bytes.len().min(part.len() * PAGE_BYTES as usize);
+                let contents = bytes.split_to(length);
+                pages.extend(addresses.map(|addresses| (addresses, contents)));
+            }
+        }
+        // With these digests, the next checkpoint can skip the pages that do not change.
+        for (addresses, contents) in &pages {
+            self.map.update_digests(addresses.clone(), contents);
         }
         Ok(pages)
     }

@@ -71,7 +71,8 @@ impl PageWriter {
     /// that the page servers can delete their old contents, and frees their page numbers. `used`
     /// has the addresses that the program still has.
     pub(super) fn free_unused_pages(&mut self, used: &RangeSet) -> Result<(), CheckpointError> {
-        let freed_by_program = self.stored_pages.difference(used);
+        // A withdrawn checkpoint may have ended before it has assigned numbers to all its pages.
+        let freed_by_program = self.map.with_numbers(&self.stored_pages.difference(used));
         // Zeros are sent without any bytes, so their batches can be larger.
         for pages in freed_by_program.chunks(64 * BATCH_BYTES) {
             self.send(&pages, Bytes::new())?;

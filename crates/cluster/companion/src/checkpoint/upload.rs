@@ -29,6 +29,7 @@ use tracing::debug;
 use super::last_upload::FORK_BYTES_MIN;
 use super::node_shards::RemotePages;
 use super::page_copies::{Buffered, Snapshots};
+use super::state::State;
 use super::{BATCH_BYTES, Checkpointer, Uploaded};
 use crate::error::CheckpointError;
 use crate::process_stats::JobMemory;
@@ -39,12 +40,40 @@ const PRECOPY_ROUNDS_MAX: usize = 5;
 /// Time that the program gets to reveal the pages that it writes constantly.
 const PRECOPY_DELAY: Duration = Duration::from_millis(20);
 
-/// The pages that were uploaded before the pause.
-#[derive(Default)]
-struct Precopied {
-    /// Includes the pages that were skipped because the program kept writing to them.
-    pages: RangeSet,
-    sent_bytes: u64,
+/// A checkpoint whose program pages have been uploaded, and which remains to be committed.
+pub(super) struct Upload {
+    pub(super) state: State,
+    pub(super) summary: Summary,
+}
+
+/// How the pages of a checkpoint were uploaded, in bytes.
+pub(super) struct Summary {
+    precopied: u64,
+    copied: u64,
+    forked: u64,
+    remote_bytes: u64,
+    /// The total, without the pages whose contents were stored already.
+    pub(super) uploaded: u64,
+    pause: Duration,
+    start: Instant,
+}
+
+impl Summary {
+    /// Logs the commit of the checkpoint with this `number`.
+    pub(super) fn log(&self, number: u64) {
+        debug!(
+            target: "plurix::jobs",
+            number,
+            precopied = self.precopied,
+            copied = self.copied,
+            forked = self.forked,
+            remote_bytes = self.remote_bytes,
+            uploaded = self.uploaded,
+            pause = ?self.pause,
+            elapsed = ?self.start.elapsed(),
+            "checkpoint"
+        );
+    }
 }
 
 /// The dirty pages that no snapshot preserves, after the pause has dealt with them.
@@ -55,12 +84,13 @@ struct Copied {
 }
 
 impl Checkpointer {
-    /// Uploads and commits one checkpoint, and returns the number of uploaded bytes.
+    /// Begins a checkpoint, and uploads the program's pages. Adds those to `self.uncommitted`, also
+    /// if it fails.
     ///
     /// To keep the program's pause short, modified pages are uploaded before it (*pre-copy*), or
     /// are only copied during it, and uploaded afterwards. `expected_stations` is the number of
     /// stations on which the program's threads have last run. Each uploads the pages it caches.
-    pub(super) fn upload_and_commit(&mut self, expected_stations: usize) -> Uploaded {
+    pub(super) fn upload(&mut self, expected_stations: usize) -> Result<Upload, CheckpointError> {
         // 1. While the program runs, do as much as possible to shorten the pause.
         let mut ticket = self.writer.store.begin(expected_stations as u16);
         let start = Instant::now();
@@ -78,7 +108,7 @@ impl Checkpointer {
         let stations = pages_by_node.len().max(1);
         if stations != expected_stations {
             // The threads have moved meanwhile, but the checkpoint expects one upload per station.
-            ticket = self.begin_again(stations, &precopied);
+            ticket = self.begin_again(stations);
         }
         let (index, snapshots, to_copy) =
             self.snapshot_dirty_pages(ticket, &pages_by_node, buffer_limit)?;
@@ -87,26 +117,22 @@ impl Checkpointer {
         let pause = paused_at.elapsed();
 
         // 3. Upload the preserved pages.
-        let forked_bytes = snapshots.forks.pages().len();
+        let forked = snapshots.forks.pages().len();
         let remote_bytes = snapshots.remote.pages.len();
-        let sent_since_pause = self.upload_and_free(snapshots, copy_result, budget)?;
-        let uploaded = precopied.sent_bytes + sent_since_pause;
-
-        // 4. Commit the captured state, which completes the checkpoint.
-        self.commit(state)?;
-        debug!(
-            target: "plurix::jobs",
-            number = self.writer.store.count(),
-            precopied = precopied.sent_bytes,
-            copied = to_copy.len(),
-            forked = forked_bytes,
+        let sent_since_pause = self.upload_and_free(snapshots, copy_result, budget);
+        if let Err(CheckpointError::Process(Error::Unsupported(_))) = sent_since_pause {
+            self.last_upload.record_lost_copies();
+        }
+        let summary = Summary {
+            precopied,
+            copied: to_copy.len(),
+            forked,
             remote_bytes,
-            uploaded,
-            ?pause,
-            elapsed = ?start.elapsed(),
-            "checkpoint"
-        );
-        Ok(uploaded)
+            uploaded: precopied + sent_since_pause?,
+            pause,
+            start,
+        };
+        Ok(Upload { state, summary })
     }
 
     /// Uploads the pages in `snapshots` and in the buffer, and returns the bytes that were sent
@@ -127,24 +153,26 @@ impl Checkpointer {
     }
 
     /// Does work in advance that would otherwise lengthen the pause: examines the program's files,
-    /// and pre-copies dirty pages if possible. The program runs on `stations` stations.
-    fn survey_files_and_precopy(&mut self, stations: usize) -> Result<Precopied, CheckpointError> {
+    /// and pre-copies dirty pages if possible. The program runs on `stations` stations. Returns the
+    /// number of sent bytes.
+    fn survey_files_and_precopy(&mut self, stations: usize) -> Uploaded {
         if let Some(tracker) = &mut self.tracker {
             tracker.survey_files();
         }
         // Pre-copy needs a program that keeps running, and has all its pages on this host.
         if self.is_blocking() || stations > 1 {
-            Ok(Precopied::default())
+            Ok(0)
         } else {
             self.precopy()
         }
     }
 
     /// Begins the checkpoint in progress again, because the number of `stations` that run the
-    /// program has changed. That discards the `precopied` pages, so they must be uploaded again.
-    fn begin_again(&mut self, stations: usize, precopied: &Precopied) -> CheckpointTicket {
+    /// program has changed. That discards the pre-copied pages, so they must be uploaded again.
+    fn begin_again(&mut self, stations: usize) -> CheckpointTicket {
         let ticket = self.writer.store.begin(stations as u16);
-        self.include_in_next_checkpoint(&precopied.pages);
+        let precopied = std::mem::take(&mut self.uncommitted);
+        self.include_in_next_checkpoint(&precopied);
         ticket
     }
 
@@ -191,6 +219,7 @@ impl Checkpointer {
     ) -> Result<(PageIndex, Snapshots, RangeSet)> {
         let (index, dirty) = self.tracker()?.scan()?;
         self.tracker()?.mark_clean(&dirty);
+        self.uncommitted = self.uncommitted.union(&dirty);
 
         // Pages that the stations cache go into snapshots of those caches. `cached` has addresses
         // of the process, and adding `base` gives those in the checkpoint.
@@ -240,10 +269,10 @@ impl Checkpointer {
     /// Uploads dirty pages in rounds while the program runs, as a live migration does, so that few
     /// remain for the checkpoint's pause. Stops when further rounds would not help, and then raises
     /// the estimate of the buffer's size to the pages that remain, if those fit into memory.
-    fn precopy(&mut self) -> Result<Precopied, CheckpointError> {
+    fn precopy(&mut self) -> Uploaded {
         let budget = self.memory_budget();
         let spare_memory = self.last_upload.spare_bytes(budget);
-        let mut precopied = Precopied::default();
+        let mut sent_bytes = 0;
         let mut previous_round = RangeSet::default();
         for _ in 0..PRECOPY_ROUNDS_MAX {
             let dirty = self.scan_for_precopy(spare_memory)?;
@@ -254,11 +283,11 @@ impl Checkpointer {
 
             // Give the program time to rewrite its hot pages, which the round then skips.
             std::thread::sleep(PRECOPY_DELAY);
-            precopied.sent_bytes += self.precopy_round(&dirty)?;
-            precopied.pages = precopied.pages.union(&dirty);
+            self.uncommitted = self.uncommitted.union(&dirty);
+            sent_bytes += self.precopy_round(&dirty)?;
             previous_round = dirty;
         }
-        Ok(precopied)
+        Ok(sent_bytes)
     }
 
     /// Returns the dirty pages of the running program that pre-copy should upload. If all dirty

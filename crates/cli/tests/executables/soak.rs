@@ -1,0 +1,113 @@
+//! The cost of a checkpoint does not grow with the age of its job.
+
+use std::fs;
+use std::time::Duration;
+
+use rustix::process::Pid;
+
+use super::{RESTORED, Run, Sandbox};
+use crate::common::{all_processes, proc_file, wait_until};
+
+const CHECKPOINTS: u64 = 10_000;
+const RESTORES: usize = 300;
+/// The permitted growth from the second tenth of the checkpoints to the last.
+const GROWTH_MAX: f64 = 1.2;
+
+/// What Plurix uses during a series of checkpoints.
+#[derive(Debug)]
+struct Cost {
+    memory_kib: f64,
+    disk_bytes: f64,
+    cpu_ns_per_checkpoint: f64,
+}
+
+/// Returns the processes that run the sandbox's copy of Plurix.
+fn own_processes(run: &Run<'_>) -> Vec<Pid> {
+    let is_own = |pid: &Pid| {
+        let executable = fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero()));
+        executable.is_ok_and(|it| it == *run.sandbox.0.join("plurix"))
+    };
+    // The test's own queries are not part of the job.
+    let is_job = |pid: &Pid| !proc_file(*pid, "cmdline").contains("--json");
+    all_processes().filter(is_own).filter(is_job).collect()
+}
+
+fn cpu_ns(pid: Pid) -> f64 {
+    // The user time and the system time, in ticks of 10 ms, follow 11 other fields after the name.
+    let stat = proc_file(pid, "stat");
+    let (_, fields) = stat.rsplit_once(") ").unwrap();
+    let ticks = fields.split(' ').skip(11).take(2);
+    ticks.map(|it| it.parse::<f64>().unwrap() * 1e7).sum()
+}
+
+fn anonymous_kib(pid: Pid) -> f64 {
+    let status = proc_file(pid, "status");
+    let (_, rest) = status.split_once("RssAnon:").unwrap();
+    rest.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+fn disk_bytes(path: &std::path::Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|it| disk_bytes(&it.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |it| it.len()),
+    }
+}
+
+/// Calls `sample` every second until the job has `count` checkpoints, and returns their number.
+fn run_until(run: &mut Run<'_>, count: u64, mut sample: impl FnMut(&Run<'_>)) -> u64 {
+    loop {
+        sample(run);
+        std::thread::sleep(Duration::from_secs(1));
+        assert!(!run.has_exited(), "{}", run.log());
+        let reached = run.checkpoints();
+        if reached >= count {
+            return reached;
+        }
+    }
+}
+
+/// Measures the tenth of the checkpoints that ends with number `end`.
+fn measure_tenth(run: &mut Run<'_>, end: u64) -> Cost {
+    let first = run_until(run, end - CHECKPOINTS / 10, |_| {});
+    let processes = own_processes(run);
+    let total = |measure: fn(Pid) -> f64| processes.iter().copied().map(measure).sum::<f64>();
+    let cpu_before = total(cpu_ns);
+    let (mut memory_kib, mut disk_bytes_max) = (0.0_f64, 0);
+    let last = run_until(run, end.max(first + CHECKPOINTS / 20), |run| {
+        memory_kib = memory_kib.max(total(anonymous_kib));
+        disk_bytes_max = disk_bytes_max.max(disk_bytes(&run.sandbox.0.join("heap")));
+    });
+    Cost {
+        memory_kib,
+        disk_bytes: disk_bytes_max as f64,
+        cpu_ns_per_checkpoint: (total(cpu_ns) - cpu_before) / (last - first) as f64,
+    }
+}
+
+#[test]
+#[ignore = "takes ten minutes"]
+fn soak_cost_of_a_checkpoint_stays_constant() {
+    let sandbox = Sandbox::with_program("soak.c", "");
+    let mut run =
+        sandbox.start("exec $PLURIX run --dir ../heap --checkpoint-interval 10ms ../soak");
+    let early = measure_tenth(&mut run, CHECKPOINTS / 5);
+
+    // All restores come early, so that the last companion grows old too.
+    fs::write(sandbox.0.join("started"), "").unwrap();
+    for count in 1..=RESTORES {
+        wait_until("the program", || run.kill_program());
+        wait_until("a restore", || run.log().matches(RESTORED).count() >= count);
+        run.wait_for_checkpoint();
+    }
+    let late = measure_tenth(&mut run, CHECKPOINTS);
+
+    sandbox.release(1);
+    run.finish().assert_prints("intact\n");
+    println!("second tenth: {early:?}\nlast tenth: {late:?}");
+    let growth = [
+        late.memory_kib / early.memory_kib,
+        late.disk_bytes / early.disk_bytes,
+        late.cpu_ns_per_checkpoint / early.cpu_ns_per_checkpoint,
+    ];
+    assert!(growth.iter().all(|it| *it <= GROWTH_MAX), "{growth:?}");
+}
